@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from harness import machine
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 from harness.public_scripts import SCRIPTS, Public, prepare
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
@@ -42,7 +42,7 @@ class RunFailed(Exception):
 
 @dataclass(frozen=True)
 class Outcome:
-    """What one run has printed and saved."""
+    """The printed results and saved files of one run."""
 
     results: list[str]
     file_names: set[str]
@@ -59,7 +59,7 @@ def run(launcher: str, script: Public, clones: Path) -> Outcome:
     """
     command = [sys.executable, "-m", *LAUNCHERS[launcher], "--standalone", "--nproc-per-node", str(RANKS)]
     command += ["--max-restarts", "0", script.script, *script.args]
-    with tempfile.TemporaryDirectory(prefix="bench-") as path, Offspring() as offspring:
+    with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as offspring:
         directory, log = Path(path, "script"), Path(path, "output.log")
         directory.mkdir()
         prepare(script, clones, directory)

@@ -1,13 +1,13 @@
-"""Every worker of a job is killed at once: `python bench/all_killed.py --json`.
+"""Measures recovery after all workers of a job are killed at once: `python bench/all_killed.py --json`.
 
-Two nodes train a transformer with Adam on 4096 tokens a step, one worker each, without checkpoints. Once there is a
-copy in memory all workers get SIGKILL at a random moment; so it goes some times, then the run comes to its end. Per
-time:
+Two nodes with one worker each train a transformer with Adam on 4096 tokens per step, without checkpoints. Once an
+in-memory snapshot exists, all workers receive SIGKILL at a random time. This is repeated several times before the run
+completes. For each kill, the benchmark reports:
 
-    next_step_s     from the signals to the first step that a new worker has completed
-    steps_lost      steps that were completed before, and were done again
+    next_step_s     Seconds from the kill to the first step that a new worker completes.
+    steps_lost      Completed steps that had to be repeated.
 
-`state_hash` is that of all weights and optimizers at the end, of this run and of one that nothing happened to.
+`state_hash` holds the hash of the final weights and optimizer state, for this run and for a failure-free run.
 """
 
 from __future__ import annotations
@@ -26,26 +26,29 @@ from typing import Any
 
 from harness import machine
 from harness.job import Job, Log, wait_for
-from harness.offspring import Offspring
-from harness.steplog import Reader, newest, restarted_at
+from harness.offspring import ProcessTracker
+from harness.steplog import Reader, latest_steps, restarted_at
 
 from reknit.events import CheckpointRestored, JobFinished, NodeHeartbeat, WorkerRegistered, WorkerStarted, WorldChanged
 
-BAR_SECONDS = 3.0
-"""Seconds to the next step at most."""
-BAR_STEPS = 5
-"""Steps that may be lost."""
+MAX_SECONDS = 3.0
+"""Maximum allowed seconds from the kill to the next completed step."""
+MAX_STEPS_LOST = 5
+"""Maximum allowed number of lost steps."""
 WORKERS = 2
 MOMENT = (2.0, 4.0)
-"""Seconds after all train again until the next time."""
+"""Range of the random delay, in seconds, between the end of a recovery and the next kill."""
 WITHIN = 240.0
 STAGES = {"started": WorkerStarted, "registered": WorkerRegistered, "world": WorldChanged, "state": CheckpointRestored}
-"""What happens on the way, each with the last event that says so."""
+"""The stages of a recovery, and the event type whose last occurrence completes each stage."""
 
 
-def run(model: str, epochs: int, kills: int, draw: random.Random) -> tuple[str, list[dict[str, Any]]]:
-    """Train once; returns the hash of the final state, and what came of each time."""
-    with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
+def run(model: str, epochs: int, kills: int, rng: random.Random) -> tuple[str, list[dict[str, Any]]]:
+    """Run one training job. Returns the hash of the final state and the measurements of each kill."""
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
+        ProcessTracker() as offspring,
+    ):
         home, steps = Path(path, "home"), Path(path, "steps")
         home.mkdir()
         steps.mkdir()
@@ -56,28 +59,28 @@ def run(model: str, epochs: int, kills: int, draw: random.Random) -> tuple[str, 
         with job.listening() as (bus, log):
             copied: dict[str, int] = {}
 
-            def hear(_job: str, pulse: Any) -> None:
-                if isinstance(pulse, NodeHeartbeat):
-                    copied[pulse.node] = pulse.copied
+            def on_heartbeat(_job: str, heartbeat: Any) -> None:
+                if isinstance(heartbeat, NodeHeartbeat):
+                    copied[heartbeat.node] = heartbeat.copied
 
-            bus.call(lambda b: b.pulses(hear))
-            times = [_kill(offspring, reader, copied, log, draw) for _ in range(kills)]
+            bus.call(lambda b: b.subscribe_heartbeats(on_heartbeat))
+            times = [_kill(offspring, reader, copied, log, rng) for _ in range(kills)]
             end = wait_for("the end of the run", lambda: log.of(JobFinished), WITHIN)[-1]
             job.wait(30.0)
     return end.state_hash, times
 
 
 def _kill(
-    offspring: Offspring, reader: Reader, copied: dict[str, int], log: Log, draw: random.Random
+    offspring: ProcessTracker, reader: Reader, copied: dict[str, int], log: Log, rng: random.Random
 ) -> dict[str, Any]:
-    def trains() -> set[int]:
+    def training_pids() -> set[int]:
         alive = set(offspring.alive())
-        pids = {pid for pid, done in newest(reader.look()).items() if pid in alive and done.slots}
+        pids = {pid for pid, done in latest_steps(reader.look()).items() if pid in alive and done.slots}
         return pids if len(pids) == WORKERS and min(copied.values(), default=-1) > 0 else set()
 
-    wait_for("all train, with a copy in memory", trains, WITHIN, every=0.1)
-    time.sleep(draw.uniform(*MOMENT))
-    pids = trains()
+    wait_for("all workers training with an in-memory snapshot", training_pids, WITHIN, every=0.1)
+    time.sleep(rng.uniform(*MOMENT))
+    pids = training_pids()
     load, at = machine.load(), time.time()
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
@@ -102,28 +105,30 @@ def _kill(
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=f"Exit status 1 if a next step took more than {BAR_SECONDS:g} s, more than {BAR_STEPS} steps were lost, "
-        "or the final state is not that of the calm run.",
+        epilog=f"Exits with 1 if a recovery takes more than {MAX_SECONDS:g} s, more than {MAX_STEPS_LOST} steps are "
+        "lost, or the final state differs from that of a failure-free run.",
     )
-    parser.add_argument("--model", default="language", help="of workloads/models.py")
+    parser.add_argument("--model", default="language", help="name of a model in workloads/models.py")
     parser.add_argument("--epochs", type=int, default=4)
     parser.add_argument("--kills", type=int, default=3)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     killed, times = run(args.model, args.epochs, args.kills, random.Random(args.seed))
-    calm, _ = run(args.model, args.epochs, 0, random.Random(args.seed))
+    baseline, _ = run(args.model, args.epochs, 0, random.Random(args.seed))
     found = {
-        "next_step_s": max(one["next_step_s"] for one in times),
-        "steps_lost": max(one["steps_lost"] for one in times),
-        "same_state": killed == calm != "",
-        "state_hash": {"killed": killed, "calm": calm},
+        "next_step_s": max(kill_["next_step_s"] for kill_ in times),
+        "steps_lost": max(kill_["steps_lost"] for kill_ in times),
+        "same_state": killed == baseline != "",
+        "state_hash": {"killed": killed, "calm": baseline},
         "each": times,
         "machine": machine.describe(),
     }
-    print(json.dumps(found, indent=2) if args.json else f"next step after {found['next_step_s']} s at most")
-    fine = found["next_step_s"] <= BAR_SECONDS and found["steps_lost"] <= BAR_STEPS and found["same_state"]
-    return 0 if fine else 1
+    print(
+        json.dumps(found, indent=2) if args.json else f"slowest recovery: {found['next_step_s']} s until the next step"
+    )
+    passed = found["next_step_s"] <= MAX_SECONDS and found["steps_lost"] <= MAX_STEPS_LOST and found["same_state"]
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

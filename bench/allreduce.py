@@ -1,10 +1,12 @@
-"""Milliseconds of an all-reduce, the ring against gloo: `python bench/allreduce.py --json`.
+"""Compares the latency of reknit's ring all-reduce with gloo's: `python bench/allreduce.py --json`.
 
-Real processes over loopback, two slots a worker. The ring sums all slots in their fixed order with the classes that the
-workers use; gloo gets the local sum of the two. Both systems' processes live side by side and take turns (A B, B A, …),
-each turn after a moment of quiet and with what others used of the machine meanwhile. A turn's figure is the slowest
-worker's mean; a cell's is the median over its rounds (the quiet ones, if there are two), and its ratio gloo / ring the
-median of the rounds' ratios. Exit status 1 if a ratio is below 0.9.
+The benchmark runs real processes over loopback, with two micro-batches per worker. The ring sums all micro-batches in a
+fixed order, using the same code as the workers; gloo reduces each worker's local sum. The two systems alternate (A B, B
+A, …). Each round waits for an idle machine and records the CPU use of other processes.
+
+The result of a turn is the mean latency of the slowest worker. Each configuration reports the median over its rounds
+(only the undisturbed rounds, if there are at least two) and the median ratio gloo / ring. The exit status is 1 if a
+ratio is below 0.9.
 """
 
 from __future__ import annotations
@@ -24,74 +26,74 @@ from typing import Any
 from harness import machine
 from harness.hosts import Host
 from harness.job import SCRIPTS
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 
 LIMIT = 0.9
 FLOATS = (1_000, 250_000, 4_000_000, 25_000_000)
 SYSTEMS = ("ring", "gloo")
-PATIENCE = 10.0
-"""Seconds that a round waits for a quiet machine."""
-ANSWER = 120.0
-"""Seconds that a peer may take for a turn."""
+IDLE_TIMEOUT = 10.0
+"""Maximum seconds that a round waits for an idle machine."""
+REPLY_TIMEOUT = 120.0
+"""Maximum seconds that a peer process may take for one turn."""
 
 
 class NoAnswer(Exception):
-    """A peer has died or hangs."""
+    """Raised if a peer process has died or does not respond."""
 
 
 class Group:
-    """All processes of one system, linked: over loopback, or each on one of `hosts`."""
+    """The connected peer processes of one all-reduce implementation, on loopback or each on one of `hosts`."""
 
     def __init__(
         self,
         system: str,
         size: int,
-        folder: Path,
-        offspring: Offspring,
+        directory: Path,
+        offspring: ProcessTracker,
         stack: ExitStack,
         *,
         hosts: Sequence[Host] = (),
     ) -> None:
-        self._log = folder / f"{system}.log"
+        self._log = directory / f"{system}.log"
         self._peers: list[Connection] = []
-        doors = [stack.enter_context(Listener(str(folder / f"{system}{rank}"))) for rank in range(size)]
-        for rank, door in enumerate(doors):
-            command = [sys.executable, str(SCRIPTS / "reduce_peer.py"), system, str(folder), str(rank), str(size)]
+        listeners = [stack.enter_context(Listener(str(directory / f"{system}{rank}"))) for rank in range(size)]
+        for rank, listener in enumerate(listeners):
+            command = [sys.executable, str(SCRIPTS / "reduce_peer.py"), system, str(directory), str(rank), str(size)]
             offspring.start(
                 [*hosts[rank].prefix, *command, hosts[rank].address] if hosts else command,
                 tag=system,
                 log=self._log,
                 env={"OMP_NUM_THREADS": "1"},
-                cwd=folder,
+                cwd=directory,
             )
-            # a peer that dies before it has called would leave us here: it has nothing to do before that but to import
-            self._peers.append(stack.enter_context(door.accept()))
+            # This blocks forever if the peer dies before connecting, which is unlikely because it only imports first.
+            self._peers.append(stack.enter_context(listener.accept()))
         if system == "ring":
-            addresses = self._answers()
-            self._tell(addresses)
-        self._answers()
+            addresses = self._replies()
+            self._broadcast(addresses)
+        self._replies()
 
     def turn(self, floats: int, times: int) -> float:
-        """Let all reduce, and check the last sum; returns the milliseconds of one reduction, of the slowest."""
-        self._tell((floats, times))
-        ms = 1e3 * max(self._answers()) / times
-        self._tell(())
-        self._answers()  # checked only now: who is done first must not disturb the others
+        """Run `times` all-reduces and verify the last sum. Returns the slowest peer's milliseconds per all-reduce."""
+        self._broadcast((floats, times))
+        ms = 1e3 * max(self._replies()) / times
+        self._broadcast(())
+        self._replies()  # Verify afterward, so that a fast peer does not disturb the slower ones.
         return ms
 
     def end(self) -> None:
-        """Let all end."""
-        self._tell(None)
+        """Tell all peer processes to exit."""
+        self._broadcast(None)
 
-    def _tell(self, message: Any) -> None:
+    def _broadcast(self, message: Any) -> None:
         for peer in self._peers:
             peer.send(message)
 
-    def _answers(self) -> list[Any]:
+    def _replies(self) -> list[Any]:
         found: dict[int, Any] = {}
         while len(found) < len(self._peers):
-            open_ones = [peer for peer in self._peers if id(peer) not in found]
-            ready = wait(open_ones, ANSWER)
+            pending = [peer for peer in self._peers if id(peer) not in found]
+            ready = wait(pending, REPLY_TIMEOUT)
             try:
                 if not ready:
                     raise EOFError
@@ -105,7 +107,7 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """One system's turn: milliseconds a reduction, and the share of the machine that others used."""
+    """One measurement: the milliseconds per all-reduce, and the fraction of CPU time used by other processes."""
 
     ms: float
     others: float
@@ -114,14 +116,16 @@ class Turn:
 Round = dict[str, Turn]
 
 
-def rounds(groups: dict[str, Group], floats: int, count: int, seconds: float, offspring: Offspring) -> Iterator[Round]:
-    """Let the systems take turns, the other one first every second round."""
+def rounds(
+    groups: dict[str, Group], floats: int, count: int, seconds: float, offspring: ProcessTracker
+) -> Iterator[Round]:
+    """Yield rounds in which the ring and gloo are each measured once, in alternating order."""
     times = {}
     for system, group in groups.items():
-        group.turn(floats, 2)  # fresh buffers
+        group.turn(floats, 2)  # Warm up the new buffers.
         times[system] = max(2, round(1e3 * seconds / group.turn(floats, 3)))
     for number in range(count):
-        machine.wait_until_quiet(PATIENCE)
+        machine.wait_until_quiet(IDLE_TIMEOUT)
         found = {}
         for system in SYSTEMS if number % 2 == 0 else SYSTEMS[::-1]:
             before = machine.Busy.now(offspring)
@@ -131,27 +135,27 @@ def rounds(groups: dict[str, Group], floats: int, count: int, seconds: float, of
 
 
 def cell(workers: int, floats: int, measured: list[Round]) -> dict[str, Any]:
-    """Return one cell's figures."""
-    quiet = [one for one in measured if max(turn.others for turn in one.values()) < machine.QUIET]
+    """Summarize the rounds of one combination of worker count and tensor size."""
+    quiet = [entry for entry in measured if max(turn.others for turn in entry.values()) < machine.QUIET]
     counted = quiet if len(quiet) >= 2 else measured
     found: dict[str, Any] = {"workers": workers, "floats": floats}
     for system in SYSTEMS:
-        took = [one[system].ms for one in counted]
+        took = [entry[system].ms for entry in counted]
         found[f"{system}_ms"] = round(statistics.median(took), 3)
         found[f"{system}_ms_min"] = round(min(took), 3)
-    found["ratio"] = round(statistics.median(one["gloo"].ms / one["ring"].ms for one in counted), 3)
+    found["ratio"] = round(statistics.median(entry["gloo"].ms / entry["ring"].ms for entry in counted), 3)
     found["quiet_rounds"] = len(quiet)
     found["rounds"] = len(measured)
     return found
 
 
 def measured(workers: list[int], floats: list[int], *, count: int = 5, seconds: float = 0.5) -> dict[str, Any]:
-    """Measure and return the document."""
+    """Measure all combinations of worker count and tensor size, and return the JSON report."""
     document: dict[str, Any] = {"machine": machine.describe(), "cells": []}
     for size in workers:
         with (
             tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-            Offspring() as offspring,
+            ProcessTracker() as offspring,
             ExitStack() as stack,
         ):
             groups = {system: Group(system, size, Path(path), offspring, stack) for system in SYSTEMS}
@@ -161,17 +165,17 @@ def measured(workers: list[int], floats: list[int], *, count: int = 5, seconds: 
                 print(found, file=sys.stderr, flush=True)
             for group in groups.values():
                 group.end()
-    document["worst"] = min(document["cells"], key=lambda one: one["ratio"], default=None)
+    document["worst"] = min(document["cells"], key=lambda entry: entry["ratio"], default=None)
     document["load_1m_after"] = machine.load()
     return document
 
 
 def misses(found: dict[str, Any]) -> list[str]:
-    """Say which cells are below the limit."""
+    """Return a message for each configuration whose speed relative to gloo is below the limit."""
     return [
-        f"{one['ratio']} x gloo with {one['workers']} workers and {one['floats']} floats, limit {LIMIT}"
-        for one in found["cells"]
-        if one["ratio"] < LIMIT
+        f"{entry['ratio']} x gloo with {entry['workers']} workers and {entry['floats']} floats, limit {LIMIT}"
+        for entry in found["cells"]
+        if entry["ratio"] < LIMIT
     ]
 
 
@@ -181,17 +185,19 @@ def _numbers(text: str) -> list[int]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--workers", type=_numbers, default=[2, 4, 8], help="numbers of workers, separated by commas")
-    parser.add_argument("--floats", type=_numbers, default=list(FLOATS), help="sizes, separated by commas")
+    parser.add_argument("--workers", type=_numbers, default=[2, 4, 8], help="comma-separated worker counts")
+    parser.add_argument(
+        "--floats", type=_numbers, default=list(FLOATS), help="comma-separated tensor sizes, in elements"
+    )
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=0.5, help="about so long takes a turn")
-    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    parser.add_argument("--seconds", type=float, default=0.5, help="approximate duration of each measurement")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     found = measured(args.workers, args.floats, count=args.rounds, seconds=args.seconds)
     print(json.dumps(found, indent=2) if args.json else found["worst"])
     missed = misses(found)
-    for said in missed:
-        print(said, file=sys.stderr)
+    for message in missed:
+        print(message, file=sys.stderr)
     return 1 if missed else 0
 
 

@@ -1,16 +1,17 @@
-"""Workers that do not agree are found, and what that costs: `python bench/audit.py --json`.
+"""Measures the detection of silent data corruption, and its overhead: `python bench/audit.py --json`.
 
-Three workers train. One of them has, in turn: one wrong bit in one product of its first layer, from the first step on;
-the same from some later step on; two of its files swapped. It must be the one that is put out, by name, within 200
-steps of the fault, and the run go on without it.
+Three workers train, and one of them has a fault: a flipped bit in a matrix product of its first layer from step 0, the
+same fault from a later step, or two swapped data files. The faulty worker must be identified and evicted within 200
+steps, and the run must continue without it.
 
-Then a run without a fault: each `EVERY`th step computes one slot more on every worker. What such a step takes longer
-than those around it, by medians, is the cost, as a share of all time; with one slot a worker, the worst case, and four.
+A run without faults then measures the overhead of redundant computation, in which every worker periodically computes
+one extra micro-batch. The overhead is the median extra time of such a step as a fraction of the total time. It is
+measured with one micro-batch per worker (the worst case) and with four.
 
-    found    fault -> worker that was named, by what, and after how many steps
-    cost     slots a worker -> share of the time
+    found    For each fault: the worker that was identified, by which check, and after how many steps.
+    cost     For each number of micro-batches per worker: the fraction of the training time.
 
-Exit status 1 if somebody else was named, or nobody in time, or if the cost is above 1 %.
+The exit status is 1 if the wrong worker is identified, none is identified in time, or the overhead exceeds 1%.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ from typing import Any
 import torch
 from harness import machine
 from harness.job import Job, NotInTime, wait_for
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 
 from reknit.events import WorkerDiverged, WorkerRefused
 from reknit.worker.collective.redundant_computation import INTERVAL, due
 
 WITHIN = 200
-"""Steps in which a faulty worker must be named."""
-MOST = 0.01
-"""Share of the time that audits may take."""
+"""Number of steps within which the faulty worker must be identified."""
+MAX_OVERHEAD = 0.01
+"""Maximum fraction of the training time that redundant computation may take."""
 FILES = 600
 FAULTY = "n0-1"
 LATE = INTERVAL + 30
@@ -44,36 +45,39 @@ FAULTS: dict[str, tuple[str, ...]] = {
     "wrong product later": ("--fault=product", f"--from-step={LATE}"),
     "swapped files": ("--fault=files", f"--files={FILES}"),
 }
-PATIENCE = 150.0
+TIMEOUT = 150.0
 
 
-def write_samples(folder: Path) -> None:
-    """One file a sample."""
-    folder.mkdir()
-    draw = torch.Generator().manual_seed(3)
+def write_samples(directory: Path) -> None:
+    """Create a dataset directory with one file per sample."""
+    directory.mkdir()
+    generator_ = torch.Generator().manual_seed(3)
     for number in range(FILES):
-        sample = torch.randn(256, generator=draw), torch.randint(10, (), generator=draw)
-        torch.save(sample, folder / f"{number:05}.pt")
+        sample = torch.randn(256, generator=generator_), torch.randint(10, (), generator=generator_)
+        torch.save(sample, directory / f"{number:05}.pt")
 
 
 def find(fault: str) -> dict[str, Any]:
-    """Train with a faulty worker until one is named, and then some steps on.
+    """Train with one faulty worker, and report which worker the job identified and when.
 
     Raises:
-        NotInTime: nobody is.
+        NotInTime: If no worker is identified before the timeout.
     """
-    began = LATE if "later" in fault else 0
-    with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
-        folder = Path(path)
-        write_samples(folder / "samples")
-        args = [str(folder), *FAULTS[fault], f"--steps={began + WITHIN + INTERVAL}"]
-        job = Job(offspring, folder, "audited.py", args, workers=3)
+    fault_step = LATE if "later" in fault else 0
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
+        ProcessTracker() as offspring,
+    ):
+        directory = Path(path)
+        write_samples(directory / "samples")
+        args = [str(directory), *FAULTS[fault], f"--steps={fault_step + WITHIN + INTERVAL}"]
+        job = Job(offspring, directory, "audited.py", args, workers=3)
         job.start()
         with job.listening() as (_, log):
-            wait_for("a worker is named", lambda: log.of(WorkerRefused), PATIENCE)
-            code = job.wait(PATIENCE)
+            wait_for("the rejection of a worker", lambda: log.of(WorkerRefused), TIMEOUT)
+            code = job.wait(TIMEOUT)
             refused, diverged = log.of(WorkerRefused), log.of(WorkerDiverged)
-    steps = diverged[0].step - began if diverged else 0  # it was not let in
+    steps = diverged[0].step - fault_step if diverged else 0  # 0 if it was rejected at admission.
     return {
         "named": sorted({event.worker for event in refused}),
         "by": diverged[0].what if diverged else "terms",
@@ -85,21 +89,24 @@ def find(fault: str) -> dict[str, Any]:
 
 
 def cost(workers: int, slots: int, audits: int) -> dict[str, Any]:
-    """Train without a fault; returns the share of the time that audits took."""
+    """Train without a fault, and return the fraction of the time spent on redundant computation."""
     machine.wait_until_quiet(20.0)
-    with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
-        folder = Path(path)
-        args = [str(folder), f"--slots={workers * slots}", f"--steps={audits * INTERVAL + 20}"]
-        job = Job(offspring, folder, "audited.py", args, workers=workers)
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
+        ProcessTracker() as offspring,
+    ):
+        directory = Path(path)
+        args = [str(directory), f"--slots={workers * slots}", f"--steps={audits * INTERVAL + 20}"]
+        job = Job(offspring, directory, "audited.py", args, workers=workers)
         job.start()
-        job.wait(PATIENCE)
-        took = json.loads((folder / "took.json").read_text())
+        job.wait(TIMEOUT)
+        took = json.loads((directory / "took.json").read_text())
     return share(took)
 
 
 def share(took: Sequence[float]) -> dict[str, Any]:
-    """Return what audits cost, from the seconds of all steps."""
-    audited = range(INTERVAL, len(took), INTERVAL)  # the rare ones between them cost nothing in the long run
+    """Compute the overhead of redundant computation from the durations of all steps, in seconds."""
+    audited = range(INTERVAL, len(took), INTERVAL)  # The additional early checks are negligible in a long run.
     plain = statistics.median(seconds for step, seconds in enumerate(took) if step > 10 and not due(step))
     more = statistics.median(
         took[step] - statistics.median(took[step - 10 : step] + took[step + 1 : step + 11]) for step in audited
@@ -114,9 +121,11 @@ def share(took: Sequence[float]) -> dict[str, Any]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--json", action="store_true", help="print one JSON document, and nothing else on stdout")
-    parser.add_argument("--only", choices=[*FAULTS, "cost"], help="one part alone")
-    parser.add_argument("--audits", type=int, default=8, help="audited steps that the cost is measured on")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
+    parser.add_argument("--only", choices=[*FAULTS, "cost"], help="run only this part of the benchmark")
+    parser.add_argument(
+        "--audits", type=int, default=8, help="number of redundantly computed steps on which the overhead is measured"
+    )
     args = parser.parse_args()
     document: dict[str, Any] = {"machine": machine.describe(), "found": {}, "cost": {}}
     missed = []
@@ -132,10 +141,10 @@ def main() -> int:
             missed += [] if found["ok"] else [fault]
     for slots in (1, 4):
         if args.only in (None, "cost"):
-            print(f"cost with {slots} slots a worker …", file=sys.stderr, flush=True)
+            print(f"overhead with {slots} slots per worker …", file=sys.stderr, flush=True)
             document["cost"][str(slots)] = measured = cost(2, slots, args.audits)
             print(f"  {measured}", file=sys.stderr, flush=True)
-            missed += [f"cost with {slots} slots a worker"] if measured["share"] > MOST else []
+            missed += [f"overhead with {slots} slots per worker"] if measured["share"] > MAX_OVERHEAD else []
     document["missed"] = missed
     if args.json:
         print(json.dumps(document, indent=2))
@@ -145,7 +154,7 @@ def main() -> int:
                 f"{fault}: {', '.join(found.get('named', []))} after {found.get('steps')} steps: {found.get('reason')}"
             )
         for slots, measured in document["cost"].items():
-            print(f"{slots} slots a worker: {measured['share']:.2%} of the time")
+            print(f"{slots} slots per worker: {measured['share']:.2%} of the time")
     return 1 if missed else 0
 
 

@@ -1,17 +1,16 @@
-"""What a checkpoint costs the loop, and when it is on disk: `python bench/checkpoint.py --mb 400 --json`.
+"""Measures the training stall and latency of checkpoints: `python bench/checkpoint.py --mb 400 --json`.
 
-The same model with the same Adam trains in one process under reknit, and in a plain loop that saves with
-`torch.distributed.checkpoint.async_save`, with `torch.save` and with safetensors. They take turns, each in a fresh
-process, and only what the loop sees counts:
+The same model and Adam optimizer train in one process under reknit, and in plain loops that save with
+`torch.distributed.checkpoint.async_save` (DCP), `torch.save` and safetensors. Each system runs in a new process.
 
-    stall_ms     by how much the steps after a save took longer than the others, all together
-    durable_ms   from the end of the step whose state it is until all of it is on disk, and counts as a checkpoint
-    restore_s    from files that are not in the kernel's memory into the model
-    overhead_pct what a checkpoint every 10 steps takes of the throughput of the transformer of `throughput.py`, where
-                 a core is left to write it: with two workers, on two cores with one. `overhead_by_workers` has both,
-                 and what the host of a virtual machine took of the cores meanwhile, for its disk say (`steal_pct`)
+    stall_ms       Total extra time of the steps after a save.
+    durable_ms     Time from the end of the saved step until the checkpoint is complete on disk.
+    restore_s      Time to load the model from files that are not in the page cache.
+    overhead_pct   Throughput lost to a checkpoint every 10 steps, for the transformer of `throughput.py`, with a
+                   core left free for writing (two workers, or one on a 2-core machine). `overhead_by_workers`
+                   has both cases, and the CPU time that the hypervisor took (`steal_pct`).
 
-Medians over all saves of all rounds.
+All values are medians over all saves of all rounds.
 """
 
 from __future__ import annotations
@@ -31,95 +30,110 @@ from typing import Any
 import psutil
 from harness import machine
 from harness.job import NAME, SCRIPTS, Job, NotInTime, wait_for
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 
 from reknit.events import CheckpointCommitted
 
 SYSTEMS = ("reknit", "dcp", "torch_save", "safetensors")
 STALL, DURABLE, OVERHEAD = 0.5, 0.75, 3.0
-"""Bars: of DCP's stall, of its time until all is on disk, and percent of the throughput."""
+"""Targets: the maximum stall and time to durability relative to DCP, and the maximum throughput loss in percent."""
 WINDOW = 10
-"""Steps after a save in which all that it costs is seen; the others until the next one are without."""
+"""Number of steps after a save that can be slowed down by it. The remaining steps are the baseline."""
 WITHIN = 400.0
 Turn = dict[str, list[float]]
 
 
-def cost(ended: Sequence[float], saves: Sequence[int], window: int, calm: int) -> tuple[float, float]:
-    """Return the seconds by which the steps after a save take longer, all together, and those of a step without one.
+def cost(ended: Sequence[float], saves: Sequence[int], window: int, baseline_steps: int) -> tuple[float, float]:
+    """Return the total extra seconds of the steps after a save, and the duration of a normal step.
 
-    A machine's speed wanders by more than is to be measured, and now and then a step is computed twice to check it. So
-    each save is compared with the steps around it, and of the first, second, … step after a save the median counts.
+    The machine's speed drifts by more than the effect being measured, and some steps include redundant computation.
+    Each save is therefore compared with the steps around it, using the median at each offset after a save.
 
     Args:
-        ended: when each step ended.
-        saves: after how many steps the state was saved.
-        window: steps after a save in which it may cost something.
-        calm: steps from there to the next save.
+        ended: The end time of each step.
+        saves: The step counts at which the state was saved.
+        window: The number of steps after a save that it can slow down.
+        baseline_steps: The number of steps between the end of the window and the next save.
     """
     took = [math.nan, *(later - earlier for earlier, later in itertools.pairwise(ended))]
-    usual = {at: statistics.median(took[at - calm : at] + took[at + window : at + window + calm]) for at in saves}
+    usual = {
+        at: statistics.median(took[at - baseline_steps : at] + took[at + window : at + window + baseline_steps])
+        for at in saves
+    }
     longer = sum(statistics.median(took[at + later] - usual[at] for at in saves) for later in range(window))
     return longer, statistics.median(usual.values())
 
 
-def train(system: str, folder: Path, offspring: Offspring, args: Sequence[str], workers: int) -> dict[str, Any]:
-    """Let one system train to its end: when each step ended, and when each save was durable."""
-    log = folder / "printed.log"
+def train(system: str, directory: Path, offspring: ProcessTracker, args: Sequence[str], workers: int) -> dict[str, Any]:
+    """Train one system to completion. Returns the end time of each step and the time each save became durable."""
+    log = directory / "printed.log"
     durable: dict[int, float] = {}
     if system == "reknit":
         flags = ["--checkpoint-every-steps", args[args.index("--every") + 1], "--keep", "2"]
-        job = Job(offspring, folder, "saving.py", [str(folder), *args], workers=workers, flags=flags)
+        job = Job(offspring, directory, "saving.py", [str(directory), *args], workers=workers, flags=flags)
         job.start()
-        with job.listening() as (_, heard):
-            wait_for("the end of the training", lambda: len([*folder.glob("*.ended")]) == workers, WITHIN, every=0.1)
-            durable = {r.event.step: r.time for r in heard.received if isinstance(r.event, CheckpointCommitted)}
+        with job.listening() as (_, event_log):
+            wait_for("the end of the training", lambda: len([*directory.glob("*.ended")]) == workers, WITHIN, every=0.1)
+            durable = {r.event.step: r.time for r in event_log.received if isinstance(r.event, CheckpointCommitted)}
         job.wait(WITHIN)
     else:
         process = offspring.start(
-            [sys.executable, str(SCRIPTS / "saving.py"), str(folder), *args], tag=system, log=log, env={}, cwd=folder
+            [sys.executable, str(SCRIPTS / "saving.py"), str(directory), *args],
+            tag=system,
+            log=log,
+            env={},
+            cwd=directory,
         )
         wait_for("the end of the training", lambda: process.poll() is not None, WITHIN, every=0.1)
     try:
-        told = json.loads(next(folder.glob("*.ended")).read_text())
+        timings = json.loads(next(directory.glob("*.ended")).read_text())
     except StopIteration:
         raise NotInTime(f"{system} did not train: {log.read_text(errors='replace')[-2000:]}") from None
-    return {"durable": durable} | told
+    return {"durable": durable} | timings
 
 
 def turn(system: str, mb: int, saves: int) -> Turn:
-    """Let one system save some times, then load the last one."""
+    """Measure one system: train with several saves, and then restore the last checkpoint."""
     machine.wait_until_quiet(5.0)
     every = WINDOW + 4
-    with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
-        folder = Path(path)
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
+        ProcessTracker() as offspring,
+    ):
+        directory = Path(path)
         args = ["--system", system, "--mb", str(mb), "--every", str(every), "--steps", str(every * (saves + 1))]
-        told = train(system, folder, offspring, args, 1)
-        durable = {int(step): at for step, at in told["durable"].items() if int(step) < every * (saves + 1)}
-        files = sorted((folder / "jobs" / NAME / "checkpoints" / NAME).glob("step-*")) or sorted(folder.glob("saved-*"))
-        command = [sys.executable, str(SCRIPTS / "saving.py"), str(folder), *args[:4], "--restore", str(files[-1])]
-        process = offspring.start(command, tag="restore", log=folder / "printed.log", env={}, cwd=folder)
-        wait_for("the state", lambda: process.poll() is not None, WITHIN, every=0.05)
+        timings = train(system, directory, offspring, args, 1)
+        durable = {int(step): at for step, at in timings["durable"].items() if int(step) < every * (saves + 1)}
+        files = sorted((directory / "jobs" / NAME / "checkpoints" / NAME).glob("step-*")) or sorted(
+            directory.glob("saved-*")
+        )
+        command = [sys.executable, str(SCRIPTS / "saving.py"), str(directory), *args[:4], "--restore", str(files[-1])]
+        process = offspring.start(command, tag="restore", log=directory / "printed.log", env={}, cwd=directory)
+        wait_for("the restore", lambda: process.poll() is not None, WITHIN, every=0.05)
         return {
-            "stall_ms": [1e3 * cost(told["ended"], [*durable], WINDOW, every - WINDOW)[0]],
-            "durable_ms": [1e3 * (at - told["ended"][step - 1]) for step, at in durable.items()],
-            "restore_s": [float((folder / "restored").read_text())],
+            "stall_ms": [1e3 * cost(timings["ended"], [*durable], WINDOW, every - WINDOW)[0]],
+            "durable_ms": [1e3 * (at - timings["ended"][step - 1]) for step, at in durable.items()],
+            "restore_s": [float((directory / "restored").read_text())],
         }
 
 
 def overhead(workers: int, saves: int) -> dict[str, Any]:
-    """Train the transformer with a checkpoint every `WINDOW` steps, and say what that takes.
+    """Measure the throughput that the transformer loses to a checkpoint every `WINDOW` steps.
 
     Raises:
-        NotInTime: the disk is too slow for steps without any writing to be left between two checkpoints.
+        NotInTime: If the disk is so slow that no undisturbed steps remain between checkpoints.
     """
     steps = WINDOW * (saves + 2)
     args = ["--system", "reknit", "--every", str(WINDOW), "--steps", str(steps), "--slots", str(workers)]
-    with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
+        ProcessTracker() as offspring,
+    ):
         stolen = psutil.cpu_times().steal
-        told = train("reknit", Path(path), offspring, args, workers)
+        timings = train("reknit", Path(path), offspring, args, workers)
         stolen = psutil.cpu_times().steal - stolen
-    ended = told["ended"]
-    durable = {step: at for step, at in told["durable"].items() if WINDOW < step <= steps - WINDOW}
+    ended = timings["ended"]
+    durable = {step: at for step, at in timings["durable"].items() if WINDOW < step <= steps - WINDOW}
     if 2 * sum(at < ended[step - 1 + WINDOW // 2] for step, at in durable.items()) <= saves:
         raise NotInTime(f"most checkpoints were not on disk within {WINDOW // 2} steps")
     longer, usual = cost(ended, [*durable], WINDOW // 2, WINDOW // 2)
@@ -131,26 +145,28 @@ def overhead(workers: int, saves: int) -> dict[str, Any]:
 
 
 def misses(found: Mapping[str, Any]) -> list[str]:
-    """Say which bars are missed."""
+    """Return a message for each target that the results miss."""
     ours, theirs = found["reknit"], found["dcp"]
     missed = [
-        f"{name}: {ours[name]} with reknit, {theirs[name]} with DCP: more than {bar} of it"
-        for name, bar in (("stall_ms", STALL), ("durable_ms", DURABLE))
-        if not ours[name] <= bar * theirs[name]
+        f"{name}: {ours[name]} with reknit and {theirs[name]} with DCP; the ratio must be at most {limit}"
+        for name, limit in (("stall_ms", STALL), ("durable_ms", DURABLE))
+        if not ours[name] <= limit * theirs[name]
     ]
     if not found["overhead_pct"] <= OVERHEAD:
-        missed.append(f"a checkpoint every {WINDOW} steps takes {found['overhead_pct']} %, bar {OVERHEAD} %")
+        missed.append(f"a checkpoint every {WINDOW} steps costs {found['overhead_pct']}%; the limit is {OVERHEAD}%")
     return missed
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
-        description=(__doc__ or "").splitlines()[0], epilog="Exit status 1 if a bar is missed."
+        description=(__doc__ or "").splitlines()[0], epilog="The exit status is 1 if a target is missed."
     )
-    parser.add_argument("--mb", type=int, default=400, help="size of the state")
-    parser.add_argument("--saves", type=int, default=10, help="in each turn; with fewer the stall is mostly noise")
+    parser.add_argument("--mb", type=int, default=400, help="size of the training state in MB")
+    parser.add_argument(
+        "--saves", type=int, default=10, help="saves per run; with fewer than the default, the stall is mostly noise"
+    )
     parser.add_argument("--rounds", type=int, default=1)
-    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     measured: dict[str, Turn] = {system: defaultdict(list) for system in SYSTEMS}
     for number in range(args.rounds):
@@ -159,8 +175,8 @@ def main() -> int:
                 measured[system][name] += values
             print(f"{system}: {dict(measured[system])}", file=sys.stderr, flush=True)
     found: dict[str, Any] = {
-        system: {name: round(statistics.median(values), 2) for name, values in one.items()}
-        for system, one in measured.items()
+        system: {name: round(statistics.median(values), 2) for name, values in samples.items()}
+        for system, samples in measured.items()
     }
     lost = {workers: overhead(workers, args.saves) for workers in (1, 2)}
     found |= {"overhead_pct": lost[2 if machine.cores() > 2 else 1]["pct"], "overhead_by_workers": lost}

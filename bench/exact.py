@@ -1,16 +1,18 @@
-"""The same bits whatever happens: `python bench/exact.py --json`.
+"""Checks that the final weights are bitwise identical under any failures: `python bench/exact.py --json`.
 
-One small model (dropout, batch norm, Adam, an uneven last batch) is trained under different histories with the real
-system: the written ones (other numbers of workers, kills, freezes, joins, scaling, a killed broker, all workers killed)
-and some drawn from seeds. Every worker that reaches the end writes the sha256 of its model and optimizer state; all of
-all histories must be equal. The job's own log must show that a history contained what it is named after, that every
-member of the last world came to the end, and, by the ledger, that each sample was used once an epoch.
+A small model (dropout, batch norm, Adam, a short last batch) is trained under different fault scenarios, called
+histories. Some are predefined: different worker counts, kills, freezes, joins, scaling, a killed broker, and all
+workers killed. Others are generated from seeds. Every worker that finishes writes the SHA-256 of its model and
+optimizer state, and all hashes must be equal.
 
-    python bench/exact.py --random 30 --seed 100       # seeds 100 to 129
-    python bench/exact.py --only none --random 1 --seed 117    # seed 117 again: the same acts
-    python bench/exact.py --noise                      # the gradients' noise says how large the batch is
+The job's event log must also show that the intended faults occurred, that all final members finished, and that each
+sample was used exactly once per epoch.
 
-Exit status 1 if hashes differ or something did not happen.
+    python bench/exact.py --random 30 --seed 100               # Seeds 100 to 129.
+    python bench/exact.py --only none --random 1 --seed 117    # Repeat the faults of seed 117.
+    python bench/exact.py --noise                              # Adapt the batch size to the gradient noise.
+
+The exit status is 1 if the hashes differ or an intended fault did not occur.
 """
 
 from __future__ import annotations
@@ -31,23 +33,23 @@ from typing import Any
 from harness import machine, random_history
 from harness.histories import EPOCHS, HISTORIES, NOISE, QUICK, STEPS, History
 from harness.job import SCRIPTS, Job, NotInTime, wait_for
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 from harness.stage import WITHIN, DidNotHappen, Stage
 
 from reknit.events import JobFinished, StepsCommitted, WorldChanged
 from reknit.ledger.exactly_once import verify
 
 RANDOM = 3
-"""Histories drawn from seeds, by default."""
+"""Default number of randomly generated fault scenarios."""
 
 
 @dataclass
 class Outcome:
-    """One history and what came of it."""
+    """The result of running one fault scenario."""
 
     name: str
     hashes: dict[str, str] = field(default_factory=dict)
-    """Worker and pid -> sha256 of its final state."""
+    """SHA-256 of the final state, by worker ID and PID."""
     happened: list[str] = field(default_factory=list)
     problem: str = ""
     tries: int = 1
@@ -55,26 +57,31 @@ class Outcome:
 
     @property
     def distinct(self) -> set[str]:
-        """The hashes without repetition."""
+        """The set of distinct final hashes."""
         return set(self.hashes.values())
 
 
 def play(history: History, seed: int | None = None) -> Outcome:
-    """Run one history; again if its event fell into the wrong moment."""
+    """Run one fault scenario, and retry it if its fault did not occur at the intended moment."""
     outcome = Outcome(history.name)
     for attempt in range(history.tries):
         outcome = Outcome(history.name, tries=attempt + 1, seed=seed)
-        with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
-            folder = Path(path)
+        with (
+            tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
+            ProcessTracker() as offspring,
+        ):
+            directory = Path(path)
             try:
-                _alone(history, folder) if history.workers == 0 else _together(history, offspring, folder, outcome)
+                _run_without_launcher(history, directory) if history.workers == 0 else _run_with_launcher(
+                    history, offspring, directory, outcome
+                )
             except DidNotHappen as error:
                 outcome.problem = str(error)
             except NotInTime as error:
-                printed = folder / "home" / "printed.log"
+                printed = directory / "home" / "printed.log"
                 tail = printed.read_text(errors="replace")[-1500:] if printed.exists() else ""
-                outcome.problem = f"{error}; printed at last: {tail}"
-            outcome.hashes |= finals(folder)
+                outcome.problem = f"{error}; last output: {tail}"
+            outcome.hashes |= finals(directory)
         if not outcome.hashes:
             outcome.problem = outcome.problem or "no worker reached the end"
         if not outcome.problem:
@@ -82,21 +89,21 @@ def play(history: History, seed: int | None = None) -> Outcome:
     return outcome
 
 
-def finals(folder: Path) -> dict[str, str]:
-    """Return the final hashes that were written, by worker and pid."""
-    written = [json.loads(file.read_text()) for file in sorted(folder.glob("*.final"))]
+def finals(directory: Path) -> dict[str, str]:
+    """Return the hashes of the final state that the workers wrote, by worker ID and PID."""
+    written = [json.loads(file.read_text()) for file in sorted(directory.glob("*.final"))]
     return {f"{final['worker']}/{final['pid']}": final["sha256"] for final in written}
 
 
-def _alone(history: History, folder: Path) -> None:
-    command = [sys.executable, str(SCRIPTS / "exact_net.py"), str(folder), "--epochs", str(EPOCHS), *history.args]
+def _run_without_launcher(history: History, directory: Path) -> None:
+    command = [sys.executable, str(SCRIPTS / "exact_net.py"), str(directory), "--epochs", str(EPOCHS), *history.args]
     subprocess.run(command, check=True, timeout=WITHIN, env={**os.environ, "OMP_NUM_THREADS": "1"})
 
 
-def _together(history: History, offspring: Offspring, folder: Path, outcome: Outcome) -> None:
-    home = folder / "home"
+def _run_with_launcher(history: History, offspring: ProcessTracker, directory: Path, outcome: Outcome) -> None:
+    home = directory / "home"
     home.mkdir()
-    args = [str(folder), "--epochs", str(EPOCHS), *history.args]
+    args = [str(directory), "--epochs", str(EPOCHS), *history.args]
     if history.plot is not None:
         args += ["--pace", str(history.pace)]
     if history.die:
@@ -107,7 +114,7 @@ def _together(history: History, offspring: Offspring, folder: Path, outcome: Out
         stage = Stage(bus, log, outcome.happened, job)
         if history.plot is not None:
             history.plot(stage)
-        (folder / "go").touch()
+        (directory / "go").touch()
         wait_for("the end of the run", lambda: log.of(JobFinished), WITHIN)
         code = job.wait(30.0)
         end = log.of(JobFinished)[-1]
@@ -117,33 +124,33 @@ def _together(history: History, offspring: Offspring, folder: Path, outcome: Out
             history.proof(stage)
         running = [world for world in log.of(WorldChanged) if world.status == "running"]
         last = {f"{m.worker}/{m.pid}" for m in running[-1].members}
-        if missing := last - set(finals(folder)):
-            raise DidNotHappen(f"{', '.join(sorted(missing))} of the last world did not come to the end")
+        if missing := last - set(finals(directory)):
+            raise DidNotHappen(f"final members {', '.join(sorted(missing))} did not finish")
         ledger = verify(log.received)
         if not ledger.ok:
-            raise DidNotHappen(f"the ledger says: {ledger.text()}")
+            raise DidNotHappen(f"the sample ledger is inconsistent: {ledger.text()}")
         if "--noise" in history.args:
             outcome.happened.append(_grown(log.of(StepsCommitted)))
         generations = len({e.generation for e in log.of(StepsCommitted)})
         outcome.happened.append(
-            f"steps committed in {generations} worlds; {ledger.samples} samples, each once an epoch"
+            f"steps committed in {generations} generations; {ledger.samples} samples, each used once per epoch"
         )
 
 
 def _grown(records: Sequence[StepsCommitted]) -> str:
-    """How many rounds of slots the optimizer's steps took, from the ledger; refuses a run in which all took one."""
+    """Summarize the accumulation rounds per optimizer step. Raises `DidNotHappen` if the batch size never grew."""
     inner = {step for record in records for step in record.accumulated}
     ends = [step for step in range(EPOCHS * STEPS) if step not in inner]
     most = max(end - before for before, end in itertools.pairwise([-1, *ends]))
     if most == 1:
         raise DidNotHappen("the batch never grew")
-    return f"{len(ends)} steps of the optimizer, of 1 to {most} rounds"
+    return f"{len(ends)} optimizer steps of 1 to {most} accumulation rounds"
 
 
 def document(outcomes: Sequence[Outcome]) -> dict[str, Any]:
-    """Return what is printed."""
+    """Combine the outcomes of all fault scenarios into the JSON report."""
     distinct = set().union(*(outcome.distinct for outcome in outcomes)) if outcomes else set()
-    usual = max(distinct, key=lambda one: sum(one in outcome.distinct for outcome in outcomes), default="")
+    usual = max(distinct, key=lambda digest: sum(digest in outcome.distinct for outcome in outcomes), default="")
     return {
         "histories": len(outcomes),
         "distinct_hashes": len(distinct),
@@ -165,43 +172,51 @@ def document(outcomes: Sequence[Outcome]) -> dict[str, Any]:
 
 
 def measured(written: Sequence[History], seeds: Sequence[int], args: tuple[str, ...] = ()) -> dict[str, Any]:
-    """Run the histories and return the document."""
+    """Run the predefined and the random fault scenarios, and return the JSON report."""
     chosen = [(history, None) for history in written] + [(random_history.history(seed), seed) for seed in seeds]
     outcomes = []
     for history, seed in chosen:
         outcome = play(dataclasses.replace(history, args=args), seed)
-        said = f"{history.name}: {' != '.join(sorted(h[:16] for h in outcome.distinct))} {'; '.join(outcome.happened)}"
-        print(said, f"PROBLEM: {outcome.problem}" if outcome.problem else "", file=sys.stderr, flush=True)
+        report = (
+            f"{history.name}: {' != '.join(sorted(h[:16] for h in outcome.distinct))} {'; '.join(outcome.happened)}"
+        )
+        print(report, f"PROBLEM: {outcome.problem}" if outcome.problem else "", file=sys.stderr, flush=True)
         outcomes.append(outcome)
     return document(outcomes)
 
 
 def misses(found: dict[str, Any]) -> list[str]:
-    """Say what speaks against the promise."""
-    said = [f"did not happen as meant: {name}" for name in found["not_contained"]]
+    """Return a message for each scenario that did not run as intended, and one if the final hashes differ."""
+    report = [f"the scenario did not run as intended: {name}" for name in found["not_contained"]]
     if found["distinct_hashes"] != 1:
-        said.append(f"{found['distinct_hashes']} distinct hashes")
-    return said
+        report.append(f"{found['distinct_hashes']} distinct hashes")
+    return report
 
 
 def replay(seed: int) -> str:
-    """The command that plays a seed again, against a calm run."""
+    """Return the command that repeats the scenario of a seed and compares it with a failure-free run."""
     return f"python bench/exact.py --only alone --random 1 --seed {seed}"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog="Exit status 1 if there is more than one hash, or a history did not contain what it is named after.",
+        epilog="The exit status is 1 if the final hashes differ, or if an intended fault did not occur.",
     )
-    parser.add_argument("--quick", action="store_true", help="four written histories only, and one drawn")
     parser.add_argument(
-        "--only", metavar="TEXT", help="only written histories with this text in their name; none: none"
+        "--quick", action="store_true", help="run only four predefined scenarios and one random scenario"
     )
-    parser.add_argument("--random", type=int, metavar="N", help=f"histories drawn from seeds; {RANDOM} by default")
-    parser.add_argument("--seed", type=int, default=0, help="the first seed")
-    parser.add_argument("--noise", action="store_true", help="the batch grows as the gradients say; six histories")
-    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    parser.add_argument(
+        "--only",
+        metavar="TEXT",
+        help="run only the predefined scenarios whose name contains TEXT; 'none' selects none of them",
+    )
+    parser.add_argument("--random", type=int, metavar="N", help=f"number of random fault scenarios (default: {RANDOM})")
+    parser.add_argument("--seed", type=int, default=0, help="seed of the first random scenario")
+    parser.add_argument(
+        "--noise", action="store_true", help="run six scenarios in which the batch size adapts to the gradient noise"
+    )
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     chosen = QUICK if args.quick else NOISE if args.noise else range(len(HISTORIES))
     written = [HISTORIES[i] for i in chosen]
@@ -217,7 +232,7 @@ def main() -> int:
     for miss in misses(found):
         print(f"missed: {miss}", file=sys.stderr)
     for seed in found["failing_seeds"]:
-        print(f"seed {seed} failed; again: {replay(seed)}", file=sys.stderr)
+        print(f"seed {seed} failed; to reproduce: {replay(seed)}", file=sys.stderr)
     return 1 if misses(found) else 0
 
 

@@ -1,15 +1,15 @@
-"""What a thousand workers cost who are only there: `python bench/heartbeats.py --workers 1000 --json`.
+"""Measures the control plane's load with 1,000 workers: `python bench/heartbeats.py --workers 1000 --json`.
 
-Real broker, real services, a real job, and simulated workers and agents (crowd.py): each has a connection of its
-own, is registered, listens to what real ones listen to and beats as often as they do. Two things are measured:
+The broker, the services and the job are real; the workers and agents are simulated (see harness/crowd.py). Each has its
+own connection, registers, subscribes to the same subjects as a real one, and sends heartbeats at the same rate.
 
-    cpu            share of one core that the broker and each service use while nothing happens, and their memory
-    delivered_ms   one worker's exit is published: until the world without it has come to each of the others. All
-                   arrivals of all events together: with 20 events of 1,000 workers the p99 is over 20,000 arrivals
-    first_ms       the part of it until the first of them has it: storing, decision, storing, and the way to the first
+    cpu            The fraction of a core that the broker and each service use while no membership changes.
+    delivered_ms   Time from publishing a worker's exit until each other member receives the new membership.
+                   With 20 exits and 1,000 workers, the p99 is computed over 20,000 deliveries.
+    first_ms       Time until the first member receives the new membership.
 
-What a receiver does with a world is not in it, as on a thousand hosts it would be done at the same time; `decode_ms`
-says what it takes to decode one.
+These times exclude the receiver's processing, which would run in parallel on real hosts. `decode_ms` is the time to
+decode one membership.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from typing import Any
 
 import psutil
 from harness import machine
-from harness.crowd import BEAT, WITHIN, Crowd
+from harness.crowd import BEAT, WITHIN, SimulatedMembers
 from harness.figures import median_and_max, quantiles
 from harness.job import NAME, Job, Log, wait_for
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
@@ -53,26 +53,26 @@ from reknit.runtime import msgpack_codec
 
 RUN = "r1"
 SLOTS = 8000
-A_NODE = 8
-"""Workers of one agent."""
-BAR_MS = 100.0
+WORKERS_PER_NODE = 8
+"""Number of workers per simulated node."""
+MAX_DELIVERY_MS = 100.0
 STEPS = 20
-"""Steps that are said to be committed between two events."""
-CALM = 3.0
-"""Seconds from the first world until processor time is taken."""
+"""Number of steps that are reported as committed between two worker exits."""
+SETTLE_SECONDS = 3.0
+"""Seconds between the first membership and the start of the CPU measurement."""
 PAUSE = 1.0
-"""Seconds between two events."""
+"""Seconds between two worker exits."""
 
 
 @dataclass(frozen=True)
 class Event:
-    """One exit and the world that followed; milliseconds from its publication.
+    """The measurements of one worker exit and the resulting membership change, in milliseconds after the exit.
 
     Attributes:
-        stages_ms: until the exit was on the log, the world was decided, and it was on the log (wall times).
-        arrivals: workers and agents that got the world.
-        load_1m: load of the machine right before.
-        others: share of the machine that others used meanwhile.
+        stages_ms: Times at which the exit was stored, the membership was published, and it was stored.
+        arrivals: The number of workers and agents that received the membership.
+        load_1m: The machine's load average just before the exit.
+        others: The fraction of CPU time that other processes used during the change.
     """
 
     victim: str
@@ -87,35 +87,35 @@ class Event:
 
 
 @dataclass(frozen=True)
-class Town:
-    """A job of simulated workers, as its benchmark sees it."""
+class SimulatedJob:
+    """A job with a real control plane and simulated workers."""
 
     bus: BusThread
     log: Log
-    crowd: Crowd
-    offspring: Offspring
+    crowd: SimulatedMembers
+    offspring: ProcessTracker
 
     @property
     def world(self) -> WorldChanged:
-        """The newest world."""
+        """The job's latest membership."""
         return self.log.of(WorldChanged)[-1]
 
 
 def nodes_of(workers: int) -> dict[str, list[str]]:
-    """Node -> its workers."""
-    names = [(f"n{i // A_NODE}", f"n{i // A_NODE}-{i % A_NODE}") for i in range(workers)]
+    """Return the worker IDs of each simulated node."""
+    names = [(f"n{i // WORKERS_PER_NODE}", f"n{i // WORKERS_PER_NODE}-{i % WORKERS_PER_NODE}") for i in range(workers)]
     return {node: [name for _, name in group] for node, group in itertools.groupby(names, key=lambda pair: pair[0])}
 
 
-def enter(bus: BusThread, nodes: dict[str, list[str]], ids: dict[str, int], listener: int) -> None:
-    """Submit the job and register all."""
+def register_all(bus: BusThread, nodes: dict[str, list[str]], ids: dict[str, int], listener: int) -> None:
+    """Submit the job, and register all simulated agents and workers."""
     workers = [name for names in nodes.values() for name in names]
     spec = JobSubmitted(
         run=RUN,
         script="train.py",
         min_nodes=1,
         max_nodes=len(nodes),
-        nproc_per_node=A_NODE,
+        nproc_per_node=WORKERS_PER_NODE,
         max_restarts=1_000_000,
         last_call=WITHIN,
         gossip="train",
@@ -149,13 +149,13 @@ def enter(bus: BusThread, nodes: dict[str, list[str]], ids: dict[str, int], list
         )
         bus.post(NAME, registered)
     if not bus.call(lambda b: b.flush(WITHIN), timeout=WITHIN):
-        raise TimeoutError(f"not all are registered within {WITHIN:g} s")
+        raise TimeoutError(f"failed to register all workers within {WITHIN:g} s")
 
 
 @contextlib.contextmanager
 def listener() -> Iterator[int]:
-    """Accept connections on every address of the loopback, since workers are dialled; gives the port."""
-    with socket.create_server(("0.0.0.0", 0), backlog=1024) as server:  # noqa: S104 - the machine's loopback is 127/8
+    """Accept TCP probes of the simulated workers on all loopback addresses, and yield the port."""
+    with socket.create_server(("0.0.0.0", 0), backlog=1024) as server:  # noqa: S104 - Workers use many 127/8 addresses.
         server.settimeout(0.2)
         ended = threading.Event()
 
@@ -173,117 +173,119 @@ def listener() -> Iterator[int]:
             thread.join()
 
 
-def exits(town: Town, victims: Sequence[str]) -> tuple[list[Event], list[float]]:
-    """Let one worker after the other end and see the world without it come to all.
+def exits(cluster: SimulatedJob, victims: Sequence[str]) -> tuple[list[Event], list[float]]:
+    """Make the workers exit one after another, and measure the delivery of each membership change.
 
     Returns:
-        The events, and the milliseconds of all arrivals.
+        The measurements of each exit, and the latency of every delivery in milliseconds.
 
     Raises:
-        RuntimeError: another world came.
+        RuntimeError: If an unexpected membership change occurs.
     """
     found: list[Event] = []
     arrivals: list[float] = []
     for number, victim in enumerate(victims, 1):
-        world, seq = town.world, town.log.places(WorldChanged)[-1]
-        commit(town, number)
+        world, seq = cluster.world, cluster.log.places(WorldChanged)[-1]
+        commit(cluster, number)
         time.sleep(PAUSE)
-        load, busy = machine.load(), machine.Busy.now(town.offspring)
+        load, busy = machine.load(), machine.Busy.now(cluster.offspring)
         pid = next(member.pid for member in world.members if member.worker == victim)
         node = victim.rpartition("-")[0]
         ended = WorkerExited(worker=victim, incarnation=1, node=node, pid=pid, code=-9, signal="SIGKILL")
-        town.crowd.tell({"end": victim})
-        began, wall = time.monotonic(), time.time()
-        town.bus.publish(NAME, ended)
-        took = [1e3 * (moment - began) for moment in town.crowd.arrivals(seq)]
-        others = round(machine.Busy.now(town.offspring).others_since(busy), 2)
+        cluster.crowd.send({"end": victim})
+        start_time, wall = time.monotonic(), time.time()
+        cluster.bus.publish(NAME, ended)
+        took = [1e3 * (moment - start_time) for moment in cluster.crowd.arrivals(seq)]
+        others = round(machine.Busy.now(cluster.offspring).others_since(busy), 2)
         p50, p99 = quantiles(took, (0.5, 0.99))
-        wait_for("the world", lambda before=world: town.world.generation > before.generation, WITHIN)
-        stages = stages_ms(town.log, wall)
+        wait_for("the membership change", lambda before=world: cluster.world.generation > before.generation, WITHIN)
+        stages = stages_ms(cluster.log, wall)
         found.append(Event(victim, stages, round(min(took), 1), p50, p99, round(max(took), 1), len(took), load, others))
         print(found[-1], file=sys.stderr, flush=True)
         arrivals += took
-        if town.world.generation != world.generation + 1 or town.world.removed != (victim,):
-            raise RuntimeError(f"{victim} ended, and {town.world.removed} left the world: {town.world.reason}")
-        town.crowd.tell({"generation": town.world.generation})
+        if cluster.world.generation != world.generation + 1 or cluster.world.removed != (victim,):
+            raise RuntimeError(f"{victim} exited, but {cluster.world.removed} were removed: {cluster.world.reason}")
+        cluster.crowd.send({"generation": cluster.world.generation})
     return found, arrivals
 
 
-def stages_ms(log: Log, began: float) -> tuple[float, float, float]:
-    """Return when the newest exit was stored, and the newest world published and stored, in ms from a wall time."""
+def stages_ms(log: Log, start_time: float) -> tuple[float, float, float]:
+    """Return the milliseconds until the latest exit was stored, and until its membership was published and stored."""
     ended = next(r for r in reversed(log.received) if isinstance(r.event, WorkerExited))
     world = next(r for r in reversed(log.received) if isinstance(r.event, WorldChanged))
-    exit_, said, stored = (round(1e3 * (at - began), 1) for at in (ended.stored, world.time, world.stored))
-    return exit_, said, stored
+    exit_, published, stored = (round(1e3 * (at - start_time), 1) for at in (ended.stored, world.time, world.stored))
+    return exit_, published, stored
 
 
-def commit(town: Town, number: int) -> None:
-    """Say that the next steps were committed, by the first worker of the world."""
-    ranges = (Range(worker=town.world.members[0].worker, first=0, end=SLOTS),)
+def commit(cluster: SimulatedJob, number: int) -> None:
+    """Publish, on behalf of the first member, that the next steps were committed."""
+    ranges = (Range(worker=cluster.world.members[0].worker, first=0, end=SLOTS),)
     first = number * STEPS
     event = StepsCommitted(
-        run=RUN, first=first, last=first + STEPS - 1, generation=town.world.generation, ranges=ranges, slots=SLOTS
+        run=RUN, first=first, last=first + STEPS - 1, generation=cluster.world.generation, ranges=ranges, slots=SLOTS
     )
-    town.bus.publish(NAME, event)
+    cluster.bus.publish(NAME, event)
 
 
 def decode_ms(world: WorldChanged) -> float:
-    """Return what it takes to decode a world, the shortest of some times."""
+    """Return the milliseconds needed to decode a membership event, as the best of 20 runs."""
     data = msgpack_codec.encode(world)
     took = []
     for _ in range(20):
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         msgpack_codec.decode(data, AREAS["world"])
-        took.append(time.perf_counter() - began)
+        took.append(time.perf_counter() - start_time)
     return round(1e3 * min(took), 2)
 
 
-def measured(workers: int, events: int, seconds: float, many: int, keep: Path | None = None) -> dict[str, Any]:
-    """Measure and return the document that is printed.
+def measured(workers: int, events: int, seconds: float, processes: int, keep: Path | None = None) -> dict[str, Any]:
+    """Run the benchmark and return its JSON report.
 
     Args:
-        workers: how many.
-        events: workers that end.
-        seconds: over which processor time is taken.
-        many: processes that the workers share.
-        keep: keep the job's folder here.
+        workers: The number of simulated workers.
+        events: The number of workers that exit.
+        seconds: The duration of the CPU measurement.
+        processes: The number of processes that host the simulated workers.
+        keep: If given, the directory in which the job's state is kept.
     """
     nodes = nodes_of(workers)
     document: dict[str, Any] = {"workers": workers, "agents": len(nodes), "machine": machine.describe()}
     with (
         tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-        Offspring() as offspring,
+        ProcessTracker() as offspring,
         listener() as port,
     ):
-        folder = keep or Path(path)
-        folder.mkdir(parents=True, exist_ok=True)
-        job = Job(offspring, folder, "steps_tiny.py")
+        directory = keep or Path(path)
+        directory.mkdir(parents=True, exist_ok=True)
+        job = Job(offspring, directory, "steps_tiny.py")
         job.start_plane()
         with job.listening() as (bus, log):
             endpoint = job.endpoint()
             assert endpoint is not None
-            crowd = Crowd(offspring, folder, endpoint, nodes, many)
+            crowd = SimulatedMembers(offspring, directory, endpoint, nodes, processes)
             ids = crowd.connected()
-            began = time.monotonic()
-            enter(bus, nodes, ids, port)
-            document["formation_s"] = round(max(crowd.arrivals(0)) - began, 2)
-            town = Town(bus, log, crowd, offspring)
-            wait_for("the first world", lambda: log.of(WorldChanged), WITHIN)
-            if len(town.world.members) != workers:
-                raise RuntimeError(f"the first world has {len(town.world.members)} members: {town.world.reason}")
-            crowd.tell({"generation": town.world.generation})
-            commit(town, 0)
+            start_time = time.monotonic()
+            register_all(bus, nodes, ids, port)
+            document["formation_s"] = round(max(crowd.arrivals(0)) - start_time, 2)
+            cluster = SimulatedJob(bus, log, crowd, offspring)
+            wait_for("the first membership", lambda: log.of(WorldChanged), WITHIN)
+            if len(cluster.world.members) != workers:
+                raise RuntimeError(
+                    f"the first membership has only {len(cluster.world.members)} members: {cluster.world.reason}"
+                )
+            crowd.send({"generation": cluster.world.generation})
+            commit(cluster, 0)
             parts = {name: [pid] for name, pid in job.plane().items()} | {"crowd": crowd.pids}
-            time.sleep(CALM)
-            document |= calm(parts, seconds, offspring)
-            document["beats_a_second"] = round((workers / heartbeats.one_in(workers) + len(nodes)) / BEAT)
+            time.sleep(SETTLE_SECONDS)
+            document |= idle_cpu(parts, seconds, offspring)
+            document["beats_a_second"] = round((workers / heartbeats.heartbeat_stride(workers) + len(nodes)) / BEAT)
             if len(log.of(WorldChanged)) > 1:
-                raise RuntimeError(f"the world changed though nothing happened: {town.world.reason}")
+                raise RuntimeError(f"unexpected membership change: {cluster.world.reason}")
             each = [name for names in itertools.zip_longest(*nodes.values()) for name in names if name]
-            found, arrivals = exits(town, each[1 : events + 1])
+            found, arrivals = exits(cluster, each[1 : events + 1])
             document["memory_mib"] = memory(parts)
-            document["world_bytes"] = len(msgpack_codec.encode(town.world))
-            document["decode_ms"] = decode_ms(town.world)
+            document["world_bytes"] = len(msgpack_codec.encode(cluster.world))
+            document["decode_ms"] = decode_ms(cluster.world)
         job.stop()
     document["delivered_ms"] = dict(zip(("p50", "p99", "max"), quantiles(arrivals, (0.5, 0.99, 1.0)), strict=True))
     document["first_ms"] = median_and_max([event.first_ms for event in found], 1)
@@ -292,19 +294,19 @@ def measured(workers: int, events: int, seconds: float, many: int, keep: Path | 
     return document
 
 
-def calm(parts: dict[str, list[int]], seconds: float, own: Offspring) -> dict[str, Any]:
-    """Return the share of one core that each group of processes uses in the next seconds, and what others do."""
+def idle_cpu(parts: dict[str, list[int]], seconds: float, own: ProcessTracker) -> dict[str, Any]:
+    """Measure the CPU use of each group of processes, in cores, and that of unrelated processes."""
     before, busy = {name: _used(pids) for name, pids in parts.items()}, machine.Busy.now(own)
-    began = time.monotonic()
+    start_time = time.monotonic()
     time.sleep(seconds)
-    took = time.monotonic() - began
+    took = time.monotonic() - start_time
     cpu = {name: round((_used(pids) - before[name]) / took, 3) for name, pids in parts.items()}
     return {"cpu": cpu, "others": round(machine.Busy.now(own).others_since(busy), 2)}
 
 
 def _used(pids: Sequence[int]) -> float:
     times = [psutil.Process(pid).cpu_times() for pid in pids]
-    return sum(one.user + one.system for one in times)
+    return sum(used.user + used.system for used in times)
 
 
 def memory(parts: dict[str, list[int]]) -> dict[str, int]:
@@ -315,30 +317,37 @@ def memory(parts: dict[str, list[int]]) -> dict[str, int]:
 
 
 def misses(document: dict[str, Any]) -> list[str]:
-    """Say which parts of the bar are missed."""
+    """Return a message if the delivery latency misses its target."""
     took = document["delivered_ms"]["p99"]
     return (
-        [] if took is not None and took <= BAR_MS else [f"a world came to all within {took} ms (p99), bar {BAR_MS:g}"]
+        []
+        if took is not None and took <= MAX_DELIVERY_MS
+        else [f"the p99 delivery time of a membership is {took} ms; the limit is {MAX_DELIVERY_MS:g} ms"]
     )
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=f"Exit status 1 if the p99 of delivered_ms is over {BAR_MS:g} ms, or the world changes in another "
-        "way than it should. The bar is meant for 1,000 workers on a machine with two cores that does nothing else.",
+        epilog=f"Exits with 1 if the p99 of delivered_ms exceeds {MAX_DELIVERY_MS:g} ms or an unexpected membership "
+        "change occurs. The limit assumes 1,000 workers on an otherwise idle 2-core machine.",
     )
-    parser.add_argument("--workers", type=int, default=1000, help=f"a multiple of {A_NODE}")
-    parser.add_argument("--events", type=int, default=20, help="workers that end")
-    parser.add_argument("--seconds", type=float, default=20.0, help="over which processor time is taken")
-    parser.add_argument("--processes", type=int, default=2, help="that the simulated workers share")
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the job's folder (REKNIT_HOME) here")
-    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    parser.add_argument(
+        "--workers",
+        type=int,
+        default=1000,
+        help=f"number of simulated workers; must be a multiple of {WORKERS_PER_NODE}",
+    )
+    parser.add_argument("--events", type=int, default=20, help="number of workers that exit")
+    parser.add_argument("--seconds", type=float, default=20.0, help="duration of the CPU measurement")
+    parser.add_argument("--processes", type=int, default=2, help="number of processes that host the simulated workers")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the job's state directory (REKNIT_HOME) in DIR")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
-    if args.workers % A_NODE or args.workers <= args.events:
-        parser.error(f"--workers must be a multiple of {A_NODE} and more than --events")
+    if args.workers % WORKERS_PER_NODE or args.workers <= args.events:
+        parser.error(f"--workers must be a multiple of {WORKERS_PER_NODE} and more than --events")
     document = measured(args.workers, args.events, args.seconds, args.processes, args.keep and args.keep.absolute())
-    document["bar"] = f"delivered to all within {BAR_MS:g} ms (p99)"
+    document["bar"] = f"delivered to all within {MAX_DELIVERY_MS:g} ms (p99)"
     document["misses"] = misses(document)
     short = {name: document[name] for name in ("cpu", "memory_mib", "first_ms", "delivered_ms")}
     print(json.dumps(document if args.json else short, indent=2))

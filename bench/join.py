@@ -1,16 +1,15 @@
-"""What a join costs those who train: `python bench/join.py --json`.
+"""Measures how long a joining worker stalls the training workers: `python bench/join.py --json`.
 
-Workers train a model of 25 M parameters with Adam; again and again one more is asked for (`job.scaled`), joins, and
-leaves again. There must be a core for each of them, the joiner included, or what is measured is how they share the
-cores; so by default one worker trains. Per join:
+Workers train a model with 25 M parameters and Adam. The benchmark repeatedly scales the job up by one worker and back
+down. Every worker, including the joining one, needs its own core, so by default only one worker trains. For each join:
 
-    gap_s           longest time between two committed steps of an old worker, from the request until a second after
-                    the joiner is active, less the median step before the request
-    calm_gap_s      the same over the seconds of calm right before the request: the noise
-    active_after_s  from the joiner's fork (out of a warm forkserver) to the first step that it computed a part of
+    gap_s           The longest time between two steps of an existing worker, from the request until one second
+                    after the new worker is active, minus the median step time.
+    calm_gap_s      The same measure in the seconds before the request, which shows the noise.
+    active_after_s  Time from the fork of the new worker to the first step that it contributed to.
 
-Each micro-batch waits a while, as it would for an accelerator: on a machine with fewer cores than workers a joiner
-that boots takes the others' processor, which is no pause of theirs. `--elsewhere 0` leaves that out.
+Each micro-batch also sleeps, as if waiting for an accelerator, so that CPU contention with the starting worker is not
+mistaken for a stall. `--elsewhere 0` disables the sleep.
 """
 
 from __future__ import annotations
@@ -29,8 +28,8 @@ from typing import Any
 from harness import machine
 from harness.figures import median_and_max
 from harness.job import NAME, Job, wait_for
-from harness.offspring import Offspring
-from harness.steplog import Done, Reader, active_at, excess_gap, gaps_over, newest, step_seconds, whole
+from harness.offspring import ProcessTracker
+from harness.steplog import Reader, StepRecord, active_at, excess_gap, gaps_over, latest_steps, step_seconds, whole
 
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
@@ -45,25 +44,25 @@ from reknit.events import (
     WorldChanged,
 )
 
-BAR = 0.050
-"""Seconds that the median gap may have beyond a normal step."""
+MAX_GAP = 0.050
+"""Maximum allowed median gap beyond a normal step, in seconds."""
 WITHIN = 120.0
-CALM = 4.0
+BASELINE_SECONDS = 4.0
 STEPS = 8
-"""Seconds, and steps of each worker, of calm before a join: a normal step, and the noise, are taken from them."""
+"""Minimum seconds and steps per worker before a join, from which the normal step time and the noise are measured."""
 AFTER = 1.0
-"""Seconds after the joiner is active that still belong to its join."""
+"""Seconds after the new worker becomes active that still count toward its join."""
 
 
 @dataclass(frozen=True)
 class Join:
-    """One join and what it cost; seconds.
+    """The measurements of one worker joining the job. All times are in seconds.
 
     Attributes:
-        stages: from the request until the joiner was forked, had registered, was in a world, all were linked in it, it
-            had caught up, it was planned, and it was active.
-        long_gaps: all steps of old workers that were longer than the bar allows: seconds from the request to their
-            end, and seconds beyond a normal step.
+        stages: Time from the request until the new worker was forked, had registered, was a member, was connected to
+            the ring, had caught up, was assigned micro-batches, and was active.
+        long_gaps: For each step of an existing worker that exceeded the limit: its end time after the request, and its
+            duration beyond a normal step.
     """
 
     gap_s: float
@@ -77,15 +76,18 @@ class Join:
 
 
 def measured(joins: int, workers: int, elsewhere: float) -> dict[str, Any]:
-    """Let so many workers join, one after the other, and return the document."""
+    """Measure `joins` consecutive joins, and return the JSON report."""
     details: dict[str, Any] = {"workers": workers, "seconds_elsewhere": elsewhere, "machine": machine.describe()}
     if workers + 1 > machine.cores():
         print(
-            f"{machine.cores()} cores for {workers + 1} workers: gaps hold what they take from one another",
+            f"only {machine.cores()} cores for {workers + 1} workers: the gaps include CPU contention",
             file=sys.stderr,
         )
     found = []
-    with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
+        ProcessTracker() as offspring,
+    ):
         steps = Path(path) / "steps"
         steps.mkdir()
         args = [str(steps), "--model", "wide", "--adam", "--slots", "3", "--micro-batch", "2"]
@@ -95,12 +97,12 @@ def measured(joins: int, workers: int, elsewhere: float) -> dict[str, Any]:
         reader = Reader(steps)
         with job.listening() as (bus, log):
             for _ in range(joins):
-                since = _until_calm(reader, offspring, workers)
+                since = _wait_for_baseline(reader, offspring, workers)
                 found.append(_join(bus, log.received, reader, offspring, workers=workers, since=since))
                 print(found[-1], file=sys.stderr, flush=True)
                 reader.forget(time.time() - 60.0)
                 bus.publish(NAME, JobScaled(workers=workers))
-                wait_for("the joiner's end", lambda: len(log.of(WorkerExited)) == len(found), WITHIN)
+                wait_for("the exit of the added worker", lambda: len(log.of(WorkerExited)) == len(found), WITHIN)
         job.stop()
     details["joins"] = [asdict(join) for join in found]
     details["load_1m_at_end"] = machine.load()
@@ -108,89 +110,96 @@ def measured(joins: int, workers: int, elsewhere: float) -> dict[str, Any]:
 
 
 def _join(
-    bus: BusThread, log: Sequence[Received], reader: Reader, offspring: Offspring, *, workers: int, since: float
+    bus: BusThread, log: Sequence[Received], reader: Reader, offspring: ProcessTracker, *, workers: int, since: float
 ) -> Join:
-    before = set(newest(reader.look())) & set(offspring.alive())
-    generation = max(one.generation for one in reader.look() if one.pid in before)
+    before = set(latest_steps(reader.look())) & set(offspring.alive())
+    generation = max(record.generation for record in reader.look() if record.pid in before)
     load, busy = machine.load(), machine.Busy.now(offspring)
-    asked = time.time()
+    requested_at = time.time()
     bus.publish(NAME, JobScaled(workers=workers + 1))
 
-    def look() -> float | None:
+    def first_step_time() -> float | None:
         done = reader.look()
         times = (active_at(done, pid, generation) for pid in {d.pid for d in done} - before)
-        return next((at for at in times if at is not None and at > asked), None)
+        return next((at for at in times if at is not None and at > requested_at), None)
 
-    active = wait_for("the joiner's first step", look, WITHIN, every=0.1)
+    active = wait_for("the first step of the joining worker", first_step_time, WITHIN, every=0.1)
     time.sleep(max(0.0, active + AFTER - time.time()))
     others = machine.Busy.now(offspring).others_since(busy)
     return join_of(
-        reader.look(), log, before, since=since, asked=asked, active=active, load_1m=load, others=round(others, 2)
+        reader.look(),
+        log,
+        before,
+        since=since,
+        requested_at=requested_at,
+        active=active,
+        load_1m=load,
+        others=round(others, 2),
     )
 
 
 def join_of(
-    done: Sequence[Done],
+    done: Sequence[StepRecord],
     log: Sequence[Received],
     before: set[int],
     *,
     since: float,
-    asked: float,
+    requested_at: float,
     active: float,
     load_1m: float = 0.0,
     others: float = 0.0,
 ) -> Join:
-    """Return what a join cost.
+    """Compute the measurements of one join from the step logs and the event log.
 
     Args:
-        done: the workers' notes.
-        log: the job's events.
-        before: processes that trained before it.
-        since: wall time from which on all was calm.
-        asked: wall time of the request.
-        active: wall time at which the joiner had completed its first step.
-        load_1m: for the record.
-        others: for the record.
+        done: The step records of all workers.
+        log: The job's events.
+        before: The PIDs of the workers that were training before the join.
+        since: The wall-clock start of the undisturbed period before the join.
+        requested_at: The wall-clock time of the scale-up request.
+        active: The wall-clock time at which the new worker completed its first step.
+        load_1m: The load average, which is copied to the result.
+        others: The CPU use of other processes, which is copied to the result.
 
     Raises:
-        ValueError: too few steps before it, or no joiner in the log.
+        ValueError: If there are too few steps before the join, or no worker was started.
     """
-    normal = step_seconds(done, before, since, asked)
-    stages = stages_of(log, asked)
+    normal = step_seconds(done, before, since, requested_at)
+    stages = stages_of(log, requested_at)
     if normal is None or "forked" not in stages:
         raise ValueError("no step before the join" if normal is None else "no worker was started")
-    stages["active"] = round(active - asked, 4)
-    long = gaps_over(done, before, asked, active + AFTER, normal + BAR)
+    stages["active"] = round(active - requested_at, 4)
+    long = gaps_over(done, before, requested_at, active + AFTER, normal + MAX_GAP)
     return Join(
-        gap_s=round(excess_gap(done, before, asked, active + AFTER, normal), 4),
-        calm_gap_s=round(excess_gap(done, before, since, asked, normal), 4),
+        gap_s=round(excess_gap(done, before, requested_at, active + AFTER, normal), 4),
+        calm_gap_s=round(excess_gap(done, before, since, requested_at, normal), 4),
         active_after_s=round(stages["active"] - stages["forked"], 4),
         step_s=round(normal, 4),
         stages=stages,
-        long_gaps=[(round(end - asked, 3), round(took - normal, 4)) for end, took in long],
+        long_gaps=[(round(end - requested_at, 3), round(took - normal, 4)) for end, took in long],
         load_1m=load_1m,
         others=others,
     )
 
 
-def stages_of(log: Sequence[Received], asked: float) -> dict[str, float]:
-    """Return the seconds from the request to what the log says of the first worker started after it."""
+def stages_of(log: Sequence[Received], requested_at: float) -> dict[str, float]:
+    """Return the seconds from the scale-up request to each stage of the new worker's join, from the event log."""
     found: dict[str, float] = {}
-    joiner, generation = "", 0
-    for received in (r for r in log if r.time >= asked):
-        event, seconds = received.event, round(received.time - asked, 4)
+    new_worker, generation = "", 0
+    for received in (r for r in log if r.time >= requested_at):
+        event, seconds = received.event, round(received.time - requested_at, 4)
         match event:
-            case WorkerStarted() if not joiner:
-                joiner, found["forked"] = event.worker, seconds
-            case WorkerRegistered(worker=worker) if worker == joiner:
+            case WorkerStarted() if not new_worker:
+                new_worker, found["forked"] = event.worker, seconds
+            case WorkerRegistered(worker=worker) if worker == new_worker:
                 found.setdefault("registered", seconds)
-            case WorldChanged() if joiner in event.added and not generation:
+            case WorldChanged() if new_worker in event.added and not generation:
                 generation, found["world"] = event.generation, seconds
             case RingLinked() if event.generation == generation > 0:
                 found["linked"] = max(seconds, found.get("linked", 0.0))
-            case WorkerCaughtUp(worker=worker) if worker == joiner:
+            case WorkerCaughtUp(worker=worker) if worker == new_worker:
                 found.setdefault("caught_up", seconds)
-            case ShardsPlanned() if any(r.worker == joiner and r.end > r.first for r in event.ranges):
+            case ShardsPlanned() if any(r.worker == new_worker and r.end > r.first for r in event.ranges):
                 found.setdefault("planned", seconds)
             case _:
                 pass
@@ -198,7 +207,7 @@ def stages_of(log: Sequence[Received], asked: float) -> dict[str, float]:
 
 
 def summary(joins: Sequence[Join]) -> dict[str, Any]:
-    """Return the figures."""
+    """Return the median and maximum gap, and the median time until a joining worker is active."""
     return {
         "gap_s": median_and_max([join.gap_s for join in joins]),
         "active_after_s": {"median": median_and_max([join.active_after_s for join in joins])["median"]},
@@ -206,24 +215,24 @@ def summary(joins: Sequence[Join]) -> dict[str, Any]:
 
 
 def misses(found: dict[str, Any]) -> list[str]:
-    """Say whether the bar is missed."""
+    """Return a message if the median gap exceeds its limit."""
     gap = found["gap_s"]["median"]
-    return [f"median gap {gap} s, bar {BAR} s"] if gap is None or gap > BAR else []
+    return [f"the median gap is {gap} s; the limit is {MAX_GAP} s"] if gap is None or gap > MAX_GAP else []
 
 
-def _until_calm(reader: Reader, offspring: Offspring, workers: int) -> float:
-    """Wait until all are at work and have been for some seconds and steps; returns since when."""
-    began = time.time()
+def _wait_for_baseline(reader: Reader, offspring: ProcessTracker, workers: int) -> float:
+    """Wait until all workers have trained undisturbed for several seconds and steps. Returns when that started."""
+    start_time = time.time()
 
-    def at_work() -> bool:
-        return whole(reader.look(), set(offspring.alive()), workers, began)
+    def all_training() -> bool:
+        return whole(reader.look(), set(offspring.alive()), workers, start_time)
 
-    wait_for(f"{workers} workers at work", at_work, WITHIN, every=0.2)
+    wait_for(f"{workers} training workers", all_training, WITHIN, every=0.2)
     since = time.time()
 
     def long_enough() -> bool:
-        counts = Counter(one.pid for one in reader.look() if one.time > since)
-        return time.time() - since >= CALM and len(counts) == workers and min(counts.values()) >= STEPS
+        counts = Counter(record.pid for record in reader.look() if record.time > since)
+        return time.time() - since >= BASELINE_SECONDS and len(counts) == workers and min(counts.values()) >= STEPS
 
     wait_for(f"{STEPS} steps", long_enough, WITHIN, every=0.2)
     return since
@@ -232,12 +241,14 @@ def _until_calm(reader: Reader, offspring: Offspring, workers: int) -> float:
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=f"Exit status 1 if the median gap is longer than {BAR:g} s beyond a normal step.",
+        epilog=f"The exit status is 1 if the median gap exceeds a normal step by more than {MAX_GAP:g} s.",
     )
     parser.add_argument("--joins", type=int, default=5)
-    parser.add_argument("--workers", type=int, default=1, help="that train before each join")
-    parser.add_argument("--elsewhere", type=float, default=0.05, help="seconds that a micro-batch waits")
-    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    parser.add_argument("--workers", type=int, default=1, help="number of workers that train before each join")
+    parser.add_argument(
+        "--elsewhere", type=float, default=0.05, help="seconds of sleep per micro-batch, to simulate an accelerator"
+    )
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     found = measured(args.joins, args.workers, args.elsewhere)
     print(json.dumps(found, indent=2) if args.json else summary_line(found))
@@ -247,7 +258,7 @@ def main() -> int:
 
 
 def summary_line(found: dict[str, Any]) -> str:
-    """The figures alone."""
+    """Return the main results as one line of JSON."""
     return json.dumps({name: found[name] for name in ("gap_s", "active_after_s")})
 
 

@@ -1,12 +1,12 @@
-"""Leased shards while workers, service and broker are killed: `python bench/lease.py --json`.
+"""Processes leased shards while workers, a service and the broker are killed: `python bench/lease.py --json`.
 
-    done_once           each shard has exactly one result on the log, and the right one
-    reissue_ms          from the SIGKILL of a worker until a shard that it held is given to another one
-    overhead_us_a_shard from the end of a worker's shard to the begin of its next one, in the median
-    shards_s            shards a second, from the first one given to the last one done, deaths included
-    again               shards that were worked on in vain, since who had them was killed
+    done_once            Whether the event log has exactly one result for each shard, and it is correct.
+    reissue_ms           Time from the SIGKILL of a worker until its shard is leased to another worker.
+    overhead_us_a_shard  Median time from the end of a worker's shard to the start of its next one.
+    shards_s             Shards per second, from the first lease to the last result, including all failures.
+    again                Shards that had to be repeated because their worker was killed.
 
-Exit status 1 if a shard is missing or double, or the median of reissue_ms is above 50.
+The exit status is 1 if a result is missing or duplicated, or the median of reissue_ms exceeds 50.
 """
 
 from __future__ import annotations
@@ -27,38 +27,38 @@ from typing import Any
 
 from harness.figures import median_and_max
 from harness.job import NAME, Job, NotInTime, wait_for
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 
 from reknit.bus.bus import Received
 from reknit.events import LeaseGranted, ShardsReported, WorkerStarted
 from reknit.leases import ranges
-from reknit.leases.state import READ, Leases, results_of, see
+from reknit.leases.state import READ, Leases, apply_event, results_of
 from reknit.worker.state.value_bytes import from_bytes
 
-BAR_MS = 50.0
+MAX_REISSUE_MS = 50.0
 WITHIN = 240.0
 
 
 class Watch:
-    """The job's leases as its log tells them, and when the shards of those killed were given out again."""
+    """Tracks the job's leases from its event log, and measures how quickly a killed worker's shards are reissued."""
 
     def __init__(self) -> None:
         self.leases = Leases()
         self.pids: dict[str, int] = {}
-        self.freed: dict[int, float] = {}  # shard -> when its worker was killed
-        self.reissued: list[float] = []  # seconds
-        self.began = self.ended = 0.0
+        self.freed: dict[int, float] = {}  # The time at which each shard's worker was killed.
+        self.reissued: list[float] = []  # Seconds from each kill to the new lease.
+        self.started = self.ended = 0.0
         self.again = 0
 
-    def hear(self, received: Received) -> None:
-        """Take in an event (on the bus thread)."""
+    def on_event(self, received: Received) -> None:
+        """Apply a received event. Runs on the bus thread."""
         event = received.event
-        self.leases = see(self.leases, event)
+        self.leases = apply_event(self.leases, event)
         match event:
             case WorkerStarted():
                 self.pids[event.worker] = event.pid
             case LeaseGranted():
-                self.began = self.began or received.stored
+                self.started = self.started or received.stored
                 for number in (n for grant in event.grants for n in ranges.numbers(grant.shards)):
                     if number in self.freed:
                         self.reissued.append(received.stored - self.freed.pop(number))
@@ -67,22 +67,22 @@ class Watch:
 
     @property
     def done(self) -> int:
-        """How many shards are done."""
+        """The number of completed shards."""
         return sum(ranges.size(lease.done) for lease in self.leases.leases.values())
 
     def kill_at(self, done: int, number: int) -> bool:
-        """SIGKILL one of the workers that hold shards; False if too few shards are done yet, or nobody holds one."""
+        """Kill a worker that holds a lease, once `done` shards are complete. Returns whether a worker was killed."""
         if self.done < done:
             return False
         held = [held for lease in self.leases.leases.values() for held in lease.held]
-        workers = sorted({one.holder[0] for one in held})
+        workers = sorted({entry.holder[0] for entry in held})
         if not workers:
             return False
         worker = workers[number % len(workers)]
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pids[worker], signal.SIGKILL)
             now = time.time()
-            shards = [n for one in held if one.holder[0] == worker for n in ranges.numbers(one.shards)]
+            shards = [n for entry in held if entry.holder[0] == worker for n in ranges.numbers(entry.shards)]
             self.freed |= dict.fromkeys(shards, now)
             self.again += len(shards)
             return True
@@ -90,14 +90,14 @@ class Watch:
 
 
 def measure(args: argparse.Namespace, home: Path) -> dict[str, Any]:
-    """Run the job once, and return the document."""
+    """Run the job once, and return the JSON report."""
     watch = Watch()
-    with Offspring() as offspring:
+    with ProcessTracker() as offspring:
         job = Job(offspring, home, "leased.py", [str(args.shards), str(args.seconds), str(home)], workers=args.workers)
         job.start()
         try:
             with job.connected() as bus:
-                bus.follow(watch.hear, job=NAME)
+                bus.follow(watch.on_event, job=NAME)
                 _kill(job, watch, args)
                 wait_for("all shards", lambda: watch.done == args.shards, WITHIN, every=0.02)
                 events = bus.call(lambda bus: bus.backlog(job=NAME, areas=READ, deadline=60.0), 60.0)
@@ -112,14 +112,14 @@ def measure(args: argparse.Namespace, home: Path) -> dict[str, Any]:
         "done_once": code == 0 and settled == args.shards and right,
         "reissue_ms": median_and_max([1000 * seconds for seconds in watch.reissued], 1),
         "overhead_us_a_shard": round(1e6 * statistics.median(itertools.chain(*notes))),
-        "shards_s": round(args.shards / (watch.ended - watch.began)),
+        "shards_s": round(args.shards / (watch.ended - watch.started)),
         "again": watch.again,
         "events": len(events),
     }
 
 
 def _kill(job: Job, watch: Watch, args: argparse.Namespace) -> None:
-    """Kill workers evenly over the run, the service after a third of it and the broker after two thirds."""
+    """Kill workers at even intervals, the shards service a third of the way through, and the broker at two thirds."""
     others = {args.kills // 3: "shards", 2 * args.kills // 3: "broker"}
     for number in range(args.kills):
         due = args.shards * (number + 1) // (args.kills + 2)
@@ -130,19 +130,21 @@ def _kill(job: Job, watch: Watch, args: argparse.Namespace) -> None:
 
 
 def main() -> int:
-    """Run it; exit status 1 if a bar is missed."""
+    """Run the benchmark, and return 1 if it misses a target."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shards", type=int, default=10_000)
     parser.add_argument("--workers", type=int, default=8)
     parser.add_argument("--kills", type=int, default=20)
-    parser.add_argument("--seconds", type=float, default=0.01, help="that a shard takes")
-    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    parser.add_argument("--seconds", type=float, default=0.01, help="seconds of work per shard")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="bench-lease-") as home:
-        told = measure(args, Path(home))
-    print(json.dumps(told, indent=2) if args.json else "\n".join(f"{name:20} {value}" for name, value in told.items()))
-    median = told["reissue_ms"]["median"]
-    return 0 if told["done_once"] and (median is None or median <= BAR_MS) else 1
+        report = measure(args, Path(home))
+    print(
+        json.dumps(report, indent=2) if args.json else "\n".join(f"{name:20} {value}" for name, value in report.items())
+    )
+    median = report["reissue_ms"]["median"]
+    return 0 if report["done_once"] and (median is None or median <= MAX_REISSUE_MS) else 1
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
-"""What it costs those who train when Slurm takes a node or gives it back: `python bench/preemption.py --json`.
+"""Measures training stalls when Slurm preempts a node and returns it: `python bench/preemption.py --json`.
 
-Runs that scenario of tests/e2e/infra/test_slurm.py, which needs root and Slurm. For each membership change, it measures
-how much longer the slowest step took than a normal one. The exit status is 1 if a difference exceeds 0.1 s.
+This runs the preemption scenario of tests/e2e/infra/test_slurm.py, which needs root and Slurm. For each membership
+change, it measures how much longer the slowest step took than a normal one. The exit status is 1 if a difference
+exceeds 0.1 s.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ TEST = "tests/e2e/infra/test_slurm.py::test_preempted_node_leaves_gracefully_and
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--preemptions", type=int, default=10)
-    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     with tempfile.NamedTemporaryFile("r") as times:
         env = os.environ | {"REKNIT_TIMES": times.name, "REKNIT_PREEMPTIONS": str(args.preemptions)}

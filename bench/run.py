@@ -1,6 +1,6 @@
-"""All benchmarks with short settings, one after the other: `make bench`. Prints one JSON document, remarks on stderr.
+"""Runs all benchmarks with short settings (`make bench`), and prints one JSON report. Progress goes to stderr.
 
-Each runs as a process of its own, as a person would start it. Exit status 1 if one of them misses its bar. Longer: see
+Each benchmark runs in its own process. The exit status is 1 if any of them misses a target. For longer runs, see
 `python bench/<name>.py --help` and docs/benchmarks.md.
 """
 
@@ -14,7 +14,7 @@ from typing import Any
 
 from harness import machine
 
-FOLDER = Path(__file__).resolve().parent
+BENCH_DIR = Path(__file__).resolve().parent
 PARTS: dict[str, tuple[str, ...]] = {
     "exact": ("exact.py", "--quick"),
     "audit": ("audit.py", "--audits", "4"),
@@ -36,33 +36,33 @@ PARTS: dict[str, tuple[str, ...]] = {
     "lease": ("lease.py", "--shards", "2000", "--kills", "6"),
 }
 WITHIN = 900.0
-"""Seconds that one part may take."""
+"""Timeout in seconds for each benchmark."""
 
 
-def play(words: tuple[str, ...]) -> tuple[Any, str]:
-    """Run one benchmark; returns its document, None if it printed none, and what is wrong, empty if nothing is."""
-    command = [sys.executable, str(FOLDER / words[0]), *words[1:], "--json"]
+def run_benchmark(args: tuple[str, ...]) -> tuple[Any, str]:
+    """Run one benchmark. Returns its JSON report (None if it printed none) and an error message (empty on success)."""
+    command = [sys.executable, str(BENCH_DIR / args[0]), *args[1:], "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             printed, _ = process.communicate(timeout=WITHIN)
         except subprocess.TimeoutExpired:
-            process.terminate()  # politely: it ends what it has started
-            return None, f"not done within {WITHIN:g} s"
+            process.terminate()  # SIGTERM lets the benchmark stop its own child processes.
+            return None, f"timed out after {WITHIN:g} s"
     try:
         found = json.loads(printed)
     except ValueError:
-        return None, f"printed no document, exit status {process.returncode}"
-    return found, "misses its bar" if process.returncode else ""
+        return None, f"printed no JSON report (exit status {process.returncode})"
+    return found, "missed a target" if process.returncode else ""
 
 
 def main() -> int:
     document: dict[str, Any] = {"machine": machine.describe()}
     missed: dict[str, str] = {}
-    for name, words in PARTS.items():
-        print(f"--- {' '.join(words)}", file=sys.stderr, flush=True)
-        document[name], wrong = play(words)
-        if wrong:
-            missed[name] = wrong
+    for name, args in PARTS.items():
+        print(f"--- {' '.join(args)}", file=sys.stderr, flush=True)
+        document[name], problem = run_benchmark(args)
+        if problem:
+            missed[name] = problem
     document["missed"] = missed
     print(json.dumps(document, indent=2))
     return 1 if missed else 0

@@ -26,7 +26,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 
 SCRIPT = str(Path(__file__).resolve().parent / "workloads" / "state_workloads.py")
 RANKS = 3
@@ -42,20 +42,20 @@ REKNIT = [sys.executable, "-m", "reknit.cli", "run", "--max-restarts=100", f"--n
 
 
 class Run:
-    """One launch in a directory of its own."""
+    """One launch of a training script in its own directory."""
 
-    def __init__(self, offspring: Offspring, root: Path, launcher: list[str], script: str, mode: str) -> None:
-        self.folder = root / mode
-        self.folder.mkdir()
-        self._log = self.folder / "output.log"
-        variables = {"OMP_NUM_THREADS": "1", "REKNIT_HOME": str(self.folder / "home")}
+    def __init__(self, offspring: ProcessTracker, root: Path, launcher: list[str], script: str, mode: str) -> None:
+        self.directory = root / mode
+        self.directory.mkdir()
+        self._log = self.directory / "output.log"
+        variables = {"OMP_NUM_THREADS": "1", "REKNIT_HOME": str(self.directory / "home")}
         if mode == "overhead":
             variables |= {"REKNIT_LOG_LEVEL": "debug"}
         steps = 10**9 if mode == "overhead" else SIZES[script][0]
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
                 [*launcher, SCRIPT, script, mode, str(steps)],
-                cwd=self.folder,
+                cwd=self.directory,
                 env=offspring.environment(mode, variables),
                 stdout=log,
                 stderr=log,
@@ -65,7 +65,7 @@ class Run:
         return self._log.read_text(errors="replace")
 
     def steps(self, rank: int) -> list[dict[str, Any]]:
-        file = self.folder / f"steps-{rank}.jsonl"
+        file = self.directory / f"steps-{rank}.jsonl"
         return [json.loads(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
 
     def wait_until(self, condition: Callable[[], object], interval: float = 0.02) -> None:
@@ -78,18 +78,18 @@ class Run:
     def results(self) -> list[dict[str, Any]]:
         if self.process.wait(TIMEOUT):
             raise SystemExit(f"the run failed:\n{self.output()[-4000:]}")
-        return [json.loads((self.folder / f"result-{rank}.json").read_text()) for rank in range(RANKS)]
+        return [json.loads((self.directory / f"result-{rank}.json").read_text()) for rank in range(RANKS)]
 
 
-def kill_ranks(run: Run, steps: int, kills: int, chance: random.Random) -> list[tuple[int, float]]:
+def kill_ranks(run: Run, steps: int, kills: int, rng: random.Random) -> list[tuple[int, float]]:
     """Kill random ranks at random moments. The last but one kill is in a snapshot, and the last in the restart.
 
     Returns the attempt and the time of each kill that was sent from here.
     """
     sent = []
-    moments = sorted(chance.sample(range(2, int(0.7 * steps)), kills - 1))
+    moments = sorted(rng.sample(range(2, int(0.7 * steps)), kills - 1))
     for attempt, step in enumerate(moments):
-        rank = chance.randrange(RANKS)
+        rank = rng.randrange(RANKS)
 
         def recent(rank: int = rank, attempt: int = attempt, step: int = step) -> list[dict[str, Any]]:
             ours = [record for record in run.steps(rank) if record["attempt"] == attempt]
@@ -97,18 +97,18 @@ def kill_ranks(run: Run, steps: int, kills: int, chance: random.Random) -> list[
 
         run.wait_until(recent)
         if step == moments[-1]:
-            (run.folder / f"kill-{chance.randrange(RANKS)}-in-restore").touch()
-            (run.folder / f"kill-{rank}-in-snapshot").touch()
+            (run.directory / f"kill-{rng.randrange(RANKS)}-in-restore").touch()
+            (run.directory / f"kill-{rank}-in-snapshot").touch()
         else:
             before, last = recent()
-            time.sleep(chance.random() * (last["time"] - before["time"]))
+            time.sleep(rng.random() * (last["time"] - before["time"]))
             sent.append((attempt, time.time()))
             os.kill(last["pid"], signal.SIGKILL)
     return sent
 
 
 def measure_recovery(run: Run, sent: list[tuple[int, float]]) -> dict[str, Any]:
-    """Return the figures of a finished run with kills, from the steps that its ranks logged."""
+    """Compute the recovery metrics of a finished run with kills, from the steps that its ranks logged."""
     attempts = collections.defaultdict(list)
     for rank in range(RANKS):
         for record in run.steps(rank):
@@ -142,18 +142,18 @@ def measure_overhead(run: Run) -> dict[str, Any]:
     return {"overhead": round(between / (window[0][-1]["time"] - window[0][0]["time"]), 4), "snapshots": len(taken) - 1}
 
 
-def measure(script: str, chance: random.Random) -> dict[str, Any]:
-    with tempfile.TemporaryDirectory(prefix="bench-") as path, Offspring() as offspring:
+def measure(script: str, rng: random.Random) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as offspring:
         expected = Run(offspring, Path(path), TORCHRUN, script, "reference").results()
         run = Run(offspring, Path(path), REKNIT, script, "kills")
-        sent = kill_ranks(run, *SIZES[script], chance)
-        identical = [one["digest"] for one in run.results()] == [one["digest"] for one in expected]
+        sent = kill_ranks(run, *SIZES[script], rng)
+        identical = [result["digest"] for result in run.results()] == [result["digest"] for result in expected]
         return {
             "script": script,
             "identical": identical,
             **measure_recovery(run, sent),
             **measure_overhead(Run(offspring, Path(path), REKNIT, script, "overhead")),
-            "difference_from_stock": max(one["difference"] for one in expected),
+            "difference_from_stock": max(result["difference"] for result in expected),
         }
 
 
@@ -174,10 +174,10 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="seed for the choice of ranks and moments")
     parser.add_argument("--json", action="store_true", help="print one JSON document")
     args = parser.parse_args()
-    chance = random.Random(args.seed)
+    rng = random.Random(args.seed)
     rows = []
     for script in args.scripts:
-        rows.append(measure(script, chance))
+        rows.append(measure(script, rng))
         line = "  ".join(f"{name}={value}" for name, value in rows[-1].items())
         print(line, file=sys.stderr if args.json else sys.stdout, flush=True)
     if args.json:

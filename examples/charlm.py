@@ -1,8 +1,8 @@
-"""A small transformer that learns to write like Python's own manual (the text that `pydoc` ships).
+"""Trains a small character-level transformer on the Python documentation that ships with `pydoc`.
 
     reknit run --nproc-per-node 2 examples/charlm.py
 
-Needs nothing but torch.
+The example needs no downloads and no packages other than torch and reknit.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ import reknit
 
 
 class Text(Dataset[tuple[torch.Tensor, torch.Tensor]]):
-    """Windows of a text: sample i is `block` characters from i * block on, and the same shifted by one.
+    """A dataset of consecutive windows of a text. The target of each window is the same window shifted by one.
 
     Args:
-        text: the text.
-        block: characters a sample.
+        text: The training text.
+        block: The number of characters per window.
     """
 
     def __init__(self, text: str, block: int) -> None:
@@ -33,23 +33,23 @@ class Text(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         self.block = block
 
     def __len__(self) -> int:
-        """Number of windows."""
+        """Return the number of windows."""
         return (len(self.codes) - 1) // self.block
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Window and its continuation, each (block,)."""
+        """Return the character codes of a window and of its targets, each of shape (block,)."""
         at = index * self.block
         return self.codes[at : at + self.block], self.codes[at + 1 : at + self.block + 1]
 
 
 class Writer(nn.Module):
-    """A decoder-only transformer.
+    """A decoder-only transformer that predicts the next character.
 
     Args:
-        alphabet: number of characters.
-        block: longest context.
-        width: model width.
-        layers: number of blocks.
+        alphabet: The number of distinct characters.
+        block: The maximum context length.
+        width: The embedding dimension.
+        layers: The number of transformer blocks.
     """
 
     def __init__(self, alphabet: int, block: int, width: int = 96, layers: int = 2) -> None:
@@ -68,10 +68,10 @@ class Writer(nn.Module):
         return self.head(self.blocks(x, mask=self.mask[:length, :length], is_causal=True))
 
 
-def write(model: Writer, text: Text, begin: str, length: int) -> str:
-    """Return `begin` and `length` characters more, drawn from the model."""
+def generate(model: Writer, text: Text, prompt: str, length: int) -> str:
+    """Sample `length` characters from the model, and return them appended to `prompt`."""
     numbers = {c: i for i, c in enumerate(text.alphabet)}
-    codes = [numbers[c] for c in begin]
+    codes = [numbers[c] for c in prompt]
     model.eval()
     with torch.no_grad():
         for _ in range(length):
@@ -81,7 +81,7 @@ def write(model: Writer, text: Text, begin: str, length: int) -> str:
 
 
 def main() -> None:
-    """Train and print a sample."""
+    """Train the model and print a sample of generated text."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--characters", type=int, default=200_000)
@@ -95,13 +95,13 @@ def main() -> None:
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer)
         for step in ring.steps(text, micro_batch=16, slots=4, epochs=args.epochs, seed=0):
-            for codes, following in step:
-                step.backward(F.cross_entropy(model(codes).flatten(0, 1), following.flatten()))
+            for codes, targets in step:
+                step.backward(F.cross_entropy(model(codes).flatten(0, 1), targets.flatten()))
             optimizer.step()
-            if ring.lead and step.ends_epoch:
+            if ring.is_main_process and step.ends_epoch:
                 print(f"epoch {step.epoch}: loss {step.loss:.3f}", flush=True)
-        if ring.lead:
-            print(write(model, text, "The ", 300), flush=True)
+        if ring.is_main_process:
+            print(generate(model, text, "The ", 300), flush=True)
 
 
 if __name__ == "__main__":

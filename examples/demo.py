@@ -1,12 +1,12 @@
-"""A run that loses a worker by SIGKILL in mid step, and what became of it, told from the job's own records.
+"""Kills a worker in the middle of a step in ring mode, and shows the recovery from the job's event log.
 
     make demo
-    python examples/demo.py --kill 0           # the ring's first worker instead of the second
-    python examples/demo.py --json             # the same for machines
+    python examples/demo.py --kill 0           # Kill the first worker instead of the second.
+    python examples/demo.py --json             # Print the report as JSON.
 
-Trains `digits.py` with three workers through the real command line, kills one in mid run, waits for the end, then runs
-the same training calmly with one worker. Exit code 1 unless all of it holds: the step in flight was finished, nobody
-else was restarted, the replacement computed again, the weights are the same bits, every sample was used once.
+The demo trains `digits.py` with three workers, kills one of them, and then repeats the training with one worker and no
+failures. The exit code is 0 only if the interrupted step was completed, no other worker restarted, the replacement
+rejoined, the final weights are bitwise identical, and each sample was used once per epoch.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from demo_commands import CALM, JOB, REKNIT, Failed, Lines, Stage
+from demo_commands import BASELINE, JOB, REKNIT, Failed, Lines, Stage
 
 HERE = Path(__file__).resolve().parent
 WORKERS = 3
-NOTICES = ("ring.broken", "worker.dying", "worker.exited", "worker.unreachable")
-"""Kinds of events that are evidence of a death."""
+FAILURE_EVENTS = ("ring.broken", "worker.dying", "worker.exited", "worker.unreachable")
+"""The kinds of events that report a worker's death."""
 
 TRIES = 3
-"""Trainings at most, each twice as long, until one is long enough for the replacement to take part."""
-PATIENCE = 600
-"""Seconds that a job may take; the calm one takes half a minute on two quiet cores."""
+"""Maximum number of attempts. Each doubles the epochs, until the run is long enough for the replacement to join."""
+JOB_TIMEOUT = 600
+"""Timeout for a job in seconds. The baseline run takes about 30 s on two idle cores."""
 
 
-# ------------------------------------------------------------------------------------------------------ the play
+# ------------------------------------------------------------------------------------------------ Running the jobs
 
 
 @dataclasses.dataclass(slots=True)
 class Kill:
-    """What was done, and when (seconds since the epoch)."""
+    """The worker that the demo killed, and the Unix time of the kill."""
 
     worker: str
     pid: int
@@ -52,8 +52,8 @@ class Kill:
 
 
 def train(stage: Stage, epochs: int, victim: int | None, show: Callable[[str], None]) -> tuple[Kill | None, dict]:
-    """Train, killing the ring's `victim`-th worker in mid run; returns what was killed and what the script printed."""
-    job, workers = (CALM, 1) if victim is None else (stage.job, WORKERS)
+    """Run a training job, and kill the worker at index `victim`, if given. Returns the kill and the script's result."""
+    job, workers = (BASELINE, 1) if victim is None else (stage.job, WORKERS)
     run = stage.start(
         *("run", "--job", job, "--nproc-per-node", str(workers)),
         *(str(HERE / "digits.py"), "--epochs", str(epochs)),
@@ -61,10 +61,10 @@ def train(stage: Stage, epochs: int, victim: int | None, show: Callable[[str], N
     out, err = Lines(run.stdout), Lines(run.stderr, show)
     kill = None if victim is None else kill_in_mid_run(stage, run, victim)
     try:
-        code = run.wait(PATIENCE)
+        code = run.wait(JOB_TIMEOUT)
     except subprocess.TimeoutExpired:
         last = "\n".join(err.settle()[-20:])
-        raise Failed(f"job {job} has not ended after {PATIENCE} s; a busy machine? Its last lines:\n{last}") from None
+        raise Failed(f"job {job} timed out after {JOB_TIMEOUT} s; is the machine busy? Last output:\n{last}") from None
     if code:
         raise Failed(f"`reknit run` exited with {code}:\n" + "\n".join(err.settle()[-20:]))
     for line in out.settle():
@@ -102,52 +102,52 @@ def follow(stage: Stage, run: subprocess.Popen[str]) -> Iterator[dict[str, Any]]
         time.sleep(0.05)
 
 
-# ------------------------------------------------------------------------------------------------------ the story
+# ------------------------------------------------------------------------------------------- Analyzing the recovery
 
 
 class Log:
-    """The job's events, in order, with the moment of each in seconds after the kill."""
+    """The job's events in order, with their times in seconds relative to the kill."""
 
     def __init__(self, rows: list[dict[str, Any]], kill: Kill) -> None:
         self.rows = [(row["time"] - kill.at, row["source"], row["trace"], row["event"]) for row in rows]
 
     def after(self, *kinds: str, **fields: Any) -> Iterator[tuple[float, str, str, dict[str, Any]]]:
-        """Events of these kinds after the kill whose fields have these values."""
+        """Yield the events after the kill that have one of the given kinds and the given field values."""
         for row in self.rows:
             event = row[3]
             if row[0] > 0 and event["kind"] in kinds and all(event.get(k) == v for k, v in fields.items()):
                 yield row
 
-    def first(self, what: str, rows: Iterator[tuple[float, str, str, dict[str, Any]]]) -> Any:
-        """The first of these events."""
+    def first(self, description: str, rows: Iterator[tuple[float, str, str, dict[str, Any]]]) -> Any:
+        """Return the first of `rows`. If there is none, raise an error that describes the missing event."""
         for row in rows:
             return row
-        raise Failed(f"the job's log does not say {what}")
+        raise Failed(f"the job's event log does not show {description}")
 
 
 def is_replaced(log: Log, kill: Kill) -> bool:
-    """True if slots of the replacement were committed."""
+    """Return whether the replacement worker has contributed to a committed step."""
     caught = next(log.after("worker.caught_up", worker=kill.worker), None)
     return caught is not None and any(
         row[0] >= caught[0] and has_slots(row[3], kill.worker) for row in log.after("shards.committed")
     )
 
 
-def tell(log: Log, kill: Kill, spans: list[list[dict[str, Any]]]) -> dict[str, Any]:
-    """Find the story in the log; times are seconds after the kill."""
+def build_report(log: Log, kill: Kill, spans: list[list[dict[str, Any]]]) -> dict[str, Any]:
+    """Extract the timeline of the recovery from the event log and traces. Times are in seconds after the kill."""
     first = log.first
-    noticed = min(log.after(*NOTICES), key=lambda row: row[0], default=None)
+    noticed = min(log.after(*FAILURE_EVENTS), key=lambda row: row[0], default=None)
     if noticed is None:
-        raise Failed("nobody noticed the death")
+        raise Failed("the worker's death was not detected")
     changed = first(
-        f"that {kill.worker} is out of the world",
+        f"that {kill.worker} was evicted",
         (row for row in log.after("world.changed") if kill.worker in row[3]["removed"]),
     )
     world = changed[3]
     generation = world["generation"]
     linked = list(log.after("ring.linked", generation=generation))
     if not linked:
-        raise Failed("the ring was not linked again")
+        raise Failed("the ring was not rebuilt")
     recovered = first("that a step was committed after the kill", log.after("ring.recovered", generation=generation))
     started = first("that a replacement was started", log.after("worker.started", worker=kill.worker))
     joined = first(
@@ -155,11 +155,11 @@ def tell(log: Log, kill: Kill, spans: list[list[dict[str, Any]]]) -> dict[str, A
     )
     caught = first("that the replacement caught up", log.after("worker.caught_up", worker=kill.worker))
     active = first(
-        "that the replacement computed again",
+        "that the replacement was assigned micro-batches",
         (r for r in log.after("shards.planned") if r[0] >= caught[0] and has_slots(r[3], kill.worker)),
     )
     computed = first(
-        "that the replacement's slots were committed",
+        "that the replacement's micro-batches were committed",
         (r for r in log.after("shards.committed") if r[0] >= active[0] and has_slots(r[3], kill.worker)),
     )
     trace = next((group for group in spans if group[0]["trace"] == changed[2][3:35]), [])
@@ -174,9 +174,9 @@ def tell(log: Log, kill: Kill, spans: list[list[dict[str, Any]]]) -> dict[str, A
             "evidence": [e["source"] for e in world["evidence"] if e["about"] == kill.worker],
         },
         "ring": {
-            "after": ended(trace, "ring.roll_call", kill) or max(row[0] for row in linked),
+            "after": ended(trace, "ring.handshake", kill) or max(row[0] for row in linked),
             "link_seconds": max(row[3]["link_seconds"] for row in linked),
-            "roll_call_seconds": max(row[3]["roll_call_seconds"] for row in linked),
+            "handshake_seconds": max(row[3]["handshake_seconds"] for row in linked),
             "decision": linked[0][3]["decision"],
         },
         "committed": {
@@ -202,101 +202,102 @@ def tell(log: Log, kill: Kill, spans: list[list[dict[str, Any]]]) -> dict[str, A
 
 
 def ended(trace: list[dict[str, Any]], name: str, kill: Kill) -> float:
-    """When the last process ended its span of this name, in seconds after the kill; 0 if there is none."""
+    """Return when the last span with this name ended, in seconds after the kill, or 0 if there is no such span."""
     return max((span["end"] / 1e9 - kill.at for span in trace if span["name"] == name), default=0.0)
 
 
 def has_slots(event: dict[str, Any], worker: str) -> bool:
-    """True if the worker has slots in a plan or a ledger record."""
+    """Return whether a plan or a sample ledger record assigns micro-batches to a worker."""
     return any(r["worker"] == worker and r["end"] > r["first"] for r in event["ranges"])
 
 
 def how(event: dict[str, Any]) -> str:
-    """A piece of evidence in words."""
+    """Describe how a failure was detected, given the event that reported it."""
     if event["kind"] == "ring.broken":
         return f"its link to {event['peer']} broke: {event['error']}"
     if event["kind"] == "worker.dying":
-        return "it waits on a lock that the process holds, which the kernel takes away first of all"
+        return "the kernel released the worker's liveness lock"
     if event["kind"] == "worker.exited":
-        return f"it waits on the process, which ended by {event['signal'] or event['code']}"
-    return f"nobody listens at {event['address']} any more"
+        return f"the worker process exited with {event['signal'] or event['code']}"
+    return f"{event['address']} no longer accepts connections"
 
 
-def checks(story: dict[str, Any], rows: list[dict[str, Any]], slots: int) -> dict[str, bool]:
-    """What must hold."""
-    kill = story["killed"]
+def checks(report: dict[str, Any], rows: list[dict[str, Any]], slots: int) -> dict[str, bool]:
+    """Evaluate the guarantees that the demo checks, and return whether each one holds."""
+    kill = report["killed"]
     first = next(r["event"] for r in rows if r["event"]["kind"] == "world.changed" and r["event"]["members"])
     last = [r["event"] for r in rows if r["event"]["kind"] == "world.changed" and r["event"]["members"]][-1]
     pids = {m["worker"]: m["pid"] for m in first["members"] if m["worker"] != kill["worker"]}
     return {
-        "the surviving processes are the same until the end": all(
+        "the surviving workers were not restarted": all(
             pids.get(m["worker"], m["pid"]) == m["pid"] for m in last["members"]
         )
         and len(last["members"]) == WORKERS,
-        "at most the killed worker's own slots were computed again": story["committed"]["slots_computed_again"]
+        "only the killed worker's micro-batches were recomputed": report["committed"]["slots_computed_again"]
         <= slots // WORKERS,
-        "the weights are the same bits as in a calm run of one worker": story["weights"] == story["calm_weights"],
-        "every sample is in exactly one committed step of each epoch": story["ledger"],
-        "over 97 % of the test set are right": story["accuracy"] > 0.97,
-        "the change of the world is one trace through several processes": story["trace"]["processes"] >= 4,
+        "the weights are bitwise identical to a failure-free run with one worker": report["weights"]
+        == report["calm_weights"],
+        "every sample was used exactly once per epoch": report["ledger"],
+        "test accuracy is above 97%": report["accuracy"] > 0.97,
+        "the membership change is a single trace across several processes": report["trace"]["processes"] >= 4,
     }
 
 
 def ms(seconds: float) -> str:
-    """A duration for people."""
+    """Format a duration in milliseconds, or in seconds if it is at least one second."""
     return f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:.2f} s"
 
 
-def narrate(story: dict[str, Any]) -> None:
-    """Print the story."""
-    killed, world, ring, again = story["killed"], story["world"], story["ring"], story["committed"]
-    new, noticed, gap = story["replacement"], story["noticed"], story["longest_gap"]
+def print_report(report: dict[str, Any]) -> None:
+    """Print the recovery timeline, the results and the checks."""
+    killed, world, ring, again = report["killed"], report["world"], report["ring"], report["committed"]
+    new, noticed, gap = report["replacement"], report["noticed"], report["longest_gap"]
     count, decision = again["slots_computed_again"], ring["decision"]
     lines = [
         (0.0, f"SIGKILL to {killed['worker']} (pid {killed['pid']}), in the middle of a step"),
-        (noticed["after"], f"{noticed['by']} is the first to notice: {noticed['how']}"),
+        (noticed["after"], f"{noticed['by']} detects the failure first: {noticed['how']}"),
         (
             world["after"],
-            f"membership: world {world['generation']} is {', '.join(world['members'])}; {world['reason']}",
+            f"generation {world['generation']} has the members {', '.join(world['members'])}: {world['reason']}",
         ),
         (
             ring["after"],
-            f"ring linked ({ms(ring['link_seconds'])}); roll call ({ms(ring['roll_call_seconds'])}): {decision}",
+            f"ring rebuilt ({ms(ring['link_seconds'])}); handshake ({ms(ring['handshake_seconds'])}): {decision}",
         ),
         (
             again["after"],
-            f"step {again['step']}, the one in flight, is committed; {count} of {story['slots']} slots computed again",
+            f"the interrupted step {again['step']} is committed; {count} of {report['slots']} micro-batches recomputed",
         ),
         (new["started_after"], f"the agent forks a replacement (pid {new['pid']})"),
-        (new["joined_after"], "it has caught up beside the ring and is linked in; the others train on"),
-        (new["caught_up_after"], f"it holds the state before step {new['caught_up_step']}"),
-        (new["active_after"], f"a plan gives it slots again; it computes from step {new['active_step']} on"),
+        (new["joined_after"], "the replacement has synced in the background and joins the ring"),
+        (new["caught_up_after"], f"the replacement is up to date at step {new['caught_up_step']}"),
+        (new["active_after"], f"the replacement is assigned micro-batches from step {new['active_step']}"),
     ]
-    print("\nWhat happened, in time after the kill:\n")
+    print("\nTimeline after the kill:\n")
     for after, text in sorted(lines, key=lambda line: line[0]):
         print(f"  {ms(after):>10}  {text}")
     step = "at the kill" if gap["step"] == again["step"] else f"at step {gap['step']}"
-    trace = story["trace"]
-    equal = "equal" if story["weights"] == story["calm_weights"] else "DIFFERENT"
+    trace = report["trace"]
+    equal = "equal" if report["weights"] == report["calm_weights"] else "DIFFERENT"
     table = {
-        "longest gap between two steps": f"{ms(gap['seconds'])}, {step} (median {ms(story['median_gap'])})",
-        "accuracy on the test set": f"{story['accuracy']:.2%}",
-        "weights, this run": f"{story['weights'][:32]}…",
-        "weights, calm run, one worker": f"{story['calm_weights'][:32]}…  {equal}",
-        "ledger": "every sample in one committed step, once an epoch" if story["ledger"] else "NOT proved",
-        "trace of the change": f"{trace['id'][:8]}…, {trace['spans']} spans of {trace['processes']} processes",
+        "longest gap between two steps": f"{ms(gap['seconds'])}, {step} (median {ms(report['median_gap'])})",
+        "accuracy on the test set": f"{report['accuracy']:.2%}",
+        "weights, this run": f"{report['weights'][:32]}…",
+        "weights, failure-free run": f"{report['calm_weights'][:32]}…  {equal}",
+        "ledger": "every sample used exactly once per epoch" if report["ledger"] else "NOT verified",
+        "trace of the recovery": f"{trace['id'][:8]}…, {trace['spans']} spans of {trace['processes']} processes",
     }
     print()
     for name, value in table.items():
         print(f"  {name:<31} {value}")
     print()
-    for what, holds in story["checks"].items():
-        print(f"  {'yes' if holds else 'NO '}  {what}")
+    for description, holds in report["checks"].items():
+        print(f"  {'yes' if holds else 'NO '}  {description}")
 
 
-def play(stage: Stage, epochs: int, victim: int, show: Callable[[str], None]) -> dict[str, Any]:
-    """Run both trainings; returns the story."""
-    began = time.monotonic()
+def run_demo(stage: Stage, epochs: int, victim: int, show: Callable[[str], None]) -> dict[str, Any]:
+    """Run the job with a kill and the failure-free baseline, and return the report."""
+    start_time = time.monotonic()
     show(f"Ring mode: training with {WORKERS} workers, one of which will be killed.")
     for attempt in range(1, TRIES + 1):
         kill, result = train(stage, epochs, victim, show)
@@ -304,43 +305,43 @@ def play(stage: Stage, epochs: int, victim: int, show: Callable[[str], None]) ->
         rows = stage.json("events", "--job", stage.job)
         if attempt == TRIES or is_replaced(Log(rows, kill), kill):
             break
-        show("the run was over before the replacement computed (a cold start?): once more, and twice as long")
+        show("the run finished before the replacement joined; retrying with twice as many epochs")
         stage.job, epochs = f"{JOB}-{attempt + 1}", 2 * epochs
     proof = stage.json("ledger", "verify", "--job", stage.job)
     spans = stage.json("debug", "trace", "--job", stage.job, "--last", "100000")
-    show("the same training, calm, with one worker")
-    _, calm = train(stage, epochs, None, show)
-    story = tell(Log(rows, kill), kill, spans)
+    show("Baseline: the same training with one worker and no failures.")
+    _, baseline = train(stage, epochs, None, show)
+    report = build_report(Log(rows, kill), kill, spans)
     slots = next(r["event"]["slots"] for r in rows if r["event"]["kind"] == "shards.planned")
-    story |= result | {"slots": slots, "calm_weights": calm["weights"], "ledger": proof["ok"]}
-    story["checks"] = checks(story, rows, slots)
-    story["seconds"] = round(time.monotonic() - began, 1)
-    return story
+    report |= result | {"slots": slots, "calm_weights": baseline["weights"], "ledger": proof["ok"]}
+    report["checks"] = checks(report, rows, slots)
+    report["seconds"] = round(time.monotonic() - start_time, 1)
+    return report
 
 
 def show(text: str) -> None:
-    """Print a line of the run as it comes; its folder is removed in the end, so nobody is sent there."""
-    if "reknit page --job" not in text:
+    """Print a line of the job's output, except for the dashboard hint, because the job's directory is temporary."""
+    if "reknit dashboard --job" not in text:
         print(text, file=sys.stderr, flush=True)
 
 
 def main() -> int:
-    """Play the demo."""
+    """Run the demo, and return 0 if all checks pass."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--epochs", type=int, default=30)
     parser.add_argument(
-        "--kill", type=int, default=1, choices=range(WORKERS), help="place in the ring of the one killed"
+        "--kill", type=int, default=1, choices=range(WORKERS), help="position in the ring of the worker to kill"
     )
-    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    parser.add_argument("--json", action="store_true", help="print the report as JSON on stdout")
     parser.add_argument(
-        "--keep", type=Path, help="folder for the job's records; by default they are removed at the end"
+        "--keep", type=Path, help="state directory in which to keep the jobs' records (default: a temporary one)"
     )
     own = Path(os.environ.get("REKNIT_HOME") or "~/.local/state/reknit").expanduser()
     parser.add_argument(
         "--secure",
         action="store_true",
         default=(own / "secure").exists(),
-        help="with keys of its own, TLS and encrypted links; the default after `reknit secure init`",
+        help="run with temporary credentials, TLS and encrypted links (the default after `reknit secure init`)",
     )
     args = parser.parse_args()
 
@@ -350,24 +351,27 @@ def main() -> int:
     try:
         if args.secure:
             subprocess.run([*REKNIT, "secure", "init"], env=stage.env, check=True, capture_output=True)
-            show("secured, with keys of the demo's own")
-        story = play(stage, args.epochs, args.kill, show)
+            show("Running in a secured cluster with temporary credentials.")
+        report = run_demo(stage, args.epochs, args.kill, show)
     except Failed as error:
         print(f"demo failed: {error}", file=sys.stderr)
         return 1
     finally:
-        for number in (signal.SIGTERM, signal.SIGINT):  # make sends it once more: the job would stay without us
+        for number in (signal.SIGTERM, signal.SIGINT):  # Ignore make's second signal, so that the cleanup completes.
             signal.signal(number, signal.SIG_IGN)
         stage.end()
         if not args.keep:
             shutil.rmtree(home, ignore_errors=True)
     if args.json:
-        print(json.dumps(story, indent=2))
+        print(json.dumps(report, indent=2))
     else:
-        narrate(story)
+        print_report(report)
         if args.keep:
-            print(f"\n  the records are in {home}: REKNIT_HOME={home} reknit debug trace --job {stage.job}")
-    return 0 if all(story["checks"].values()) else 1
+            print(
+                f"\n  The records are in {home}. To inspect them: REKNIT_HOME={home} reknit debug trace --job "
+                f"{stage.job}"
+            )
+    return 0 if all(report["checks"].values()) else 1
 
 
 if __name__ == "__main__":

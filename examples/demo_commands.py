@@ -1,4 +1,4 @@
-"""How `demo.py` runs `reknit` commands, and reads what they write."""
+"""Helpers with which `demo.py` runs `reknit` commands and reads their output."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from pathlib import Path
 from typing import Any
 
 REKNIT = [str(Path(sys.executable).with_name("reknit"))]
-JOB, CALM = "demo", "calm"
+JOB, BASELINE = "demo", "baseline"
 
 
 class Failed(Exception):
-    """The demo could not be played to its end; the text says why."""
+    """Raised if the demo cannot be completed. The message gives the reason."""
 
 
 class Stage:
-    """A home of its own, and the commands that run in it; all of them ended at the exit."""
+    """Runs `reknit` commands with a separate state directory, and stops them when the demo exits."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
         self.job = JOB
-        # one thread each: the bits of a sum depend on how many threads computed it
+        # Use one thread per worker, because results are only bitwise reproducible with the same thread count.
         self.env = {k: v for k, v in os.environ.items() if not k.startswith(("REKNIT_", "PET_"))}
         self.env |= {"REKNIT_HOME": str(home), "REKNIT_THREADS": "1", "NO_COLOR": "1"}
         self._running: list[subprocess.Popen[str]] = []
 
     def start(self, *args: str) -> subprocess.Popen[str]:
-        """Start a `reknit` command; its output goes into pipes."""
+        """Start a `reknit` command with its stdout and stderr connected to pipes."""
         process = subprocess.Popen(
             [*REKNIT, *args],
             env=self.env,
@@ -46,7 +46,7 @@ class Stage:
         return process
 
     def json(self, *args: str) -> Any:
-        """Run a `reknit` command to its end; returns the document it wrote."""
+        """Run a `reknit` command with `--json`, and return its parsed output."""
         process = self.start(*args, "--json")
         out, err = process.communicate(timeout=60)
         try:
@@ -55,21 +55,21 @@ class Stage:
             raise Failed(f"`reknit {' '.join(args)}` exited with {process.returncode}:\n{err.strip()}") from None
 
     def end(self) -> None:
-        """End what still runs: politely, then at once."""
+        """Stop all running commands, first with SIGTERM and then with SIGKILL."""
         for process in self._running:
-            for patience in (10.0, 5.0):
+            for grace_seconds in (10.0, 5.0):
                 if process.poll() is not None:
                     break
                 process.terminate()
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    process.wait(patience)
+                    process.wait(grace_seconds)
             if process.poll() is None:
                 process.kill()
                 process.wait()
 
 
 class Lines:
-    """The lines of a pipe, collected on a thread as they come."""
+    """Collects the lines of a pipe in a background thread."""
 
     def __init__(self, pipe: Any, show: Callable[[str], None] | None = None) -> None:
         self.all: list[str] = []
@@ -84,6 +84,6 @@ class Lines:
                 self._show(line.rstrip("\n"))
 
     def settle(self) -> list[str]:
-        """All lines, once the pipe has ended."""
+        """Wait for the pipe to close, and return all of its lines."""
         self._thread.join(5.0)
         return self.all

@@ -53,14 +53,14 @@ def train(launcher: list[str], home: str, *, kill: bool) -> str:
 
 def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    began = time.monotonic()
+    start = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="reknit-demo-") as home:
         print("Restart mode: a DDP script with reknit.State loses one of its three ranks.\n", flush=True)
         actual = train(REKNIT, home, kill=True)
         print("\nThe same script runs under torchrun, without failures.", flush=True)
         expected = train(TORCHRUN, home, kill=False)
     print(f"\n  reknit, one kill      {actual}\n  torchrun, no failure  {expected}")
-    print(f"  {'bitwise identical' if actual == expected else 'DIFFERENT'} ({time.monotonic() - began:.0f} s)\n")
+    print(f"  {'bitwise identical' if actual == expected else 'DIFFERENT'} ({time.monotonic() - start:.0f} s)\n")
     return 0 if actual == expected else 1
 
 

@@ -1,9 +1,10 @@
-"""Handwritten digits (scikit-learn's 1,797 images of 8 x 8), a small conv net: over 97 % on the test set in seconds.
+"""Trains a small CNN on scikit-learn's handwritten digits (1,797 images of 8 x 8) to over 97% test accuracy.
 
     reknit run --nproc-per-node 3 examples/digits.py
     OMP_NUM_THREADS=1 python examples/digits.py
 
-The second line is a world of one, without a launcher: the same bits, if it computes with as many threads.
+The second command trains in a single process without a launcher. With the same number of threads, both commands produce
+bitwise identical weights.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import reknit
 
 
 def data() -> tuple[TensorDataset, TensorDataset]:
-    """Return train and test set: images (N, 1, 8, 8) in [0, 1], labels (N,); every fifth image is for testing."""
+    """Return the training and test sets: images (N, 1, 8, 8) in [0, 1] and labels (N,). One in five is for testing."""
     digits = load_digits()
     images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16.0
     labels = torch.tensor(digits.target, dtype=torch.int64)
@@ -48,7 +49,7 @@ def net() -> nn.Module:
 
 
 def weights_hash(model: nn.Module) -> str:
-    """Return sha256 over all parameters and buffers, hex."""
+    """Return the SHA-256 hex digest of a model's parameters and buffers."""
     hasher = hashlib.sha256()
     for name, tensor in sorted(model.state_dict().items()):
         hasher.update(name.encode() + tensor.contiguous().numpy().tobytes())
@@ -56,17 +57,17 @@ def weights_hash(model: nn.Module) -> str:
 
 
 def accuracy(model: nn.Module, dataset: TensorDataset) -> float:
-    """Return the share of right answers in [0, 1]."""
+    """Return the fraction of the dataset that the model classifies correctly."""
     images, labels = dataset.tensors
     model.eval()
     with torch.no_grad():
-        right = (model(images).argmax(1) == labels).sum().item()
+        correct = (model(images).argmax(1) == labels).sum().item()
     model.train()
-    return right / len(labels)
+    return correct / len(labels)
 
 
 def main() -> None:
-    """Train, and print one line of JSON on the lead worker."""
+    """Train the model, and print the results as one line of JSON from the main process."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--epochs", type=int, default=12)
     parser.add_argument("--micro-batch", type=int, default=16)
@@ -81,7 +82,7 @@ def main() -> None:
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=args.epochs)
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer, scheduler=scheduler)
-        gaps, before = {}, 0.0  # seconds from the step before to this one
+        gaps, before = {}, 0.0  # Seconds between consecutive steps, by step index.
         for step in ring.steps(train, micro_batch=args.micro_batch, slots=args.slots, epochs=args.epochs, seed=0):
             for images, labels in step:
                 step.backward(F.cross_entropy(model(images), labels))
@@ -91,7 +92,7 @@ def main() -> None:
             if before:
                 gaps[step.index] = time.perf_counter() - before
             before = time.perf_counter()
-        if ring.lead:
+        if ring.is_main_process:
             slowest = max(gaps, key=gaps.get)
             result = {
                 "accuracy": round(accuracy(model, test), 4),

@@ -1,6 +1,7 @@
-"""Turns each file of Python's standard library into a vector; the workers share the files, and no ring is needed.
+"""Computes an embedding for each file of Python's standard library, using leased shards instead of a ring.
 
-`python examples/embed.py` does it alone, `reknit run --nproc-per-node 4 examples/embed.py` with four workers.
+Run it in one process with `python examples/embed.py`, or with four workers with `reknit run --nproc-per-node 4
+examples/embed.py`.
 """
 
 import re
@@ -14,7 +15,7 @@ import reknit
 
 WORDS = 4096
 files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-torch.manual_seed(0)  # the same model on all workers
+torch.manual_seed(0)  # Create the same model on all workers.
 model = torch.nn.EmbeddingBag(WORDS, 64)
 
 
@@ -28,7 +29,7 @@ with torch.no_grad():
     for shard in work:
         shard.result = torch.stack([embed(file) for file in shard])
 
-for (path,) in reknit.lease("write", ["vectors.pt"]):  # one item: one worker does it, and if it dies another one
+for (path,) in reknit.lease("write", ["vectors.pt"]):  # One worker writes; another takes over if it dies.
     vectors = torch.cat(work.results())
     names = [file.name for file in files]
     torch.save({"files": names, "vectors": vectors}, path)

@@ -21,5 +21,5 @@ with reknit.join() as ring:
         for inputs, targets in step:
             step.backward(nn.functional.mse_loss(model(inputs), targets))
         optimizer.step()
-    if ring.lead:
+    if ring.is_main_process:
         print(f"loss {step.loss:.4f}")

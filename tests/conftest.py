@@ -8,7 +8,7 @@ from hypothesis import settings
 
 from reknit.config.child_process_env import Endpoint
 from support.buses import Broker
-from support.launchers import Place
+from support.launchers import Sandbox
 
 # Results should depend neither on the load of the machine nor on random draws. To search for new counterexamples, pass
 # --hypothesis-profile=default.
@@ -17,9 +17,9 @@ settings.load_profile("reproducible")
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    """A home of its own; whatever a test leaves running is ended."""
-    made = Place(tmp_path)
+def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
+    """Provide a temporary state directory, and kill all processes that the test leaves running."""
+    made = Sandbox(tmp_path)
     try:
         yield made
     finally:

@@ -1,1 +1,1 @@
-"""What the benchmarks share: jobs, peer systems, injected faults and statistics."""
+"""Shared code of the benchmarks: test jobs, the systems under comparison, fault injection and statistics."""

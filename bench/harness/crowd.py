@@ -1,12 +1,11 @@
-"""Many simulated workers and agents, each with a connection of its own: their starter's side.
+"""Starts and controls many simulated workers and agents, each with its own broker connection.
 
-Used like this:
-
-    crowd = Crowd(offspring, folder, endpoint, {"n0": ["n0-0", "n0-1"]}, processes=2)
+Example:
+    crowd = Crowd(offspring, directory, endpoint, {"n0": ["n0-0", "n0-1"]}, processes=2)
     ids = crowd.connected()
-    crowd.tell({"generation": 1})       # heartbeats say so from now on
-    crowd.tell({"end": "n0-1"})         # its connection ends
-    crowd.arrivals(after=812)           # when the next world came to each of them
+    crowd.send({"generation": 1})       # Heartbeats report this generation from now on.
+    crowd.send({"end": "n0-1"})         # Close this member's connection.
+    crowd.arrivals(after=812)           # The time at which each member received the next membership.
 """
 
 from __future__ import annotations
@@ -20,92 +19,100 @@ from pathlib import Path
 from typing import Any
 
 from harness.job import NAME, SCRIPTS
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
 from reknit.events import heartbeats
 
 BEAT = heartbeats.INTERVAL
-"""Seconds between two heartbeats of one member."""
+"""Seconds between the heartbeats of one simulated member."""
 WITHIN = 120.0
 
 
-class Crowd:
-    """Simulated workers and agents in some processes of their own."""
+class SimulatedMembers:
+    """A set of simulated workers and agents, distributed over a few helper processes."""
 
     def __init__(
-        self, offspring: Offspring, folder: Path, endpoint: Endpoint, nodes: dict[str, list[str]], processes: int
+        self,
+        offspring: ProcessTracker,
+        directory: Path,
+        endpoint: Endpoint,
+        nodes: dict[str, list[str]],
+        processes: int,
     ) -> None:
-        """Start them; `connected` waits until all are.
+        """Start the helper processes. Use `connected` to wait until all members have connected.
 
         Args:
-            offspring: whose processes they are.
-            folder: to work in.
-            endpoint: where the broker is.
-            nodes: node -> its workers.
-            processes: that they share.
+            offspring: Tracks the started processes.
+            directory: The working directory of the processes.
+            endpoint: The broker's endpoint.
+            nodes: The worker IDs of each node.
+            processes: The number of processes over which the members are distributed.
         """
         host, port = split(endpoint.url.removeprefix("nats://"))
         names = [name for node, workers in nodes.items() for name in (f"@{node}", *workers)]
         shares = [names[i::processes] for i in range(processes)]
-        self._said: queue.Queue[dict[str, Any]] = queue.Queue()
+        self._messages: queue.Queue[dict[str, Any]] = queue.Queue()
         self._processes = []
-        self._home_of = {name: number for number, share in enumerate(shares) for name in share}
+        self._process_of = {name: number for number, share in enumerate(shares) for name in share}
         for share in shares:
-            told = {"host": host, "port": port, "user": endpoint.user, "password": endpoint.password}
-            told |= {"job": NAME, "names": share, "nodes": nodes, "beat": BEAT}
+            config = {"host": host, "port": port, "user": endpoint.user, "password": endpoint.password}
+            config |= {"job": NAME, "names": share, "nodes": nodes, "beat": BEAT}
             process = subprocess.Popen(
-                [sys.executable, "-P", str(SCRIPTS / "crowd_member.py"), json.dumps(told)],
+                [sys.executable, "-P", str(SCRIPTS / "crowd_member.py"), json.dumps(config)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
                 env=offspring.environment("crowd", {}),
-                cwd=folder,
+                cwd=directory,
             )
             self._processes.append(process)
             threading.Thread(target=self._read, args=(process,), daemon=True).start()
 
     @property
     def pids(self) -> list[int]:
-        """Their processes."""
+        """The PIDs of the processes that host the simulated members."""
         return [process.pid for process in self._processes]
 
     def _read(self, process: subprocess.Popen[str]) -> None:
         assert process.stdout is not None
         for line in process.stdout:
-            self._said.put(json.loads(line))
+            self._messages.put(json.loads(line))
 
     def connected(self) -> dict[str, int]:
-        """Wait until all are connected; name -> client id."""
+        """Wait until all simulated members are connected, and return their broker client IDs by name."""
         found: dict[str, int] = {}
         for _ in self._processes:
-            found |= self._heard("connected", WITHIN)["connected"]
+            found |= self._receive("connected", WITHIN)["connected"]
         return found
 
-    def tell(self, order: dict[str, Any]) -> None:
-        """Tell all of them, or those that a name belongs to."""
-        chosen = [self._home_of[order["end"]]] if "end" in order else range(len(self._processes))
+    def send(self, command: dict[str, Any]) -> None:
+        """Send a command to all helper processes, or for `end` only to the one that hosts the named member."""
+        chosen = [self._process_of[command["end"]]] if "end" in command else range(len(self._processes))
         for number in chosen:
             pipe = self._processes[number].stdin
             assert pipe is not None
-            pipe.write(json.dumps(order) + "\n")
+            pipe.write(json.dumps(command) + "\n")
             pipe.flush()
 
     def arrivals(self, after: int) -> list[float]:
-        """Wait until a world later than a sequence of the log has come to all; the monotonic time of each arrival."""
+        """Wait until all members have received a membership after sequence number `after`.
+
+        Returns the arrival times.
+        """
         at: list[float] = []
         for _ in self._processes:
-            said = self._heard("seq", WITHIN)
-            while said["seq"] <= after:
-                said = self._heard("seq", WITHIN)
-            at += said["at"]
+            message = self._receive("seq", WITHIN)
+            while message["seq"] <= after:
+                message = self._receive("seq", WITHIN)
+            at += message["at"]
         return at
 
-    def _heard(self, what: str, within: float) -> dict[str, Any]:
+    def _receive(self, key: str, within: float) -> dict[str, Any]:
         try:
-            said = self._said.get(timeout=within)
+            message = self._messages.get(timeout=within)
         except queue.Empty:
-            raise TimeoutError(f"the crowd did not say {what!r} within {within:g} s") from None
-        if what not in said:
-            raise RuntimeError(f"the crowd is not as it should be: {said}")
-        return said
+            raise TimeoutError(f"the simulated members did not report {key!r} within {within:g} s") from None
+        if key not in message:
+            raise RuntimeError(f"unexpected message from the simulated members: {message}")
+        return message

@@ -1,4 +1,4 @@
-"""Statistics of measured values. Pure."""
+"""Summary statistics for benchmark measurements."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ from collections.abc import Sequence
 
 
 def median_and_max(values: Sequence[float], digits: int = 4) -> dict[str, float | None]:
-    """Return median and maximum, None where there is no value."""
+    """Return the median and maximum of `values`. Both are None if there are no values."""
     if not values:
         return {"median": None, "max": None}
     return {"median": round(statistics.median(values), digits), "max": round(max(values), digits)}
 
 
 def quantiles(values: Sequence[float], at: Sequence[float], digits: int = 1) -> list[float | None]:
-    """Return the smallest value that at least such a part of all values does not exceed, for each part; None: no value.
+    """Return nearest-rank quantiles of `values`, or None for each quantile if there are no values.
 
     Args:
-        values: in any order.
-        at: parts, above 0 to 1.
-        digits: of the results.
+        values: The measurements, in any order.
+        at: The quantiles to compute, each greater than 0 and at most 1.
+        digits: The number of decimal places in the results.
     """
     ordered = sorted(values)
     return [round(ordered[math.ceil(part * len(ordered)) - 1], digits) if ordered else None for part in at]
 
 
 def slope(x: Sequence[float], y: Sequence[float]) -> float:
-    """Return the least-squares slope of y over x; 0 for fewer than two different x.
+    """Return the least-squares slope of `y` over `x`, or 0 if `x` has fewer than two distinct values.
 
     Raises:
-        ValueError: the lengths differ.
+        ValueError: If the lengths of `x` and `y` differ.
     """
     if len(x) != len(y):
-        raise ValueError(f"{len(x)} x for {len(y)} y")
+        raise ValueError(f"got {len(x)} x values for {len(y)} y values")
     if len(set(x)) < 2:
         return 0.0
     return statistics.linear_regression(x, y).slope

@@ -1,4 +1,4 @@
-"""The histories that are written out: what happens in a run, and the proof from its log that it did."""
+"""The predefined fault scenarios of `exact.py`, each with a check of the event log that its faults occurred."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from reknit.events import (
 
 EPOCHS = 12
 STEPS = 21
-"""Steps of an epoch, see workloads/exact_net.py."""
+"""Steps per epoch in workloads/exact_net.py."""
 PACE = 0.02
-"""Seconds longer a micro-batch while a history waits for its event."""
+"""Extra seconds per micro-batch, which keep the run from finishing before its faults are injected."""
 
 TRIES = 3
 
@@ -37,17 +37,17 @@ Proof = Callable[[Stage], None]
 
 @dataclass(frozen=True)
 class History:
-    """What happens in one run.
+    """A fault scenario for one training run.
 
     Attributes:
-        workers: at the beginning; 0: the script alone, without a launcher.
-        plot: what is done in mid-run, None: nothing.
-        proof: looks into the log after the end whether it really happened.
-        die: `WORKER:STEP`, a worker that kills itself in the middle of that step.
-        flags: more flags of `reknit run`.
-        args: more arguments of the script.
-        pace: seconds longer a micro-batch while the plot is not at its end.
-        tries: how often it is played until its event falls into the right moment.
+        workers: The initial number of workers; 0 runs the script without a launcher.
+        plot: Injects the faults during the run; None for a failure-free run.
+        proof: Checks in the event log, after the run, that the faults occurred as intended.
+        die: `WORKER:STEP`, to make a worker kill itself in the middle of a step.
+        flags: Additional flags for `reknit run`.
+        args: Additional arguments for the script.
+        pace: Extra seconds per micro-batch until all faults have been injected.
+        tries: Maximum number of attempts to make the faults occur at the intended moment.
     """
 
     name: str
@@ -61,86 +61,86 @@ class History:
     tries: int = TRIES
 
 
-# ------------------------------------------------------------------------------------------------------------ plots
+# ---------------------------------------------------------------------------------------------------- Fault injection
 
 
 def _kill_twice(stage: Stage) -> None:
-    """Kill a second worker the moment that the world without the first one is announced."""
+    """Kill a worker, and kill a second one as soon as the membership without the first is published."""
     world = stage.trains(5)
     first, second = world.members[1], world.members[3]
     done = stage.at_event(WorldChanged, lambda w: first.worker in w.removed, lambda: stage.kill(second))
     stage.kill(first)
     wait_for("the second kill", done.is_set, WITHIN)
-    wait_for("the second world", lambda: _removed(stage, second), WITHIN)
+    wait_for("the second membership change", lambda: _removed(stage, second), WITHIN)
     stage.trains(5)
 
 
 def _killed_twice(stage: Stage) -> None:
     deaths = [w for w in stage.log.of(WorldChanged) if w.removed and w.status == "running"]
     if len(deaths) < 2:
-        raise DidNotHappen("both deaths became one change of the world")
+        raise DidNotHappen("both deaths were handled by a single membership change")
     first, second = deaths[0], deaths[1]
     recovered = stage.log.places(RingRecovered, lambda e: e.generation == first.generation)
     seen = stage.log.places(WorldChanged, lambda e: e.generation == second.generation)
     if recovered and recovered[0] < seen[0]:
         raise DidNotHappen("the first rebuild was complete before the second death was known")
     stage.happened.append(
-        f"{', '.join(first.removed)} died (world {first.generation}); {', '.join(second.removed)} died before that "
-        f"world had completed a step (world {second.generation})"
+        f"{', '.join(first.removed)} died (generation {first.generation}); {', '.join(second.removed)} died "
+        f"before that generation had completed a step (generation {second.generation})"
     )
 
 
 def _join_and_kill(stage: Stage) -> None:
-    """Kill an old worker the moment that a joiner has registered."""
+    """Kill an existing worker as soon as a joining worker has registered."""
     victim = stage.trains(3).members[0]
     done = stage.at_event(WorkerRegistered, lambda _e: True, lambda: stage.kill(victim))
     stage.bus.publish(NAME, JobScaled(workers=4))
     wait_for("the kill", done.is_set, WITHIN)
-    wait_for("the world without it", lambda: _removed(stage, victim), WITHIN)
+    wait_for("the eviction of the killed worker", lambda: _removed(stage, victim), WITHIN)
     stage.trains(4)
 
 
 def _joined_and_killed(stage: Stage) -> None:
     death = next((w for w in stage.log.of(WorldChanged) if w.removed and w.status == "running"), None)
     if death is None:
-        raise DidNotHappen("no death")
+        raise DidNotHappen("no worker died")
     died = stage.log.places(WorldChanged, lambda e: e.generation == death.generation)[0]
     before = [e.worker for e in stage.log.of(WorkerRegistered)][:3]
-    coming = [e.worker for e in stage.log.of(WorkerRegistered) if e.worker not in before]
-    joiner = coming[0]
+    joining = [e.worker for e in stage.log.of(WorkerRegistered) if e.worker not in before]
+    joiner = joining[0]
     registered = stage.log.places(WorkerRegistered, lambda e: e.worker == joiner)[0]
     caught_up = stage.log.places(WorkerCaughtUp, lambda e: e.worker == joiner)
     if not registered < died or not caught_up or caught_up[0] < died:
-        raise DidNotHappen(f"{joiner} was not between its registration and its catching up when the death was known")
+        raise DidNotHappen(f"{joiner} was not syncing when the death was detected")
     stage.happened.append(f"{', '.join(death.removed)} died while {joiner} was receiving state")
 
 
-def _scale_about(stage: Stage) -> None:
+def _scale_up_and_down(stage: Stage) -> None:
     stage.trains(1)
     for workers in (3, 2, 4):
         stage.scale(workers)
 
 
-def _scaled_about(stage: Stage) -> None:
+def _scaled_up_and_down(stage: Stage) -> None:
     sizes = [len(w.members) for w in stage.log.of(WorldChanged) if w.status == "running"]
     wanted = iter(sizes)
     if not all(size in wanted for size in (1, 3, 2, 4)):
-        raise DidNotHappen(f"the worlds had {sizes} members")
-    stage.happened.append(f"members of the worlds: {sizes}")
+        raise DidNotHappen(f"the worker counts were {sizes}")
+    stage.happened.append(f"worker counts: {sizes}")
 
 
 def _kill_three(stage: Stage) -> None:
-    """Kill one after the other, each as soon as all are at work again."""
+    """Kill three workers one after another, each as soon as all workers are training again."""
     for turn in range(3):
         world = stage.trains(3)
         victim = world.members[turn]
         stage.kill(victim)
-        wait_for("the world without it", lambda v=victim: _removed(stage, v), WITHIN)  # type: ignore[misc]
+        wait_for("the eviction of the killed worker", lambda v=victim: _removed(stage, v), WITHIN)  # type: ignore[misc]
     stage.trains(3)
 
 
 def _kill_all(stage: Stage) -> None:
-    """Kill all at once after a checkpoint: nobody has the state any more."""
+    """Kill all workers at once after a checkpoint, so that no running process holds the state."""
     world = stage.trains(3)
     wait_for("a checkpoint", lambda: stage.log.of(CheckpointCommitted), WITHIN)
     steps = stage.log.of(StepsCommitted)[-1].last
@@ -155,17 +155,17 @@ def _restored(stage: Stage) -> None:
     found = [e for e in stage.log.of(CheckpointRestored) if e.step]
     if not found:
         raise DidNotHappen("no state was restored")
-    where = "the checkpoint" if found[0].checkpoint else "the copy in memory"
+    where = "the checkpoint" if found[0].checkpoint else "the in-memory snapshot"
     stage.happened.append(f"all killed; restored {where} of {found[0].step} steps")
 
 
 def _freeze(stage: Stage) -> None:
-    """Stop a worker until the others go on without it, then let it run again."""
+    """Stop a worker with SIGSTOP until it is evicted, and then resume it."""
     world = stage.trains(3)
     frozen = world.members[1]
     os.kill(frozen.pid, signal.SIGSTOP)
     try:
-        wait_for("the world without it", lambda: _removed(stage, frozen), WITHIN)
+        wait_for("the eviction of the frozen worker", lambda: _removed(stage, frozen), WITHIN)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.kill(frozen.pid, signal.SIGCONT)
@@ -176,18 +176,20 @@ def _frozen(stage: Stage) -> None:
     world = next(w for w in stage.log.of(WorldChanged) if w.removed)
     again = next((w for w in stage.log.of(WorldChanged) if set(w.added) & set(world.removed)), None)
     if again is None:
-        raise DidNotHappen("the frozen worker never came back")
+        raise DidNotHappen("the frozen worker never rejoined")
     before = {m.pid for w in stage.log.of(WorldChanged) for m in w.members if w.generation < world.generation}
     same = {m.pid for m in again.members} <= before
-    stage.happened.append(f"{world.removed[0]} frozen and left out; came back as {'itself' if same else 'another'}")
+    stage.happened.append(
+        f"{world.removed[0]} was frozen and evicted; it rejoined as {'the same' if same else 'a new'} process"
+    )
 
 
 def _kill_broker(stage: Stage) -> None:
-    """Kill the broker, and a worker while it is away; then the membership service."""
+    """Kill a worker together with the broker, and then another worker together with the membership service."""
     world = stage.trains(3)
     stage.kill(world.members[2])
     stage.kill_part("broker")
-    wait_for("the world without it", lambda: _removed(stage, world.members[2]), WITHIN)
+    wait_for("the eviction of the killed worker", lambda: _removed(stage, world.members[2]), WITHIN)
     stage.trains(3)
     stage.kill_part("membership")
     stage.kill(stage.world.members[0])
@@ -201,10 +203,10 @@ def _deaths(count: int) -> Proof:
         again = sum(e.computed_again for e in stage.log.of(RingRecovered))
         killed = [e for e in stage.log.of(WorkerExited) if e.signal == "SIGKILL"]
         if len(worlds) < count or len(killed) < count:
-            raise DidNotHappen(f"{len(killed)} of {count} deaths, {len(worlds)} changes of the world")
+            raise DidNotHappen(f"{len(killed)} of {count} deaths, {len(worlds)} membership changes")
         if not again:
-            raise DidNotHappen("no death was in mid-step: no slot was computed again")
-        stage.happened.append(f"{len(killed)} killed, {again} slots of steps in flight computed by others")
+            raise DidNotHappen("no worker died in the middle of a step: no micro-batch was recomputed")
+        stage.happened.append(f"{len(killed)} killed, {again} in-flight micro-batches recomputed by other workers")
 
     return proof
 
@@ -221,7 +223,7 @@ HISTORIES = (
     History("5 workers", 5),
     History("3 workers, one killed in mid-step", 3, proof=_deaths(1), die=f"n0-1:{EPOCHS * STEPS // 2}"),
     History("3 workers, killed one after the other", 3, _kill_three, _deaths(3)),
-    History("1 to 3 to 2 to 4 workers", 1, _scale_about, _scaled_about),
+    History("1 to 3 to 2 to 4 workers", 1, _scale_up_and_down, _scaled_up_and_down),
     History("5 workers, a kill during a rebuild", 5, _kill_twice, _killed_twice),
     History("3 workers, a join during a kill", 3, _join_and_kill, _joined_and_killed),
     History("3 workers, one frozen and back again", 3, _freeze, _frozen),
@@ -230,4 +232,4 @@ HISTORIES = (
 )
 QUICK = (0, 1, 3, 5)
 NOISE = (0, 1, 2, 3, 6, 12)
-"""Other numbers of workers, three kills, a checkpoint: for a batch that grows as the gradients say."""
+"""Indexes of the scenarios that run with an adaptive batch size: several worker counts, kills and a restore."""

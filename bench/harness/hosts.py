@@ -1,16 +1,15 @@
-"""Hosts that can fall silent: network namespaces on one bridge, and a bridge port that goes down.
+"""Simulates hosts that can become unreachable, using network namespaces on a bridge whose ports can be disabled.
 
-Used like this:
-
-    own_network()                       # first thing in main: this process gets a network of its own
-    hosts = Hosts(offspring, folder)
-    host = hosts.add()                  # 10.77.0.2; this process is 10.77.0.1
+Example:
+    own_network()                       # Call this first: it moves the process to a new network namespace.
+    hosts = Hosts(offspring, directory)
+    host = hosts.add()                  # 10.77.0.2; this process is 10.77.0.1.
     subprocess.Popen([*host.prefix, "python", …])
-    hosts.silence(host)                 # no reset, no refusal: what is sent to it and by it vanishes
-    hosts.hear(host)
+    hosts.disconnect(host)              # All packets are dropped, without resets or refusals.
+    hosts.reconnect(host)
 
-Bridge, hosts and cables lie in this process's own network namespace, and the kernel takes them away with the last
-process in it; nothing of the machine's own network is touched, and no name is left behind.
+All devices exist in this process's own network namespace, which the kernel removes with its last process. The machine's
+network is not modified.
 """
 
 from __future__ import annotations
@@ -24,26 +23,26 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 
 HERE = "10.77.0.1"
-"""Address of this process on the bridge."""
+"""The address of this process on the bridge."""
 _MARK = "BENCH_OWN_NETWORK"
-_PATIENCE = 10.0
+_NAMESPACE_TIMEOUT = 10.0
 
 
 class NoNetworks(Exception):
-    """This machine lets us make no network namespaces; the text says why."""
+    """Raised if network namespaces cannot be created on this machine. The message gives the reason."""
 
 
 @dataclass(frozen=True)
 class Host:
-    """One host.
+    """A simulated host: a network namespace that is connected to the bridge.
 
     Attributes:
-        address: its only address beside loopback.
-        prefix: put before a command, makes it run there.
-        port: its port on the bridge.
+        address: The host's IP address.
+        prefix: The command prefix that runs a program on the host.
+        port: The name of the host's port on the bridge.
     """
 
     address: str
@@ -52,50 +51,50 @@ class Host:
 
 
 def own_network() -> None:
-    """Go on in a network namespace of this process's own: does not return, but runs the same command again in it.
+    """Re-execute this program in a new network namespace. Returns only in the re-executed process.
 
     Raises:
-        NoNetworks: it cannot be made.
+        NoNetworks: If the namespace cannot be created.
     """
     if os.environ.get(_MARK):
         _ip("link", "set", "lo", "up")
         return
     if missing := [tool for tool in ("unshare", "nsenter", "ip") if shutil.which(tool) is None]:
         raise NoNetworks(f"{' and '.join(missing)} not found")
-    said = ""
-    for how in (["unshare", "--net"], ["unshare", "--user", "--map-root-user", "--net"]):
-        tried = subprocess.run([*how, "true"], capture_output=True, text=True, check=False)
+    stderr_text = ""
+    for unshare in (["unshare", "--net"], ["unshare", "--user", "--map-root-user", "--net"]):
+        tried = subprocess.run([*unshare, "true"], capture_output=True, text=True, check=False)
         if tried.returncode == 0:
             os.environ[_MARK] = "1"
-            os.execvp(how[0], [*how, sys.executable, *sys.argv])  # noqa: S606  # becomes the namespace's first process
-        said = tried.stderr.strip()
-    raise NoNetworks(said)
+            os.execvp(unshare[0], [*unshare, sys.executable, *sys.argv])  # noqa: S606 - Restarts this program.
+        stderr_text = tried.stderr.strip()
+    raise NoNetworks(stderr_text)
 
 
 class Hosts:
-    """See the module."""
+    """A network bridge with simulated hosts that can be disconnected and reconnected."""
 
     _ports = itertools.count()
-    """The kernel takes an ended host's port away in its own time: no port has the name of an earlier one."""
+    """Counter for unique port names, because the kernel removes the port of a finished host asynchronously."""
 
-    def __init__(self, offspring: Offspring, folder: Path) -> None:
+    def __init__(self, offspring: ProcessTracker, directory: Path) -> None:
         self._offspring = offspring
-        self._folder = folder
+        self._directory = directory
         self._made = 0
         _ip("link", "add", "br0", "type", "bridge")
         _ip("address", "add", f"{HERE}/24", "dev", "br0")
         _ip("link", "set", "br0", "up")
 
     def add(self) -> Host:
-        """Make one more host and connect it to the bridge."""
+        """Create a host and connect it to the bridge."""
         self._made += 1
-        # the namespace lives as long as the first process in it, which does nothing
+        # An idle process keeps the namespace alive.
         first = self._offspring.start(
             ["unshare", "--net", "sleep", "infinity"],
             tag="hosts",
-            log=self._folder / "hosts.log",
+            log=self._directory / "hosts.log",
             env={},
-            cwd=self._folder,
+            cwd=self._directory,
         )
         _wait_for_namespace(first.pid)
         prefix = ("nsenter", f"--net=/proc/{first.pid}/ns/net", "--")
@@ -108,33 +107,33 @@ class Hosts:
         _ip("link", "set", "eth0", "up", inside=host)
         return host
 
-    def silence(self, host: Host) -> float:
-        """Take the host's port down; returns the wall time right before."""
+    def disconnect(self, host: Host) -> float:
+        """Disable a host's bridge port, and return the wall-clock time just before that."""
         at = time.time()
         _ip("link", "set", host.port, "down")
         return at
 
-    def hear(self, host: Host) -> None:
-        """Take the host's port up again."""
+    def reconnect(self, host: Host) -> None:
+        """Enable a host's bridge port again."""
         _ip("link", "set", host.port, "up")
 
     def close(self) -> None:
-        """Take the bridge away, for the next one in this namespace; the hosts end with the offspring."""
+        """Delete the bridge, so that a new one can be created. The hosts disappear when their processes exit."""
         _ip("link", "delete", "br0")
 
 
-def _ip(*words: str, inside: Host | None = None) -> None:
-    command = [*(inside.prefix if inside else ()), "ip", *words]
+def _ip(*args: str, inside: Host | None = None) -> None:
+    command = [*(inside.prefix if inside else ()), "ip", *args]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise NoNetworks(f"{' '.join(words)}: {done.stderr.strip()}")
+        raise NoNetworks(f"{' '.join(args)}: {done.stderr.strip()}")
 
 
 def _wait_for_namespace(pid: int) -> None:
-    """Wait until a process has left our network namespace."""
+    """Wait until a process has moved to a different network namespace than this one."""
     ours = Path("/proc/self/ns/net").readlink()
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _NAMESPACE_TIMEOUT
     while Path(f"/proc/{pid}/ns/net").readlink() == ours:
         if time.monotonic() > deadline:
-            raise NoNetworks(f"process {pid} gets no network namespace of its own")
+            raise NoNetworks(f"process {pid} failed to create a network namespace")
         time.sleep(0.005)

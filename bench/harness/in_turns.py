@@ -1,7 +1,7 @@
-"""Runs that are compared take turns: one has the machine for a second while all processes of the others are stopped.
+"""Time-slices the runs that a benchmark compares: each runs for one second while all others are stopped.
 
-The speed of a virtual machine wanders by a fifth within a minute, so two runs one after the other tell nothing about a
-twentieth. What a run does by the clock (heartbeats, copies of the state) is due after each stop, and counts against it.
+The speed of a virtual machine can drift by 20% within a minute, so consecutive runs cannot resolve a 5% difference.
+Timer-driven work, such as heartbeats and snapshots, becomes due during each pause and counts against the run.
 """
 
 from __future__ import annotations
@@ -15,35 +15,36 @@ import time
 from collections.abc import Callable, Sequence
 
 from harness.job import NotInTime
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 
 TURN = 1.0
-"""Seconds."""
+"""Length of a time slice in seconds."""
 
 
 @dataclasses.dataclass
 class Contender:
-    """One run, with all of its processes."""
+    """One of the time-sliced benchmark runs, with all of its processes."""
 
-    offspring: Offspring
+    offspring: ProcessTracker
     ended: Callable[[], bool]
-    stops: list[tuple[float, float]] = dataclasses.field(default_factory=list)  # wall times, from and to
+    # Wall-clock start and end of each pause.
+    stops: list[tuple[float, float]] = dataclasses.field(default_factory=list)
     _stopped: list[int] = dataclasses.field(default_factory=list)
     _since = 0.0
 
     def own_time(self, wall: float) -> float:
-        """A wall time by a clock that stands still while this run does."""
-        return wall - sum(min(end, wall) - begin for begin, end in self.stops if begin < wall)
+        """Convert a wall-clock time to a clock that does not advance while this run is paused."""
+        return wall - sum(min(end, wall) - start for start, end in self.stops if start < wall)
 
     def stop(self) -> None:
-        """The oldest first, and they go on last: nobody sees a child of its own stopped."""
+        """Pause the run's processes, oldest first, so that no parent observes a stopped child."""
         if not self._stopped:
             self._stopped = self.offspring.alive()
             _send(self._stopped, signal.SIGSTOP)
             self._since = time.time()
 
-    def go_on(self) -> None:
-        """See `stop`."""
+    def resume(self) -> None:
+        """Resume the run's processes, youngest first."""
         if self._stopped:
             self.stops.append((self._since, time.time()))
             _send(self._stopped[::-1], signal.SIGCONT)
@@ -51,26 +52,28 @@ class Contender:
 
 
 def take_turns(runs: Sequence[Contender], within: float) -> None:
-    """Until all have ended.
+    """Alternate between the runs until all have finished.
 
     Raises:
-        NotInTime: they have not, after so many seconds.
+        NotInTime: If the runs have not finished after `within` seconds.
     """
     deadline = time.monotonic() + within
     try:
-        for run in itertools.takewhile(lambda _: not all(one.ended() for one in runs), itertools.cycle(runs)):
+        for run in itertools.takewhile(
+            lambda _: not all(contender.ended() for contender in runs), itertools.cycle(runs)
+        ):
             if time.monotonic() > deadline:
-                raise NotInTime(f"the runs have not ended within {within:.0f} s")
+                raise NotInTime(f"the runs did not finish within {within:.0f} s")
             if run.ended():
                 continue
             for other in runs:
                 if other is not run:
                     other.stop()
-            run.go_on()
+            run.resume()
             time.sleep(TURN)
     finally:
         for run in runs:
-            run.go_on()
+            run.resume()
 
 
 def _send(pids: Sequence[int], number: signal.Signals) -> None:

@@ -1,10 +1,9 @@
-"""A reknit job under measurement: real launchers, broker, services and workers in a home of their own.
+"""Runs a real reknit job for a benchmark: launchers, broker, services and workers, with a separate state directory.
 
-Used like this:
-
+Example:
     job = Job(offspring, home, "train.py", ["--flag"], workers=3)
     job.start()
-    with job.listening() as (bus, log):     # the job's events as they come
+    with job.listening() as (bus, log):     # `log` collects the job's events.
         wait_for("a death", lambda: log.of(WorkerExited), 10.0)
     job.stop()
 """
@@ -21,7 +20,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from harness.hosts import HERE, Host, Hosts
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint
@@ -37,58 +36,58 @@ SCRIPTS = Path(__file__).resolve().parents[1] / "workloads"
 
 
 class NotInTime(Exception):
-    """Something did not happen within its deadline."""
+    """Raised if an expected condition is not met before its timeout."""
 
 
-def wait_for(what: str, look: Callable[[], T | None], within: float, every: float = 0.005) -> T:
-    """Return the first value of `look` that is true; nothing, no and an empty list are waited on.
+def wait_for(what: str, condition: Callable[[], T | None], within: float, every: float = 0.005) -> T:
+    """Poll `condition` until it returns a truthy value, and return that value.
 
     Raises:
-        NotInTime: there was none within so many seconds.
+        NotInTime: If there is no such value after `within` seconds.
     """
     deadline = time.monotonic() + within
     while True:
-        found = look()
+        found = condition()
         if found:
             return found
         if time.monotonic() > deadline:
-            raise NotInTime(f"{what}: not within {within:g} s")
+            raise NotInTime(f"timed out after {within:g} s waiting for {what}")
         time.sleep(every)
 
 
 class Log:
-    """A job's events as they come, from the first one on."""
+    """Collects all events of a job as they are received."""
 
     def __init__(self) -> None:
         self.received: list[Received] = []
-        self._heard: list[Callable[[Received], None]] = []
+        self._callbacks: list[Callable[[Received], None]] = []
         self._lock = threading.Lock()
 
-    def hear(self, received: Received) -> None:
-        """Take in the next event (on the bus thread)."""
+    def record(self, received: Received) -> None:
+        """Record a received event and call the callbacks. Runs on the bus thread."""
         self.received.append(received)
-        for call in self._heard:
+        for call in self._callbacks:
             call(received)
 
     def on_event(self, call: Callable[[Received], None]) -> None:
-        """Call something for each event from now on, at once and on the bus thread."""
-        self._heard.append(call)
+        """Register a callback that is called on the bus thread for each future event."""
+        self._callbacks.append(call)
 
     def of(self, kind: type[E]) -> list[E]:
-        """Return all events of a kind so far."""
+        """Return all events of a type that have been received so far."""
         return [r.event for r in self.received if isinstance(r.event, kind)]
 
-    def places(self, kind: type[E], suits: Callable[[E], bool] = lambda _event: True) -> list[int]:
-        """Return the sequences in the log of the events of a kind that suit."""
-        return [r.seq for r in self.received if isinstance(r.event, kind) and suits(r.event)]
+    def places(self, kind: type[E], predicate: Callable[[E], bool] = lambda _event: True) -> list[int]:
+        """Return the sequence numbers of the events of a type that satisfy a predicate."""
+        return [r.seq for r in self.received if isinstance(r.event, kind) and predicate(r.event)]
 
 
 class Job:
-    """See the module."""
+    """A reknit job that a benchmark starts, observes and stops."""
 
     def __init__(
         self,
-        offspring: Offspring,
+        offspring: ProcessTracker,
         home: Path,
         script: str,
         args: Sequence[str] = (),
@@ -99,18 +98,18 @@ class Job:
         env: Mapping[str, str] | None = None,
         hosts: Hosts | None = None,
     ) -> None:
-        """Prepare; nothing is started yet.
+        """Configure the job without starting it.
 
         Args:
-            offspring: whose processes they are.
-            home: REKNIT_HOME, an empty folder.
-            script: file name in bench/workloads.
-            args: for the script.
-            workers: on each node.
-            nodes: more than one: a broker of `reknit up`, and one `reknit run` a node.
-            flags: more flags of `reknit run`.
-            env: for all processes.
-            hosts: put each node on a host of its own.
+            offspring: Tracks the started processes.
+            home: An empty directory to use as REKNIT_HOME.
+            script: The name of a script in bench/workloads.
+            args: The script's arguments.
+            workers: The number of workers per node.
+            nodes: The number of nodes. With more than one, `reknit up` provides the control plane.
+            flags: Additional flags for `reknit run`.
+            env: Additional environment variables for all processes.
+            hosts: If given, each node runs on its own simulated host.
         """
         self._offspring = offspring
         self.home = home
@@ -118,8 +117,8 @@ class Job:
         self._args = tuple(args)
         self._workers = workers
         self.nodes = [f"n{i}" for i in range(nodes)]
-        """Names of the nodes that take part."""
-        self._most = nodes
+        """The names of the job's current nodes."""
+        self._max_nodes = nodes
         self._named = nodes
         self._hosts = hosts
         self.host_of: dict[str, Host] = {}
@@ -130,38 +129,38 @@ class Job:
 
     @property
     def log_file(self) -> Path:
-        """What launchers and workers print."""
+        """The file that receives the output of the launchers and workers."""
         return self.home / "printed.log"
 
     def start(self) -> None:
-        """Start the job on all its nodes.
+        """Start the job on all of its nodes.
 
         Raises:
-            NotInTime: `reknit up` does not come up.
+            NotInTime: If the control plane does not start.
         """
-        if self._most > 1:
+        if self._max_nodes > 1:
             self.start_plane()
         for node in self.nodes:
             self._start_node(node, self._hosts.add() if self._hosts else None)
 
     def start_plane(self) -> None:
-        """Start a broker and the four services alone.
+        """Start only the control plane: a broker and the four services.
 
         Raises:
-            NotInTime: they do not come up.
+            NotInTime: If the control plane does not start.
         """
         where = ["--host", HERE] if self._hosts else []
         self._up = self._reknit("plane", "up", "--foreground", *where)
         wait_for("reknit up", (self.home / "up" / "up.json").is_file, 60.0)
 
     def plane(self) -> dict[str, int]:
-        """Name -> pid of what `reknit up` has started."""
+        """Return the PIDs of the control plane's processes by name."""
         found = read_up(Home.at(str(self.home)).up)
         return {mark.what: mark.pid for mark in found.children} if found else {}
 
     def _start_node(self, node: str, host: Host | None) -> None:
         flags = ["--job", NAME, "--node", node, "--nproc-per-node", str(self._workers), "--threads", "1"]
-        flags += ["--nnodes", f"1:{self._most}"] if self._most > 1 else ["--standalone"]
+        flags += ["--nnodes", f"1:{self._max_nodes}"] if self._max_nodes > 1 else ["--standalone"]
         if host:
             flags += ["--host", host.address]
             self.host_of[node] = host
@@ -170,13 +169,13 @@ class Job:
         self.launchers[node] = self._reknit(node, *command, prefix=prefix)
 
     def kill_node(self, node: str) -> float:
-        """SIGKILL all processes of a node; returns when."""
+        """Send SIGKILL to all processes of a node, and return the wall-clock time of the kill."""
         at = self._offspring.kill(node)
         self.launchers[node].wait()
         return at
 
     def replace_node(self, node: str) -> str:
-        """Start another node in the place of one that is gone, on the same host; returns its name."""
+        """Start a new node on the host of a lost node, and return the new node's name."""
         self.launchers.pop(node)
         host = self.host_of.pop(node, None)
         fresh = f"n{self._named}"
@@ -190,18 +189,18 @@ class Job:
         return self._offspring.start(command, tag=tag, log=self.log_file, env=self._env, cwd=self.home)
 
     def endpoint(self) -> Endpoint | None:
-        """Where the job's broker is, None if it is not up yet."""
+        """Return the endpoint of the job's broker, or None if the broker has not started yet."""
         home = Home.at(str(self.home))
         return home.up.endpoint() if self._up else home.job(NAME).endpoint()
 
     def processes(self) -> list[Mark]:
-        """Launchers, agents, and the broker and services that they keep, as run.json has them."""
+        """Return the job's launchers and their child processes (agents, broker and services), as listed in run.json."""
         runs = Home.at(str(self.home)).job(NAME).runs()
         return [mark for node in runs.nodes.values() for mark in (*node.children, node.launcher)]
 
     @contextlib.contextmanager
     def connected(self) -> Iterator[BusThread]:
-        """Be connected to the job's broker, as soon as it is up."""
+        """Connect to the job's broker, waiting for it to start, and yield the connection."""
         wait_for("the broker's address", self.endpoint, 60.0)
         bus = wait_for("the broker", self._connected, 60.0)
         try:
@@ -211,10 +210,10 @@ class Job:
 
     @contextlib.contextmanager
     def listening(self) -> Iterator[tuple[BusThread, Log]]:
-        """Hear the job's events from the first one on."""
+        """Subscribe to the job's events from the beginning, and yield the connection and the collected events."""
         log = Log()
         with self.connected() as bus:
-            bus.follow(log.hear, job=NAME)
+            bus.follow(log.record, job=NAME)
             yield bus, log
 
     def _connected(self) -> BusThread | None:
@@ -228,20 +227,20 @@ class Job:
         return bus
 
     def ended(self) -> bool:
-        """True when no launcher runs any more."""
+        """Return whether all launchers have exited."""
         return all(process.poll() is not None for process in self.launchers.values())
 
     def wait(self, within: float) -> int:
-        """Wait for the end of the job and return the first node's exit code.
+        """Wait for the job to finish, and return the exit code of the first node.
 
         Raises:
-            NotInTime: it does not end.
+            NotInTime: If the job does not finish in time.
         """
         wait_for("the end of the job", self.ended, within)
         return next(iter(self.launchers.values())).returncode
 
     def stop(self, within: float = 30.0) -> None:
-        """End the job politely, by force what does not end in time."""
+        """Stop the job gracefully, and kill any process that is still running after `within` seconds."""
         for process in self.launchers.values():
             if process.poll() is None:
                 process.terminate()
@@ -251,5 +250,5 @@ class Job:
             self._offspring.kill(node)
 
     def printed(self) -> str:
-        """Return the end of what launchers and workers printed."""
+        """Return the last 3000 characters of the output of the launchers and workers."""
         return self.log_file.read_text(errors="replace")[-3000:] if self.log_file.exists() else ""

@@ -1,4 +1,4 @@
-"""Where a figure was measured, and how busy the machine was meanwhile."""
+"""Describes the machine on which a benchmark runs, and measures the CPU use of unrelated processes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from typing import Any
 
 import psutil
 
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 
 QUIET = 0.1
-"""Share of the machine that others may use while it counts as quiet."""
+"""Maximum fraction of CPU time that other processes may use on a machine that counts as idle."""
 
 
 def describe() -> dict[str, Any]:
-    """Return processor, memory, versions and the present load."""
+    """Return the machine's CPU, memory, software versions and current load."""
     return {
         "cpu": platform.processor() or platform.machine(),
         "cores": cores(),
@@ -42,15 +42,15 @@ def load() -> float:
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """Processor seconds used so far: by all, and by each of a benchmark's own processes."""
+    """A sample of the CPU seconds used by the whole machine and by each of the benchmark's processes."""
 
     at: float
-    everybody: float
+    total: float
     ours: dict[int, float]
 
     @classmethod
-    def now(cls, offspring: Offspring | None = None) -> Busy:
-        """Read the counters."""
+    def now(cls, offspring: ProcessTracker | None = None) -> Busy:
+        """Sample the CPU time counters."""
         times = psutil.cpu_times()
         ours: dict[int, float] = {}
         for pid in offspring.alive() if offspring is not None else []:
@@ -62,17 +62,17 @@ class Busy:
         return cls(time.monotonic(), sum(times) - times.idle - times.iowait - times.guest - times.guest_nice, ours)
 
     def others_since(self, before: Busy) -> float:
-        """Return the share of the machine, 0 to 1, that others used since then.
+        """Return the fraction of the machine's CPU time, from 0 to 1, that other processes used since `before`.
 
-        What a process of ours used that has ended meanwhile is not known any more and counts as theirs.
+        The time of a benchmark process that has exited in between is attributed to other processes.
         """
         seconds = max(self.at - before.at, 1e-9) * (os.cpu_count() or 1)
         ours = sum(used - before.ours.get(pid, 0.0) for pid, used in self.ours.items())
-        return max(0.0, (self.everybody - before.everybody - ours) / seconds)
+        return max(0.0, (self.total - before.total - ours) / seconds)
 
 
 def wait_until_quiet(at_most: float) -> None:
-    """Wait until others leave the machine alone for a moment, but no longer than so many seconds."""
+    """Wait until the machine has been idle for half a second, or until `at_most` seconds have passed."""
     deadline = time.monotonic() + at_most
     while time.monotonic() < deadline:
         before = Busy.now()

@@ -1,13 +1,13 @@
-"""All processes that a benchmark starts, theirs too, and their certain end.
+"""Tracks all processes that a benchmark starts, including their descendants, and guarantees their termination.
 
-Used like this:
-
-    with Offspring() as offspring:
+Example:
+    with ProcessTracker() as offspring:
         process = offspring.start([...], tag="node1", log=path)
-        offspring.alive("node1")       # pids, whoever is their parent by now
+        offspring.alive("node1")       # The PIDs, even of processes that were reparented.
 
-Each process inherits a mark in its environment, so that it is found even after it was orphaned or made a session of its
-own; nothing without the mark is ever touched. The end comes on leaving the block, also by Ctrl-C or SIGTERM.
+Each process inherits a marker in its environment, so it is found even if it is orphaned or starts a new session.
+Processes without the marker are never signaled. Leaving the block, also by Ctrl-C or SIGTERM, terminates all tracked
+processes.
 """
 
 from __future__ import annotations
@@ -26,27 +26,27 @@ from typing import NoReturn, Self
 _MARK = "BENCH_MARK"
 
 
-class Offspring:
-    """See the module."""
+class ProcessTracker:
+    """A context manager that starts processes and terminates them and all of their descendants on exit."""
 
     def __init__(self) -> None:
         self._mark = secrets.token_hex(8)
         self._started: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Self:
-        """Let SIGTERM end this process as Ctrl-C does: through the end of this block."""
+        """Make SIGTERM raise `SystemExit`, so that the tracked processes are also terminated in that case."""
         signal.signal(signal.SIGTERM, _terminated)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End all that is left, without much patience after an error or Ctrl-C."""
+        """Terminate all remaining processes, with a shorter grace period after an exception."""
         self.end(10.0 if kind is None else 2.0)
 
-    def environment(self, tag: str, more: Mapping[str, str]) -> dict[str, str]:
-        """Return the environment for a child and all of its own."""
-        return {**os.environ, **more, _MARK: f"{self._mark}/{tag}"}
+    def environment(self, tag: str, extra: Mapping[str, str]) -> dict[str, str]:
+        """Return the environment for a tracked process, including the marker that its descendants inherit."""
+        return {**os.environ, **extra, _MARK: f"{self._mark}/{tag}"}
 
     def start(
         self,
@@ -57,14 +57,14 @@ class Offspring:
         env: Mapping[str, str],
         cwd: Path,
     ) -> subprocess.Popen[bytes]:
-        """Start a process in a session of its own; what it prints goes to the end of a file.
+        """Start a tracked process in a new session, and append its output to a file.
 
         Args:
-            command: program and arguments.
-            tag: tells groups of processes apart, e.g. a node's name.
-            log: file for stdout and stderr.
-            env: added to this process's environment.
-            cwd: working directory.
+            command: The program and its arguments.
+            tag: Identifies a group of processes, for example by node name.
+            log: The file for stdout and stderr.
+            env: Additional environment variables.
+            cwd: The working directory.
         """
         with log.open("ab") as out:
             process = subprocess.Popen(
@@ -80,16 +80,16 @@ class Offspring:
         return process
 
     def alive(self, tag: str = "") -> list[int]:
-        """Return the pids of all living processes with our mark, or only those of a tag; ours first, by age."""
+        """Return the sorted PIDs of all running tracked processes, or only of those with the given tag."""
         wanted = f"{_MARK}={self._mark}/{tag}".encode()
         entries = [entry for entry in Path("/proc").iterdir() if entry.name.isdecimal()]
-        return sorted(int(entry.name) for entry in entries if _bears(entry, wanted, whole=bool(tag)))
+        return sorted(int(entry.name) for entry in entries if _has_marker(entry, wanted, whole=bool(tag)))
 
     def kill(self, tag: str = "") -> float:
-        """SIGKILL all processes of a tag at once, as a power cut would; returns the wall time of the first one.
+        """Send SIGKILL to all processes with a tag, like a power failure, and return the wall-clock time of the kill.
 
-        The youngest first: the kernel takes tens of milliseconds to take a large process apart, and those that nobody
-        waits for shall not be before those that somebody does.
+        The youngest processes are killed first. The kernel needs tens of milliseconds to tear down a large process, and
+        the processes whose deaths are being waited for should not queue behind the others.
         """
         pids = self.alive(tag)[::-1]
         at = time.time()
@@ -99,7 +99,7 @@ class Offspring:
         return at
 
     def end(self, grace: float = 10.0) -> None:
-        """End what was started: SIGTERM to our own children, SIGKILL to whatever is left after the grace."""
+        """Send SIGTERM to the direct children, and SIGKILL to all tracked processes left after `grace` seconds."""
         for process in self._started:
             if process.poll() is None:
                 process.terminate()
@@ -117,11 +117,11 @@ class Offspring:
         self._started.clear()
 
 
-def _bears(entry: Path, wanted: bytes, *, whole: bool) -> bool:
+def _has_marker(entry: Path, wanted: bytes, *, whole: bool) -> bool:
     try:
         variables = (entry / "environ").read_bytes().split(b"\0")
         state = (entry / "stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:  # gone meanwhile, or somebody else's
+    except OSError:  # The process has exited, or belongs to another user.
         return False
     if state in "ZX":
         return False

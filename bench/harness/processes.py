@@ -1,4 +1,4 @@
-"""What all systems under measurement share: workers are known by their notes, those on a node by its tag."""
+"""The base class of the benchmarked systems. It finds workers by their step logs, and nodes by their process tags."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ import signal
 import time
 from pathlib import Path
 
-from harness.offspring import Offspring
-from harness.steplog import Reader, newest
+from harness.offspring import ProcessTracker
+from harness.steplog import Reader, latest_steps
 
 
 class Processes:
-    """Processes of one system: which of them work, and how one of them is hit."""
+    """Finds and signals the worker processes of one benchmarked system."""
 
     imports: tuple[str, ...] = ()
     """Modules that the script imports in addition to torch."""
     warmup_seconds = 0.0
-    """The time for which all workers train before the first event."""
+    """Seconds for which all workers train before the first fault is injected."""
 
-    def __init__(self, offspring: Offspring, folder: Path) -> None:
+    def __init__(self, offspring: ProcessTracker, directory: Path) -> None:
         self.offspring = offspring
-        self.folder = folder
-        self.steps = folder / "steps"
+        self.directory = directory
+        self.steps = directory / "steps"
         self.steps.mkdir(parents=True)
         self.reader = Reader(self.steps)
         self.script_args = [str(self.steps), *(f"--import={module}" for module in self.imports)]
 
     def workers(self) -> dict[str, set[int]]:
-        """Living workers by name."""
+        """Return the PIDs of the running workers by worker name."""
         alive = set(self.offspring.alive())
-        return {d.worker: {pid} for pid, d in newest(self.reader.look()).items() if pid in alive}
+        return {d.worker: {pid} for pid, d in latest_steps(self.reader.look()).items() if pid in alive}
 
     def on_node(self, node: str) -> set[int]:
-        """Living workers of a node."""
+        """Return the PIDs of a node's running workers."""
         return set(self.offspring.alive(node)) & {d.pid for d in self.reader.look()}
 
     def settle(self) -> None:
@@ -41,7 +41,7 @@ class Processes:
         time.sleep(self.warmup_seconds)
 
     def signal(self, worker: str, number: signal.Signals) -> float:
-        """Send a signal to a worker's process; returns the wall time right before."""
+        """Send a signal to a worker's process, and return the wall-clock time just before that."""
         (pid,) = self.workers()[worker]
         at = time.time()
         os.kill(pid, number)

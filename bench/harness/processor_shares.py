@@ -1,7 +1,7 @@
-"""Control groups that hold processes to parts of a core: a slow machine beside faster ones, on one machine.
+"""Limits processes to a fraction of a CPU core with cgroups, to simulate machines of different speeds.
 
-A process enters by writing its number into `cgroup.procs` of a group's folder. Needs root, and a `cpu` controller that
-may be written (version 1 or 2).
+A process joins a cgroup by writing its PID to `cgroup.procs` in the cgroup's directory. This requires root and a
+writable `cpu` controller (cgroup v1 or v2).
 """
 
 from __future__ import annotations
@@ -13,21 +13,20 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 PERIOD = 10_000
-"""Microseconds in which a group gets its part: shorter than the kernel's usual 100 ms, so that no worker stands still
-for long."""
+"""The CPU quota period in microseconds. It is shorter than the default of 100 ms, to avoid long throttling pauses."""
 _ROOTS = (Path("/sys/fs/cgroup/cpu"), Path("/sys/fs/cgroup"))
 
 
 class NoControlGroups(Exception):
-    """None can be made here."""
+    """Raised if cgroups with CPU limits cannot be created on this machine."""
 
 
 @contextlib.contextmanager
-def held_to(shares: Sequence[float]) -> Iterator[list[Path]]:
-    """Make a group for each share of a core and remove them afterwards, when their processes have ended.
+def cpu_limits(shares: Sequence[float]) -> Iterator[list[Path]]:
+    """Create one cgroup for each CPU limit (in cores), yield their directories, and remove them afterward.
 
     Raises:
-        NoControlGroups: why, in words.
+        NoControlGroups: If a cgroup cannot be created.
     """
     root = next((root for root in _ROOTS if (root / "cgroup.procs").exists()), _ROOTS[-1])
     groups = [root / f"reknit-bench-{os.getpid()}-{number}" for number in range(len(shares))]
@@ -39,7 +38,7 @@ def held_to(shares: Sequence[float]) -> Iterator[list[Path]]:
                 made.append(group)
                 _limit(group, int(share * PERIOD))
             except OSError as error:
-                raise NoControlGroups(f"no control group can be made for the processor: {error}") from error
+                raise NoControlGroups(f"failed to create a cgroup with a CPU limit: {error}") from error
         yield groups
     finally:
         for group in made:
@@ -55,7 +54,7 @@ def _limit(group: Path, quota: int) -> None:
 
 
 def _remove(group: Path) -> None:
-    for _ in range(100):  # a process that was killed stays in it until it is reaped
+    for _ in range(100):  # A killed process stays in the cgroup until it is reaped.
         try:
             group.rmdir()
         except OSError:

@@ -36,7 +36,7 @@ class Public:
     """A public script.
 
     Attributes:
-        repository, folder, script: Its location on GitHub. Without a repository, the script is in bench/workloads.
+        repository, directory, script: Its location on GitHub. Without a repository, the script is in bench/workloads.
         args: Its arguments.
         results: A pattern that matches the losses and metrics that it prints, without timings.
         data: Generates its input files in a directory.
@@ -46,36 +46,36 @@ class Public:
     """
 
     repository: str
-    folder: str
+    directory: str
     script: str
     args: tuple[str, ...]
     results: str
-    data: Callable[[Path], None] = lambda _folder: None
+    data: Callable[[Path], None] = lambda _directory: None
     replacements: tuple[tuple[str, str], ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     needs: tuple[str, ...] = ()
 
 
-def _text(folder: Path) -> None:
-    (folder / "input.txt").write_text(WORDS * 80)
+def _text(directory: Path) -> None:
+    (directory / "input.txt").write_text(WORDS * 80)
 
 
-def _pets(folder: Path) -> None:
+def _pets(directory: Path) -> None:
     from PIL import Image
 
-    (folder / "pets").mkdir()
+    (directory / "pets").mkdir()
     pixels = torch.randint(256, (360, 64, 64, 3), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
-    for number, one in enumerate(pixels.numpy()):
-        Image.fromarray(one).save(folder / "pets" / f"kind{number % 5}_{number}.jpg")
+    for number, image in enumerate(pixels.numpy()):
+        Image.fromarray(image).save(directory / "pets" / f"kind{number % 5}_{number}.jpg")
 
 
-def _digits(folder: Path) -> None:
-    """As Lightning's own copy of MNIST has them."""
-    draw, there = torch.Generator().manual_seed(0), folder / "MNIST" / "complete"
-    there.mkdir(parents=True)
+def _digits(directory: Path) -> None:
+    """Generate random images in the format of Lightning's own MNIST dataset."""
+    rng, mnist_dir = torch.Generator().manual_seed(0), directory / "MNIST" / "complete"
+    mnist_dir.mkdir(parents=True)
     for name, count in (("training.pt", 60000), ("test.pt", 320)):
-        pixels = torch.randint(2, (count, 28, 28), generator=draw, dtype=torch.uint8)
-        torch.save((pixels, torch.randint(10, (count,), generator=draw)), there / name)
+        pixels = torch.randint(2, (count, 28, 28), generator=rng, dtype=torch.uint8)
+        torch.save((pixels, torch.randint(10, (count,), generator=rng)), mnist_dir / name)
 
 
 SCRIPTS = {
@@ -167,7 +167,7 @@ def source_of(script: Public, clones: Path) -> Path:
     if not into.exists():
         address = f"https://github.com/{script.repository}"
         subprocess.run(["git", "clone", "-q", "--depth", "1", address, str(into)], check=True, timeout=300)
-    return into / script.folder
+    return into / script.directory
 
 
 def prepare(script: Public, clones: Path, into: Path) -> None:

@@ -1,7 +1,7 @@
-"""Histories drawn from a seed: what happens, to whom, in which order, and whether the next thing waits for calm.
+"""Generates random fault scenarios from a seed: the faults, their targets, their order and whether they overlap.
 
-`draw` is pure: the same seed gives the same acts. When exactly an act falls into a step is the machine's business, so a
-seed that fails is played again as it is, more than once if need be.
+The same seed always gives the same faults. Their timing within a step depends on the machine, so reproducing a failure
+may take several runs.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from typing import Literal
 from harness.histories import History
 from harness.job import NAME, wait_for
 from harness.stage import WITHIN, DidNotHappen, Stage
-from reknit.events import CheckpointCommitted, CheckpointRestored, DrainAsked, Member, StepsCommitted
+from reknit.events import CheckpointCommitted, CheckpointRestored, DrainRequested, Member, StepsCommitted
 
-MOST = 5
-"""Workers at most."""
+MAX_WORKERS = 5
+"""Maximum number of workers in a random scenario."""
 PACE = 0.05
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
 What = Literal["kill", "freeze", "join", "drain", "scale", "broker", "service", "restore"]
@@ -38,13 +38,13 @@ WEIGHTS: dict[What, int] = {
 
 @dataclass(frozen=True)
 class Act:
-    """One thing that happens.
+    """One fault or membership operation in a random scenario.
 
     Attributes:
-        steps: steps that are committed before it.
-        pick: 0 to 1, which of those who are there it happens to.
-        workers: how many there shall be afterwards.
-        hurry: the next act does not wait until all are at work again.
+        steps: The number of steps to wait for before the action.
+        pick: A number from 0 to 1 that selects the target worker or service.
+        workers: The expected number of workers after the action.
+        hurry: Whether the next action starts without waiting for the recovery.
     """
 
     what: What
@@ -54,12 +54,12 @@ class Act:
     hurry: bool = False
 
     def __str__(self) -> str:
-        return f"{self.what} ({self.workers} workers then{', no wait' if self.hurry else ''})"
+        return f"{self.what} (then {self.workers} workers{', no wait' if self.hurry else ''})"
 
 
 @dataclass(frozen=True)
 class Plan:
-    """A whole history."""
+    """A random fault scenario: the initial number of workers and a sequence of actions."""
 
     workers: int
     acts: tuple[Act, ...]
@@ -69,33 +69,33 @@ class Plan:
 
 
 def draw(seed: int) -> Plan:
-    """Return the history of a seed."""
-    chance = random.Random(seed)
-    workers = size = chance.randint(1, 4)
+    """Generate the fault scenario for a seed."""
+    rng = random.Random(seed)
+    workers = size = rng.randint(1, 4)
     acts: list[Act] = []
-    for _ in range(chance.randint(2, 5)):
+    for _ in range(rng.randint(2, 5)):
         possible = [what for what in WEIGHTS if _possible(what, size)]
-        what = chance.choices(possible, [WEIGHTS[one] for one in possible])[0]
-        size = _size_after(what, size, chance)
-        hurry = what in {"kill", "join", "drain", "scale", "service"} and chance.random() < 0.3
-        acts.append(Act(what, chance.randint(0, 12), chance.random(), size, hurry))
+        what = rng.choices(possible, [WEIGHTS[kind] for kind in possible])[0]
+        size = _size_after(what, size, rng)
+        hurry = what in {"kill", "join", "drain", "scale", "service"} and rng.random() < 0.3
+        acts.append(Act(what, rng.randint(0, 12), rng.random(), size, hurry))
     return Plan(workers, tuple(acts))
 
 
 def _possible(what: What, size: int) -> bool:
     if what in {"kill", "freeze", "drain"}:
-        return size > 1  # somebody must be left who has the state
-    return size < MOST if what == "join" else True
+        return size > 1  # At least one worker with the state must remain.
+    return size < MAX_WORKERS if what == "join" else True
 
 
-def _size_after(what: What, size: int, chance: random.Random) -> int:
+def _size_after(what: What, size: int, rng: random.Random) -> int:
     if what == "scale":
-        return chance.choice([n for n in range(1, MOST) if n != size])
+        return rng.choice([n for n in range(1, MAX_WORKERS) if n != size])
     return size + {"join": 1, "drain": -1}.get(what, 0)
 
 
 def history(seed: int) -> History:
-    """Return the history of a seed, ready to be played. It is played once: what it cannot bear is a failure."""
+    """Return the runnable fault scenario for a seed. It is not retried, so any problem counts as a failure."""
     plan = draw(seed)
     return History(
         f"seed {seed}: {plan}",
@@ -108,10 +108,10 @@ def history(seed: int) -> History:
 
 
 def perform(plan: Plan, stage: Stage) -> None:
-    """Let everything happen; each act is followed by a proof that it did.
+    """Perform the actions of a scenario on a running job, and verify the effect of each.
 
     Raises:
-        NotInTime: the job does not come to what must follow.
+        NotInTime: If the job does not reach the expected state.
     """
     stage.trains(plan.workers)
     proofs: list[Callable[[], object]] = []
@@ -128,18 +128,18 @@ def perform(plan: Plan, stage: Stage) -> None:
 
 
 def _steps(stage: Stage, count: int) -> None:
-    """Wait until so many more steps are committed."""
+    """Wait until `count` more steps have been committed."""
     last = stage.log.of(StepsCommitted)[-1].last
     wait_for(f"{count} steps", lambda: stage.log.of(StepsCommitted)[-1].last >= last + count, WITHIN)
 
 
 def _picked(stage: Stage, act: Act) -> Member:
-    """One of the members that live."""
-    there = wait_for("a living member", lambda: [m for m in stage.world.members if _lives(m)] or None, WITHIN)
-    return there[min(int(act.pick * len(there)), len(there) - 1)]
+    """Return the running member that an action targets."""
+    running = wait_for("a running member", lambda: [m for m in stage.world.members if _is_running(m)] or None, WITHIN)
+    return running[min(int(act.pick * len(running)), len(running) - 1)]
 
 
-def _lives(member: Member) -> bool:
+def _is_running(member: Member) -> bool:
     try:
         os.kill(member.pid, 0)
     except ProcessLookupError:
@@ -148,12 +148,12 @@ def _lives(member: Member) -> bool:
 
 
 def _gone(stage: Stage, member: Member) -> Callable[[], object]:
-    """Proof that a member was taken out of the world."""
+    """Return a function that waits until a member has been removed from the membership."""
 
-    def look() -> bool:
+    def removed() -> bool:
         return all((m.worker, m.incarnation) != (member.worker, member.incarnation) for m in stage.world.members)
 
-    return lambda: wait_for(f"the world without {member.worker}", look, WITHIN)
+    return lambda: wait_for(f"the removal of {member.worker}", removed, WITHIN)
 
 
 def _kill(stage: Stage, act: Act) -> Callable[[], object]:
@@ -174,13 +174,13 @@ def _freeze(stage: Stage, act: Act) -> Callable[[], object]:
 
 
 def _scale(stage: Stage, act: Act) -> Callable[[], object]:
-    stage.ask_for(act.workers)
+    stage.request_workers(act.workers)
     return _nothing
 
 
 def _drain(stage: Stage, act: Act) -> Callable[[], object]:
     member = _picked(stage, act)
-    stage.bus.publish(NAME, DrainAsked(target=member.worker, reason="benchmark"))
+    stage.bus.publish(NAME, DrainRequested(target=member.worker, reason="benchmark"))
     return _gone(stage, member)
 
 
@@ -195,26 +195,26 @@ def _service(stage: Stage, act: Act) -> Callable[[], object]:
 def _killed_part(stage: Stage, name: str) -> Callable[[], object]:
     pid = stage.kill_part(name)
 
-    def back() -> bool:
+    def restarted() -> bool:
         return any(mark.what == name and mark.pid != pid and mark.alive for mark in stage.job.processes())
 
-    return lambda: wait_for(f"another {name}", back, WITHIN)
+    return lambda: wait_for(f"the restart of {name}", restarted, WITHIN)
 
 
 def _restore(stage: Stage, act: Act) -> Callable[[], object]:
-    """Kill all at once; a checkpoint is there."""
+    """Wait for a checkpoint, kill all workers at once, and verify that the state is restored."""
     wait_for("a checkpoint", lambda: stage.log.of(CheckpointCommitted), WITHIN)
     known = len(stage.log.of(CheckpointRestored))
     for member in stage.trains(act.workers).members:
         stage.kill(member)
     restored = wait_for("the restored state", lambda: stage.log.of(CheckpointRestored)[known:], WITHIN)
     if not restored[0].step:
-        raise DidNotHappen("there was a checkpoint, but the run went on from step 0")
+        raise DidNotHappen("the run restarted from step 0, although a checkpoint existed")
     return _nothing
 
 
 def _nothing() -> None:
-    """The act itself has waited for its proof, or the number of workers that are at work afterwards is the proof."""
+    """A no-op check for actions that verify themselves, or that the resulting worker count verifies."""
 
 
 _ACTS: dict[What, Callable[[Stage, Act], Callable[[], object]]] = {

@@ -7,19 +7,19 @@ import time
 from pathlib import Path
 
 from harness.in_turns import Contender, take_turns
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 from harness.shock import until_whole
-from harness.steplog import Done
+from harness.steplog import StepRecord
 from harness.system_reknit import Restarted
 from harness.system_torchrun import Torchrun
 
 SECONDS = 25.0
-"""The measured time for each launcher."""
+"""Seconds of training that are measured for each launcher."""
 
 
 def steps_per_second(workers: int) -> dict[str, float]:
     """Train with the same script under both launchers, and return the throughput of each."""
-    with tempfile.TemporaryDirectory(prefix="bench-") as path, Offspring() as ours, Offspring() as theirs:
+    with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as ours, ProcessTracker() as theirs:
         systems = {
             "reknit-restart": Restarted(ours, Path(path, "reknit"), "kill-worker", workers),
             "torchrun": Torchrun(theirs, Path(path, "torchrun"), "kill-worker", workers),
@@ -35,7 +35,7 @@ def steps_per_second(workers: int) -> dict[str, float]:
         return {name: rate(systems[name].reader.look(), run, since, until) for name, run in runs.items()}
 
 
-def rate(done: list[Done], run: Contender, since: float, until: float) -> float:
-    """Return the steps of a time window per second in which the run was not stopped."""
-    steps = {one.step for one in done if since <= one.time <= until}
+def rate(done: list[StepRecord], run: Contender, since: float, until: float) -> float:
+    """Return the steps per second between `since` and `until`, excluding the time in which the run was paused."""
+    steps = {record.step for record in done if since <= record.time <= until}
     return round(len(steps) / (run.own_time(until) - run.own_time(since)), 2)

@@ -1,7 +1,7 @@
-"""One event that befalls a running system, and what came of it by the workers' own notes.
+"""Injects one fault into a running system, and measures the recovery from the workers' step logs.
 
-`befall` does it once: wait for a moment, let it happen, wait until the survivors have recovered, bring the system back
-to full strength. What a system is, `System` says.
+`inject_fault` waits for a random delay, injects the fault, waits until the survivors have recovered, and restores the
+full number of workers. Each benchmarked system implements the `System` protocol.
 """
 
 from __future__ import annotations
@@ -15,40 +15,40 @@ from typing import Protocol
 
 from harness import machine
 from harness.job import NotInTime, wait_for
-from harness.offspring import Offspring
-from harness.steplog import Reader, excess_gap, newest, step_seconds, steps_lost, whole, whole_at
+from harness.offspring import ProcessTracker
+from harness.steplog import Reader, excess_gap, latest_steps, step_seconds, steps_lost, whole, whole_at
 
 MOMENT = (0.5, 1.5)
-"""The event comes so many seconds after all were at work, at random."""
+"""Range of the random delay, in seconds, between all workers training and the fault."""
 BEFORE = 2.0
-"""Seconds before the event from which a normal step is taken."""
+"""Seconds before the fault over which the normal step time is measured."""
 AFTER = 0.5
-"""Seconds after the recovery that still belong to the window of its gap."""
+"""Seconds after the recovery that still count toward the fault's training gap."""
 WHOLE_WITHIN = 120.0
-"""Seconds until all workers must train, at the beginning and after an event."""
+"""Timeout in seconds for all workers to be training, at startup and after a fault."""
 
 
 @dataclass(frozen=True)
-class Shock:
-    """One event and what came of it; times in seconds.
+class FaultResult:
+    """The measurements of one injected fault. All times are in seconds.
 
     Attributes:
-        victim: process, node or host.
-        after: delay since all had been at work.
-        step: newest step completed before.
-        recover_s: from the event to the next committed step of the run, as the last survivor saw it; None: not in time.
-        gap_s: longest time without a step of any survivor around the event, less a normal step.
-        calm_gap_s: the same over a window of the same length right before, in which nothing happened: the noise.
-        step_s: a normal step, the median before.
-        steps_lost: steps completed before that were computed again.
-        pids_kept: the survivors are still the same processes.
-        whole_again_s: from the event until the last worker had computed a part of a step again, the replacement too.
-        earlier: events that have hit the same place in this run before: then its restart was held back.
-        join_gap_s: longest time without a step of any survivor between recovery and then, less a normal step.
-        load_1m: load of the machine right before.
-        others: share of the machine that others used from the event until all were at work again.
-        at: wall time.
-        stages: seconds from the event to the first evidence, the new world, and its links, by the job's log.
+        victim: The affected process, node or host.
+        after: The delay between all workers training and the fault.
+        step: The latest step completed before the fault.
+        recover_s: Time from the fault until the last survivor committed a step; None on timeout.
+        gap_s: The longest pause between steps of any survivor around the fault, minus a normal step.
+        calm_gap_s: The same measure in an equally long window before the fault, which shows the noise.
+        step_s: The median step time before the fault.
+        steps_lost: Completed steps that had to be repeated.
+        pids_kept: Whether the survivors are still the same processes.
+        whole_again_s: Time from the fault until all workers, including the replacement, were training.
+        earlier: Earlier faults of the same victim in this run, which increase its restart backoff.
+        join_gap_s: The longest pause of any survivor while the replacement joined, minus a normal step.
+        load_1m: The machine's load average just before the fault.
+        others: The fraction of CPU time that other processes used during the recovery.
+        at: The wall-clock time of the fault.
+        stages: Time from the fault to its detection, the membership change and the rebuilt ring.
     """
 
     victim: str
@@ -70,61 +70,63 @@ class Shock:
 
 
 class System(Protocol):
-    """One system under measurement."""
+    """The interface of a training system whose fault recovery is benchmarked."""
 
     within: float
-    """Seconds to wait for a recovery."""
-    shocks_a_run: int
-    """After so many events a fresh run begins; 0: never."""
+    """Timeout in seconds for a recovery."""
+    faults_per_run: int
+    """Number of faults after which a new run is started; 0 for no limit."""
     reader: Reader
-    """The workers' notes."""
+    """Reads the workers' step logs."""
 
     def start(self) -> None:
         """Start all workers."""
 
     def settle(self) -> None:
-        """Wait, with all workers at work, until the system is as it is in a long run."""
+        """Wait until the system has reached its steady state, with all workers training."""
 
     def victims(self) -> dict[str, set[int]]:
-        """Name of what may be hit next -> pids of the workers that go with it."""
+        """Return the possible targets of the next fault, each with the PIDs of the workers that it would affect."""
 
-    def strike(self, victim: str) -> float:
-        """Let it happen; returns the wall time right before."""
+    def inject(self, victim: str) -> float:
+        """Inject the fault, and return the wall-clock time just before that."""
 
     def recovered_at(self, before: set[int], survivors: set[int], at: float) -> float | None:
-        """When training had recovered; None: not yet."""
+        """Return the wall-clock time at which training recovered, or None if it has not recovered yet."""
 
     def restore(self, victim: str) -> None:
-        """Do what brings the system back to full strength, where it does not do so itself."""
+        """Replace the lost worker or node, if the system does not do that itself."""
 
-    def stages(self, shocks: list[Shock]) -> list[Shock]:
-        """Add what the system itself knows of the events of this run."""
+    def stages(self, faults: list[FaultResult]) -> list[FaultResult]:
+        """Add the system's own timing of the recovery stages to each fault's measurements."""
 
     def stop(self) -> None:
-        """End all."""
+        """Stop all processes of the system."""
 
 
-def befall(system: System, offspring: Offspring, workers: int, draw: random.Random, hit: Counter[str]) -> Shock:
-    """Let one event happen at a random moment and return what came of it.
+def inject_fault(
+    system: System, offspring: ProcessTracker, workers: int, rng: random.Random, hit: Counter[str]
+) -> FaultResult:
+    """Inject one fault at a random time, and return the measurements of the recovery.
 
     Args:
-        system: with all workers at work.
-        offspring: its processes.
-        workers: how many it has at full strength.
-        draw: for the moment and the victim.
-        hit: how often each victim was hit in this run; those hit least are next, lest a place's restart be held back.
+        system: The system under test, with all workers training.
+        offspring: Tracks the system's processes.
+        workers: The full number of workers.
+        rng: Chooses the time and the victim.
+        hit: The fault count of each victim. The least affected victim is chosen, to avoid restart backoff.
     """
-    after = draw.uniform(*MOMENT)
+    after = rng.uniform(*MOMENT)
     time.sleep(after)
     victims = system.victims()
     least = min(hit[name] for name in victims)
-    victim = draw.choice(sorted(name for name in victims if hit[name] == least))
+    victim = rng.choice(sorted(name for name in victims if hit[name] == least))
     hit[victim] += 1
-    before = {pid for pid in newest(system.reader.look()) if pid in set(offspring.alive())}
+    before = {pid for pid in latest_steps(system.reader.look()) if pid in set(offspring.alive())}
     survivors = before - victims[victim]
-    step = max(one.step for one in system.reader.look())
+    step = max(record.step for record in system.reader.look())
     load, busy = machine.load(), machine.Busy.now(offspring)
-    at = system.strike(victim)
+    at = system.inject(victim)
     recovered = again = until = None
     with contextlib.suppress(NotInTime):
         recovered = wait_for("recovery", lambda: system.recovered_at(before, survivors, at), system.within, every=0.05)
@@ -141,7 +143,7 @@ def befall(system: System, offspring: Offspring, workers: int, draw: random.Rand
         return None if normal is None or until is None else rounded(excess_gap(done, survivors, since, until, normal))
 
     window = recovered + AFTER - at if recovered else 0.0
-    shock = Shock(
+    fault = FaultResult(
         victim=victim,
         after=round(after, 3),
         step=step,
@@ -159,26 +161,26 @@ def befall(system: System, offspring: Offspring, workers: int, draw: random.Rand
         earlier=hit[victim] - 1,
     )
     system.reader.forget(time.time() - 60.0)
-    return shock
+    return fault
 
 
-def until_whole(system: System, offspring: Offspring, workers: int, since: float) -> float:
-    """Wait until all workers are at work in one world; returns since when.
+def until_whole(system: System, offspring: ProcessTracker, workers: int, since: float) -> float:
+    """Wait until all workers are training in the same generation, and return the time at which that started.
 
     Raises:
-        NotInTime: they are not.
+        NotInTime: If that does not happen before the timeout.
     """
 
-    def look() -> float | None:
+    def check() -> float | None:
         done = system.reader.look()
         now = time.time()
-        fresh = {one.pid for one in done if one.time > since}
+        fresh = {record.pid for record in done if record.time > since}
         alive = set(offspring.alive()) if len(fresh) >= workers else set()
         return whole_at(done, alive, since) if whole(done, alive, workers, max(since, now - 2.0)) else None
 
-    return wait_for(f"{workers} workers at work", look, WHOLE_WITHIN, every=0.2)
+    return wait_for(f"{workers} training workers", check, WHOLE_WITHIN, every=0.2)
 
 
 def rounded(seconds: float) -> float:
-    """Tenths of milliseconds are all that the notes tell."""
+    """Round seconds to 0.1 ms, the resolution of the step logs."""
     return round(seconds, 4)

@@ -1,4 +1,4 @@
-"""A running job, as the plot of a history sees it: who takes part, and what can be done to it."""
+"""The interface through which a fault scenario observes a running job and injects faults into it."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ from reknit.events import Event, JobScaled, Member, StepsCommitted, TargetsSet, 
 
 E = TypeVar("E", bound=Event)
 WITHIN = 120.0
-"""Seconds that anything may take."""
+"""Timeout in seconds for each wait in a fault scenario."""
 
 
 class DidNotHappen(Exception):
-    """The history did not contain its event."""
+    """Raised if a scenario's fault did not occur as intended."""
 
 
 @dataclass
 class Stage:
-    """A running job, as a history's plot sees it."""
+    """A running job, with methods to wait for its progress and to inject faults."""
 
     bus: BusThread
     log: Log
     happened: list[str]
     job: Job
-    _asked: int = 0
+    _requested: int = 0
 
     @property
     def world(self) -> WorldChanged:
-        """The newest world."""
+        """The job's latest membership."""
         return self.log.of(WorldChanged)[-1]
 
     def trains(self, workers: int) -> WorldChanged:
-        """Wait until so many workers are in the world, none of them learning, and steps were committed by them."""
+        """Wait until the job has exactly `workers` members and all of them have contributed to a committed step."""
 
-        def look() -> WorldChanged | None:
+        def check() -> WorldChanged | None:
             world = self.log.of(WorldChanged)[-1] if self.log.of(WorldChanged) else None
             if world is None or world.status != "running" or len(world.members) != workers:
                 return None
@@ -51,51 +51,51 @@ class Stage:
             owners = {r.worker for r in committed[-1].ranges if r.end > r.first} if committed else set()
             return world if owners == {m.worker for m in world.members} else None
 
-        return wait_for(f"{workers} workers at work", look, WITHIN)
+        return wait_for(f"{workers} training workers", check, WITHIN)
 
     def kill(self, member: Member) -> None:
-        """SIGKILL a worker."""
+        """Send SIGKILL to a worker."""
         with contextlib.suppress(ProcessLookupError):
             os.kill(member.pid, signal.SIGKILL)
 
     def kill_part(self, name: str) -> int:
-        """SIGKILL the broker, a service or the agent; returns its pid."""
+        """Send SIGKILL to the broker, a service or the agent, and return its PID."""
         mark = wait_for(name, lambda: self._part(name), WITHIN)
         os.kill(mark.pid, signal.SIGKILL)
-        wait_for(f"the end of {name}", lambda: not mark.alive, WITHIN)
+        wait_for(f"the exit of {name}", lambda: not mark.alive, WITHIN)
         self.happened.append(f"{name} killed")
         return mark.pid
 
     def _part(self, name: str) -> Mark | None:
         return next((mark for mark in self.job.processes() if mark.what == name and mark.alive), None)
 
-    def at_event(self, kind: type[E], suits: Callable[[E], bool], then: Callable[[], None]) -> threading.Event:
-        """Do something the moment that an event that suits is heard, once; returns what says that it was done."""
+    def at_event(self, kind: type[E], predicate: Callable[[E], bool], then: Callable[[], None]) -> threading.Event:
+        """Call `then` once, as soon as a matching event is received. Returns a flag that is set afterward."""
         done = threading.Event()
 
-        def hear(received: Received) -> None:
-            if isinstance(received.event, kind) and not done.is_set() and suits(received.event):
+        def on_received(received: Received) -> None:
+            if isinstance(received.event, kind) and not done.is_set() and predicate(received.event):
                 then()
                 done.set()
 
-        self.log.on_event(hear)
+        self.log.on_event(on_received)
         return done
 
-    def ask_for(self, workers: int) -> None:
-        """Ask for another number of workers.
+    def request_workers(self, workers: int) -> None:
+        """Request a different number of workers.
 
-        The number that was asked for last is nothing new to the job, also when a worker was drained since: then one
-        less is asked for first, which is no less than there are.
+        The job ignores a request that repeats the previous one, even if a worker has been drained since. In that case,
+        this method first requests one worker fewer, which is not below the current count.
         """
-        if workers == self._asked:
-            said = len(self.log.of(TargetsSet))
+        if workers == self._requested:
+            targets_before = len(self.log.of(TargetsSet))
             self.bus.publish(NAME, JobScaled(workers=workers - 1))
-            wait_for("the targets of one less", lambda: len(self.log.of(TargetsSet)) > said, WITHIN)
-        self._asked = workers
+            wait_for("the reduced worker targets", lambda: len(self.log.of(TargetsSet)) > targets_before, WITHIN)
+        self._requested = workers
         self.bus.publish(NAME, JobScaled(workers=workers))
 
     def scale(self, workers: int) -> None:
-        """Ask for another number of workers and wait until they are at work."""
-        self.ask_for(workers)
+        """Request a different number of workers, and wait until all of them are training."""
+        self.request_workers(workers)
         self.trains(workers)
         self.happened.append(f"scaled to {workers}")

@@ -1,7 +1,7 @@
-"""What workers note of their steps, read while they write, and what follows from it about a fault, a join or a drain.
+"""Reads the step logs that benchmark workers write, and computes recovery metrics from them.
 
-`Reader` follows the files; all else is pure. A step is *committed* by a worker at the moment that it notes: its reduced
-gradient was complete and applied.
+A worker logs a step when it has committed it, that is, when the reduced gradient is complete and has been applied. Only
+`Reader` performs I/O.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
-    """One step that one process has completed.
+class StepRecord:
+    """The record of one step that one process has completed.
 
     Attributes:
-        generation: world (reknit) or restart (torchrun) in which it was completed.
-        time: wall time of the completion, seconds.
-        slots: micro-batches of the step that this process computed itself; 0 while it only follows.
+        generation: The generation (reknit) or restart count (torchrun) in which the step was completed.
+        time: The wall-clock time of the completion, in seconds.
+        slots: The number of micro-batches that this process computed; 0 while it is only syncing.
     """
 
     step: int
@@ -32,70 +32,72 @@ class Done:
     slots: int
 
 
-def parse(line: str) -> Done | None:
-    """Read one line, None if it is torn."""
+def parse(line: str) -> StepRecord | None:
+    """Parse one line of a step log. Returns None if the line is incomplete."""
     try:
-        return Done(**json.loads(line))
+        return StepRecord(**json.loads(line))
     except (ValueError, TypeError):
         return None
 
 
 class Reader:
-    """Reads what was added to the files of a folder since the last look."""
+    """Incrementally reads the step logs in a directory while the workers write them."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._places: dict[Path, int] = {}
-        self.done: list[Done] = []
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._offsets: dict[Path, int] = {}
+        self.done: list[StepRecord] = []
 
-    def look(self) -> list[Done]:
-        """Read on; returns all that was ever read, in no particular order between processes."""
-        for file in self._folder.glob("*.jsonl"):
+    def look(self) -> list[StepRecord]:
+        """Read new records, and return all records so far. Records of different processes are not ordered."""
+        for file in self._directory.glob("*.jsonl"):
             with file.open("rb") as lines:
-                lines.seek(self._places.get(file, 0))
+                lines.seek(self._offsets.get(file, 0))
                 text = lines.read()
             whole = text.rpartition(b"\n")[0]
             if whole:
-                self._places[file] = self._places.get(file, 0) + len(whole) + 1
+                self._offsets[file] = self._offsets.get(file, 0) + len(whole) + 1
                 self.done += [done for line in whole.decode().splitlines() if (done := parse(line)) is not None]
         return self.done
 
     def forget(self, before: float) -> None:
-        """Drop what is older than a moment, but each process's last step: a long run need not look at it again."""
-        kept = set(map(id, newest(self.done).values()))
-        self.done = [one for one in self.done if one.time >= before or id(one) in kept]
+        """Drop records older than `before`, except for each process's last one, to keep long runs fast."""
+        kept = set(map(id, latest_steps(self.done).values()))
+        self.done = [record for record in self.done if record.time >= before or id(record) in kept]
 
 
-def newest(done: Iterable[Done]) -> dict[int, Done]:
+def latest_steps(done: Iterable[StepRecord]) -> dict[int, StepRecord]:
     """Return each process's last completed step."""
-    last: dict[int, Done] = {}
-    for one in done:
-        if one.pid not in last or one.time >= last[one.pid].time:
-            last[one.pid] = one
+    last: dict[int, StepRecord] = {}
+    for record in done:
+        if record.pid not in last or record.time >= last[record.pid].time:
+            last[record.pid] = record
     return last
 
 
-def whole(done: Iterable[Done], alive: Collection[int], workers: int, since: float) -> bool:
-    """True if so many living processes all computed part of their last step in one world, later than `since`."""
-    last = [one for pid, one in newest(done).items() if pid in alive]
-    together = len({one.generation for one in last}) == 1
-    return len(last) == workers and together and all(one.slots > 0 and one.time > since for one in last)
+def whole(done: Iterable[StepRecord], alive: Collection[int], workers: int, since: float) -> bool:
+    """Return whether exactly `workers` running processes contributed to a step of one generation after `since`."""
+    last = [record for pid, record in latest_steps(done).items() if pid in alive]
+    together = len({record.generation for record in last}) == 1
+    return len(last) == workers and together and all(record.slots > 0 and record.time > since for record in last)
 
 
-def whole_at(done: Sequence[Done], alive: Collection[int], since: float) -> float:
-    """When the last of these processes had computed part of a step in the newest world, which all of them are in."""
-    newer = [one for one in done if one.pid in alive and one.time > since and one.slots > 0]
-    generation = max(one.generation for one in newer)
+def whole_at(done: Sequence[StepRecord], alive: Collection[int], since: float) -> float:
+    """Return the time by which all running processes had contributed to a step of the latest generation."""
+    newer = [record for record in done if record.pid in alive and record.time > since and record.slots > 0]
+    generation = max(record.generation for record in newer)
     firsts: dict[int, float] = {}
-    for one in newer:
-        if one.generation == generation:
-            firsts[one.pid] = min(one.time, firsts.get(one.pid, one.time))
+    for record in newer:
+        if record.generation == generation:
+            firsts[record.pid] = min(record.time, firsts.get(record.pid, record.time))
     return max(firsts.values())
 
 
-def mended_at(done: Sequence[Done], survivors: Collection[int], killed_at: float) -> float | None:
-    """When the last survivor had completed its first step of a newer world; None while one has not."""
-    before = max((one.generation for one in done if one.pid in survivors and one.time <= killed_at), default=0)
+def recovery_time(done: Sequence[StepRecord], survivors: Collection[int], killed_at: float) -> float | None:
+    """Return the time by which all survivors had completed a step of a newer generation, or None if one has not."""
+    before = max(
+        (record.generation for record in done if record.pid in survivors and record.time <= killed_at), default=0
+    )
     firsts = []
     for pid in survivors:
         times = [o.time for o in done if o.pid == pid and o.time > killed_at and o.generation > before]
@@ -105,44 +107,49 @@ def mended_at(done: Sequence[Done], survivors: Collection[int], killed_at: float
     return max(firsts, default=None)
 
 
-def restarted_at(done: Sequence[Done], before: Collection[int], killed_at: float) -> float | None:
-    """When the first process that did not exist before the kill had completed a step; None while none has."""
-    return min((one.time for one in done if one.pid not in before and one.time > killed_at), default=None)
+def restarted_at(done: Sequence[StepRecord], before: Collection[int], killed_at: float) -> float | None:
+    """Return the time at which a process started after the kill first completed a step, or None if none has."""
+    return min((record.time for record in done if record.pid not in before and record.time > killed_at), default=None)
 
 
-def steps_lost(done: Sequence[Done], survivors: Collection[int], killed_at: float, until: float) -> int:
-    """Count steps that a survivor had completed before the kill and that were computed again after it.
+def steps_lost(done: Sequence[StepRecord], survivors: Collection[int], killed_at: float, until: float) -> int:
+    """Count the steps that a survivor had completed before the kill and that were repeated after it.
 
-    Computed again means: by a new process, or by one that had completed the step itself. A survivor that finishes
-    a step which others had completed a moment before the kill loses nothing.
+    A step is repeated if a new process computes it, or a process that had already completed it. A survivor that
+    finishes a step which other workers completed just before the kill does not repeat it.
     """
-    completed = {one.step for one in done if one.pid in survivors and one.time <= killed_at}
-    by = {(one.pid, one.step) for one in done if one.time <= killed_at}
-    old = {one.pid for one in done if one.time <= killed_at}
+    completed = {record.step for record in done if record.pid in survivors and record.time <= killed_at}
+    by = {(record.pid, record.step) for record in done if record.time <= killed_at}
+    old = {record.pid for record in done if record.time <= killed_at}
     again = {
-        one.step
-        for one in done
-        if killed_at < one.time <= until and one.slots > 0 and (one.pid not in old or (one.pid, one.step) in by)
+        record.step
+        for record in done
+        if killed_at < record.time <= until
+        and record.slots > 0
+        and (record.pid not in old or (record.pid, record.step) in by)
     }
     return len(completed & again)
 
 
-def active_at(done: Iterable[Done], pid: int, after: int = -1) -> float | None:
-    """When a process had completed the first step of which it computed a part itself; None while it has not.
+def active_at(done: Iterable[StepRecord], pid: int, after: int = -1) -> float | None:
+    """Return the time at which a process first completed a step that it contributed to, or None if it has not.
 
     Args:
-        done: the workers' notes.
-        pid: the process.
-        after: only a later generation counts.
+        done: The step records of all workers.
+        pid: The PID of the process.
+        after: Only generations later than this one count.
     """
-    return min((one.time for one in done if one.pid == pid and one.slots > 0 and one.generation > after), default=None)
+    return min(
+        (record.time for record in done if record.pid == pid and record.slots > 0 and record.generation > after),
+        default=None,
+    )
 
 
-def longest_gap(done: Sequence[Done], pids: Collection[int], since: float, until: float) -> float:
-    """Return the longest time that one of these processes went without a step in a window, seconds.
+def longest_gap(done: Sequence[StepRecord], pids: Collection[int], since: float, until: float) -> float:
+    """Return the longest pause in seconds between two steps of any of these processes in a time window.
 
-    A gap belongs to the window when it ends in it, so one that began before `since` counts whole; one that is still
-    open at `until` counts as far as it has come.
+    A pause that ends in the window counts in full, even if it started before `since`. A pause that is still ongoing at
+    `until` counts up to that time.
     """
     longest = 0.0
     for times in _times(done, pids):
@@ -152,30 +159,30 @@ def longest_gap(done: Sequence[Done], pids: Collection[int], since: float, until
     return longest
 
 
-def excess_gap(done: Sequence[Done], pids: Collection[int], since: float, until: float, normal: float) -> float:
-    """Return by how many seconds the longest gap of a window is longer than a normal step; 0 if it is not."""
+def excess_gap(done: Sequence[StepRecord], pids: Collection[int], since: float, until: float, normal: float) -> float:
+    """Return how many seconds the longest pause in a time window exceeds a normal step, or 0 if it does not."""
     return max(0.0, longest_gap(done, pids, since, until) - normal)
 
 
 def gaps_over(
-    done: Sequence[Done], pids: Collection[int], since: float, until: float, seconds: float
+    done: Sequence[StepRecord], pids: Collection[int], since: float, until: float, seconds: float
 ) -> list[tuple[float, float]]:
-    """Return (end, length) of all gaps of these processes that end in a window and are longer than so many seconds."""
+    """Return `(end, length)` of each pause between steps that ends in a time window and is longer than `seconds`."""
     pairs = (pair for times in _times(done, pids) for pair in itertools.pairwise(times))
     return sorted((b, b - a) for a, b in pairs if since < b <= until and b - a > seconds)
 
 
-def step_seconds(done: Sequence[Done], pids: Collection[int], since: float, until: float) -> float | None:
-    """Return the median time between two steps of one process, over all of these in a window; None: too few steps."""
+def step_seconds(done: Sequence[StepRecord], pids: Collection[int], since: float, until: float) -> float | None:
+    """Return the median step time of these processes in a time window, or None if there are too few steps."""
     took = [
         b - a for times in _times(done, pids) for a, b in itertools.pairwise(t for t in times if since <= t <= until)
     ]
     return statistics.median(took) if took else None
 
 
-def _times(done: Iterable[Done], pids: Collection[int]) -> Iterator[list[float]]:
+def _times(done: Iterable[StepRecord], pids: Collection[int]) -> Iterator[list[float]]:
     by_pid: dict[int, list[float]] = {pid: [] for pid in pids}
-    for one in done:
-        if one.pid in by_pid:
-            by_pid[one.pid].append(one.time)
+    for record in done:
+        if record.pid in by_pid:
+            by_pid[record.pid].append(record.time)
     return (sorted(times) for times in by_pid.values())

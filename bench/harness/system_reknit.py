@@ -1,4 +1,4 @@
-"""reknit as a system under measurement."""
+"""Runs reknit in the recovery benchmark."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from pathlib import Path
 
 from harness.hosts import Hosts
 from harness.job import NAME, Job, wait_for
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 from harness.processes import Processes
-from harness.shock import Shock
-from harness.steplog import mended_at, restarted_at
+from harness.shock import FaultResult
+from harness.steplog import recovery_time, restarted_at
 from harness.system_torchrun import Torchrun, TorchrunImporting
 from reknit.bus.bus import Received
 from reknit.events import (
     AgentLeft,
-    DrainAsked,
+    DrainRequested,
     RingBroken,
     RingLinked,
     WorkerDying,
@@ -32,31 +32,34 @@ from reknit.events import (
 )
 
 BY_NODE = ("kill-node", "silent-host", "drain")
-"""Events that befall a node; one worker a node then."""
-SHOCKS_A_WORKER = 3
-"""Kills of one place, one after the other, are followed by restarts without a pause, after 0.5 and after 1 s; a fresh
-run begins then, so that the pauses of a place that fails again and again are not what is measured."""
+"""Faults that affect a whole node. These are benchmarked with one worker per node."""
+FAULTS_PER_WORKER = 3
+"""Kills per worker before a new run is started.
+
+Consecutive kills of one worker have a restart backoff of 0, 0.5 and 1 s. Further kills would measure the growing
+backoff instead of the recovery.
+"""
 GONE_WITHIN = 60.0
 LOADED_WITHIN = 240.0
-LOADED = b"has loaded what the script imports"
-"""In the title of the process that replacements are forked from (worker/agent/preloading_forkserver.py)."""
+LOADED = b"preloaded the script's imports"
+"""Part of the process title of a ready preloading forkserver (worker/agent/preloading_forkserver.py)."""
 
 
 class Reknit(Processes):
-    """`reknit run`; where whole nodes are hit, one of them a node over `reknit up`."""
+    """`reknit run` in ring mode. For node faults, each node has its own launcher and `reknit up` runs the broker."""
 
     within = 60.0
 
-    def __init__(self, offspring: Offspring, folder: Path, event: str, workers: int) -> None:
-        super().__init__(offspring, folder)
+    def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:
+        super().__init__(offspring, directory)
         self.event = event
         by_node = event in BY_NODE
-        self.shocks_a_run = 0 if by_node else SHOCKS_A_WORKER * workers
+        self.faults_per_run = 0 if by_node else FAULTS_PER_WORKER * workers
         self._frozen: set[int] = set()
-        self._hosts = Hosts(offspring, folder) if event == "silent-host" else None
+        self._hosts = Hosts(offspring, directory) if event == "silent-host" else None
         self.job = Job(
             offspring,
-            folder,
+            directory,
             "steps_reknit.py",
             self.script_args,
             workers=1 if by_node else workers,
@@ -70,11 +73,11 @@ class Reknit(Processes):
         self.job.start()
 
     def victims(self) -> dict[str, set[int]]:
-        """Workers, or nodes."""
+        """Return the workers, or for node faults the nodes, with their worker PIDs."""
         return {node: self.on_node(node) for node in self.job.nodes} if self.event in BY_NODE else self.workers()
 
-    def strike(self, victim: str) -> float:
-        """Let the event happen."""
+    def inject(self, victim: str) -> float:
+        """Inject the fault into a worker or node, and return the wall-clock time just before that."""
         if self.event == "kill-worker":
             return self.signal(victim, signal.SIGKILL)
         if self.event == "freeze":
@@ -82,43 +85,43 @@ class Reknit(Processes):
             return self.signal(victim, signal.SIGSTOP)
         if self.event == "silent-host":
             assert self._hosts is not None
-            return self._hosts.silence(self.job.host_of[victim])
+            return self._hosts.disconnect(self.job.host_of[victim])
         if self.event == "drain":
             with self.job.connected() as bus:
                 at = time.time()
-                bus.publish(NAME, DrainAsked(target=victim, reason="benchmark"))
+                bus.publish(NAME, DrainRequested(target=victim, reason="benchmark"))
             return at
         return self.job.kill_node(victim)
 
     def recovered_at(self, _before: set[int], survivors: set[int], at: float) -> float | None:
-        """When the last survivor had completed a step in a newer world."""
-        return mended_at(self.reader.look(), survivors, at)
+        """Return the time by which all survivors had completed a step of a newer generation."""
+        return recovery_time(self.reader.look(), survivors, at)
 
     def restore(self, victim: str) -> None:
-        """Wake who is frozen; start another node for one that is gone. A killed worker is replaced by its agent."""
+        """Resume a frozen worker, or replace a lost node. The agent itself replaces a killed worker."""
         if self.event == "freeze":
             for pid in self._frozen:
-                with contextlib.suppress(ProcessLookupError):  # its agent may have replaced it
+                with contextlib.suppress(ProcessLookupError):  # The agent may have replaced the worker.
                     os.kill(pid, signal.SIGCONT)
         if self.event not in BY_NODE:
             return
         if self.event == "drain":
-            wait_for("the drained node's end", lambda: self.job.launchers[victim].poll() is not None, GONE_WITHIN)
+            wait_for("the exit of the drained node", lambda: self.job.launchers[victim].poll() is not None, GONE_WITHIN)
         if self.event == "silent-host":
             assert self._hosts is not None
             self.job.kill_node(victim)
-            self._hosts.hear(self.job.host_of[victim])
+            self._hosts.reconnect(self.job.host_of[victim])
         self.job.replace_node(victim)
 
-    def stages(self, shocks: list[Shock]) -> list[Shock]:
-        """Add when the first evidence, the new world and its links were there."""
-        if not shocks:
-            return shocks
+    def stages(self, faults: list[FaultResult]) -> list[FaultResult]:
+        """Add the times of the fault's detection, the membership change and the rebuilt ring from the event log."""
+        if not faults:
+            return faults
         with self.job.listening() as (_bus, log):
-            return [replace(shock, stages=stages(log.received, shock.at)) for shock in shocks]
+            return [replace(fault, stages=stages(log.received, fault.at)) for fault in faults]
 
     def stop(self) -> None:
-        """End all."""
+        """Stop the job and remove the simulated hosts."""
         self.job.stop()
         if self._hosts is not None:
             self.offspring.end()
@@ -126,22 +129,24 @@ class Reknit(Processes):
 
 
 class Importing(Reknit):
-    """`reknit run` with a script that imports transformers too, once what it imports is loaded for replacements."""
+    """`reknit run` in ring mode with a script that also imports transformers, measured after preloading."""
 
     events = ("kill-worker",)
     settings = "the same script, which imports transformers.trainer first"
     imports = ("transformers.trainer",)
 
     def settle(self) -> None:
-        """Wait for that."""
-        began = time.time()
-        wait_for("what the script imports", self._has_loaded, LOADED_WITHIN, every=0.2)
-        print(f"what the script imports was loaded after {time.time() - began:.1f} s", file=sys.stderr, flush=True)
+        """Wait until the forkserver has preloaded the script's imports."""
+        start_time = time.time()
+        wait_for("the preloading of the script's imports", self._has_loaded, LOADED_WITHIN, every=0.2)
+        print(
+            f"the script's imports were preloaded after {time.time() - start_time:.1f} s", file=sys.stderr, flush=True
+        )
 
     def _has_loaded(self) -> bool:
         titles = []
         for pid in self.offspring.alive():
-            with contextlib.suppress(OSError):  # it has ended
+            with contextlib.suppress(OSError):  # The process has exited.
                 titles.append(Path(f"/proc/{pid}/cmdline").read_bytes())
         return any(LOADED in title for title in titles)
 
@@ -153,13 +158,13 @@ class Restarted(Reknit):
     settings = "defaults, but --max-restarts 1000000; saved every 20 steps"
     warmup_seconds = Torchrun.warmup_seconds
 
-    def __init__(self, offspring: Offspring, folder: Path, event: str, workers: int) -> None:
-        super().__init__(offspring, folder, event, workers)
+    def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:
+        super().__init__(offspring, directory, event, workers)
         flags = ["--max-restarts", "1000000"]
-        self.job = Job(offspring, folder, "steps_torchrun.py", self.script_args, workers=workers, flags=flags)
+        self.job = Job(offspring, directory, "steps_torchrun.py", self.script_args, workers=workers, flags=flags)
 
     def recovered_at(self, before: set[int], _survivors: set[int], at: float) -> float | None:
-        """When the first new process had completed a step."""
+        """Return the time at which a restarted process first completed a step."""
         return restarted_at(self.reader.look(), before, at)
 
 
@@ -172,7 +177,7 @@ class RestartedImporting(Restarted):
 
 
 def stages(log: Sequence[Received], at: float) -> dict[str, float]:
-    """Return the seconds from an event to what the job's log says of it; stages that it does not have are left out."""
+    """Return the seconds from a fault to each recovery stage that appears in the job's event log."""
     found: dict[str, float] = {}
     for received in (r for r in log if r.time > at):
         event, seconds = received.event, round(received.time - at, 4)

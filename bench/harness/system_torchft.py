@@ -1,4 +1,4 @@
-"""torchft as a system under measurement: a lighthouse, and one process a replica."""
+"""Runs torchft in the recovery benchmark: one lighthouse, and one process per replica."""
 
 from __future__ import annotations
 
@@ -7,29 +7,30 @@ import socket
 from pathlib import Path
 
 from harness.job import SCRIPTS
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 from harness.processes import Processes
-from harness.shock import Shock
-from harness.steplog import mended_at
+from harness.shock import FaultResult
+from harness.steplog import recovery_time
 
 README = ("--min_replicas", "1", "--quorum_tick_ms", "100", "--join_timeout_ms", "10000")
-"""The lighthouse's settings in torchft's README; a replica is dead after 5 s without a heartbeat by default."""
+"""The lighthouse settings from torchft's README. By default, a replica is declared dead after 5 s without heartbeats.
+"""
 TUNED = ("--min_replicas", "1", "--quorum_tick_ms", "10", "--join_timeout_ms", "100", "--heartbeat_timeout_ms", "500")
 
 
 class Torchft(Processes):
-    """torchft with the settings of its README. A replica that died is started again by the benchmark."""
+    """torchft with the settings from its README. The benchmark itself restarts replicas that died."""
 
     within = 90.0
-    """Now and then the survivors wait out a collective with the dead one: 60 s."""
-    shocks_a_run = 0
+    """The survivors occasionally wait for the 60 s timeout of a collective with the dead replica."""
+    faults_per_run = 0
     events = ("kill-worker", "freeze")
     lighthouse: tuple[str, ...] = README
     settings = f"lighthouse {' '.join(README)}; manager.allreduce of one flat gradient, no DDP wrapper"
     python: Path
 
-    def __init__(self, offspring: Offspring, folder: Path, event: str, workers: int) -> None:
-        super().__init__(offspring, folder)
+    def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:
+        super().__init__(offspring, directory)
         self.event = event
         self._names = [f"replica{i}" for i in range(workers)]
         with socket.socket() as free:
@@ -44,38 +45,38 @@ class Torchft(Processes):
             self.restore(name)
 
     def victims(self) -> dict[str, set[int]]:
-        """Replicas."""
+        """Return the PIDs of the running replicas by name."""
         return self.workers()
 
-    def strike(self, victim: str) -> float:
-        """Let the event happen."""
+    def inject(self, victim: str) -> float:
+        """Kill or freeze a replica, and return the wall-clock time just before that."""
         return self.signal(victim, signal.SIGSTOP if self.event == "freeze" else signal.SIGKILL)
 
     def restore(self, victim: str) -> None:
-        """Start a replica; one that is frozen is killed before."""
+        """Start a replica, after killing its previous process if that is still frozen."""
         self.offspring.kill(victim)
         script = str(SCRIPTS / "steps_torchft.py")
         self._run(victim, [str(self.python), script, str(self.steps), victim, str(len(self._names))])
 
     def _run(self, tag: str, command: list[str]) -> None:
         env = {"TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{self._port}", "OMP_NUM_THREADS": "1"}
-        self.offspring.start(command, tag=tag, log=self.folder / "printed.log", env=env, cwd=self.folder)
+        self.offspring.start(command, tag=tag, log=self.directory / "printed.log", env=env, cwd=self.directory)
 
     def recovered_at(self, _before: set[int], survivors: set[int], at: float) -> float | None:
-        """When the last survivor had committed a step of a newer quorum."""
-        return mended_at(self.reader.look(), survivors, at)
+        """Return the time by which all survivors had committed a step in a newer quorum."""
+        return recovery_time(self.reader.look(), survivors, at)
 
-    def stages(self, shocks: list[Shock]) -> list[Shock]:
-        """It tells nothing that could be compared."""
-        return shocks
+    def stages(self, faults: list[FaultResult]) -> list[FaultResult]:
+        """Return the measurements unchanged, because torchft reports no comparable recovery stages."""
+        return faults
 
     def stop(self) -> None:
-        """End all."""
+        """Kill the lighthouse and all replicas."""
         self.offspring.end(0.0)
 
 
 class TunedTorchft(Torchft):
-    """torchft with short time-outs."""
+    """torchft with short lighthouse timeouts."""
 
     lighthouse = TUNED
     settings = f"lighthouse {' '.join(TUNED)}; manager.allreduce of one flat gradient, no DDP wrapper"

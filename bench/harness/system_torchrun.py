@@ -1,4 +1,4 @@
-"""torchrun with DDP over gloo as a system under measurement."""
+"""Runs torchrun with DDP over gloo in the recovery benchmark."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ import sys
 from pathlib import Path
 
 from harness.job import SCRIPTS
-from harness.offspring import Offspring
+from harness.offspring import ProcessTracker
 from harness.processes import Processes
-from harness.shock import Shock
+from harness.shock import FaultResult
 from harness.steplog import restarted_at
 
 SETTINGS = "defaults, but --max-restarts 1000000 and TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1; saved every 20 steps"
 
 
 class Torchrun(Processes):
-    """torchrun, settings at their defaults but two.
+    """torchrun with its default settings, except for two.
 
-    Restarts are not limited. torch 2.13 shares its rendezvous store with the workers by default, which makes
-    half of all restarts over gloo hang; the switch that avoids it is set.
+    The number of restarts is unlimited. In addition, the rendezvous store is not shared with the workers. torch 2.13
+    shares it by default, which makes half of all restarts over gloo hang.
     """
 
     within = 180.0
-    shocks_a_run = 0
+    faults_per_run = 0
     events = ("kill-worker", "kill-node", "freeze")
     settings = SETTINGS
     warmup_seconds = 10.0
 
-    def __init__(self, offspring: Offspring, folder: Path, event: str, workers: int) -> None:
-        super().__init__(offspring, folder)
+    def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:
+        super().__init__(offspring, directory)
         self.event = event
         if event == "freeze":
-            self.within = 60.0  # nothing is going to be noticed: the collective's time-out is 30 minutes
+            self.within = 60.0  # The freeze is not detected, because the collective's timeout is 30 minutes.
         self.nodes = [f"n{i}" for i in range(workers if event == "kill-node" else 1)]
         self._each = workers // len(self.nodes)
         with socket.socket() as free:
@@ -46,19 +46,19 @@ class Torchrun(Processes):
             self._start_node(node)
 
     def victims(self) -> dict[str, set[int]]:
-        """Workers, or nodes; not the first node, which hosts the store: without it the job is lost."""
+        """Return the workers or nodes to target. The first node is excluded, because the job needs its store."""
         if self.event != "kill-node":
             return self.workers()
         return {node: self.on_node(node) for node in self.nodes[1:]}
 
-    def strike(self, victim: str) -> float:
-        """Let the event happen."""
+    def inject(self, victim: str) -> float:
+        """Inject the fault into a worker or node, and return the wall-clock time just before that."""
         if self.event == "kill-node":
             return self.offspring.kill(victim)
         return self.signal(victim, signal.SIGSTOP if self.event == "freeze" else signal.SIGKILL)
 
     def restore(self, victim: str) -> None:
-        """Start a killed node again."""
+        """Restart a node that was killed."""
         if self.event == "kill-node":
             self._start_node(victim)
 
@@ -72,18 +72,18 @@ class Torchrun(Processes):
             command += ["--standalone"]
         env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "OMP_NUM_THREADS": "1"}
         command += [str(SCRIPTS / "steps_torchrun.py"), *self.script_args]
-        self.offspring.start(command, tag=node, log=self.folder / "printed.log", env=env, cwd=self.folder)
+        self.offspring.start(command, tag=node, log=self.directory / "printed.log", env=env, cwd=self.directory)
 
     def recovered_at(self, before: set[int], _survivors: set[int], at: float) -> float | None:
-        """When the first new process had completed a step."""
+        """Return the time at which a restarted process first completed a step."""
         return restarted_at(self.reader.look(), before, at)
 
-    def stages(self, shocks: list[Shock]) -> list[Shock]:
-        """It tells nothing."""
-        return shocks
+    def stages(self, faults: list[FaultResult]) -> list[FaultResult]:
+        """Return the measurements unchanged, because torchrun does not report recovery stages."""
+        return faults
 
     def stop(self) -> None:
-        """End all."""
+        """Stop torchrun and its workers."""
         self.offspring.end()
 
 

@@ -1,4 +1,4 @@
-"""The audit benchmark's training script: one worker may have a fault; the others note how long each step took."""
+"""The training script of `bench/audit.py`. One worker can simulate a fault, and the step times are recorded."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ import reknit
 
 
 class Files(Dataset[tuple[Tensor, Tensor]]):
-    """One sample a file, in the order of their names; `swapped`: two names have each other's content."""
+    """A dataset with one file per sample. If `swapped` is set, two of the files are exchanged."""
 
-    def __init__(self, folder: Path, count: int, *, swapped: bool) -> None:
-        self.paths = [folder / f"{number:05}.pt" for number in range(count)]
+    def __init__(self, directory: Path, count: int, *, swapped: bool) -> None:
+        self.paths = [directory / f"{number:05}.pt" for number in range(count)]
         if swapped:
             self.paths[count // 3], self.paths[count // 2] = self.paths[count // 2], self.paths[count // 3]
 
@@ -32,7 +32,7 @@ class Files(Dataset[tuple[Tensor, Tensor]]):
 
 
 def break_products(model: nn.Module) -> None:
-    """From now on one bit of one product of the first layer is wrong, as by a damaged processor."""
+    """Flip one bit in every output of the model's first linear layer, as a faulty CPU might."""
 
     def flip(_layer: nn.Module, _inputs: tuple[Tensor, ...], out: Tensor) -> Tensor:
         wrong = out.detach().clone()
@@ -44,11 +44,13 @@ def break_products(model: nn.Module) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder", type=Path)
+    parser.add_argument("directory", type=Path)
     parser.add_argument("--fault", choices=["none", "product", "files"], default="none")
-    parser.add_argument("--worker", default="n0-1", help="who has it")
-    parser.add_argument("--from-step", type=int, default=0, help="first step with a wrong product")
-    parser.add_argument("--files", type=int, default=0, help="samples that are read from files; 0: from memory")
+    parser.add_argument("--worker", default="n0-1", help="ID of the faulty worker")
+    parser.add_argument("--from-step", type=int, default=0, help="first step with a corrupted matrix product")
+    parser.add_argument(
+        "--files", type=int, default=0, help="number of samples to read from files; 0 uses an in-memory dataset"
+    )
     parser.add_argument("--slots", type=int, default=4)
     parser.add_argument("--steps", type=int, default=400)
     args = parser.parse_args()
@@ -56,11 +58,11 @@ def main() -> None:
     workload = WORKLOADS["mlp"]
     model, data = workload.model(), workload.data()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    took, began = [], 0.0
+    took, previous = [], 0.0
     with reknit.join() as ring:
         faulty = ring.id == args.worker
         if args.files:
-            data = Files(args.folder / "samples", args.files, swapped=faulty and args.fault == "files")
+            data = Files(args.directory / "samples", args.files, swapped=faulty and args.fault == "files")
         ring.track(model=model, optimizer=optimizer)
         for step in ring.steps(data, micro_batch=workload.batch // args.slots, slots=args.slots, epochs=1_000_000):
             if faulty and args.fault == "product" and step.index == args.from_step:
@@ -69,12 +71,12 @@ def main() -> None:
                 step.backward(workload.loss(model(x), y))
             optimizer.step()
             now = time.perf_counter()
-            took.append(now - began)
-            began = now
+            took.append(now - previous)
+            previous = now
             if step.index + 1 == args.steps:
                 break
-        if ring.lead:
-            (args.folder / "took.json").write_text(json.dumps(took))
+        if ring.is_main_process:
+            (args.directory / "took.json").write_text(json.dumps(took))
 
 
 if __name__ == "__main__":

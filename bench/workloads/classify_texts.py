@@ -1,6 +1,6 @@
-"""Text classification with a `Trainer`, step by step as in the quick tour of transformers: `classify_texts.py EPOCHS`.
+"""Text classification with a `Trainer`, following the transformers quick tour: `classify_texts.py EPOCHS`.
 
-That page has no file to run. Here the model is a small one of its kind, and the texts are made up.
+The quick tour has no runnable script. This version uses a small model of the same architecture and synthetic texts.
 """
 
 import random

@@ -1,16 +1,16 @@
-"""Many simulated workers and agents, each with a connection of its own to the broker, in one process.
+"""Simulates many workers and agents in one process, each with its own broker connection.
 
-`python crowd_member.py '<json>'` with `host`, `port`, `user`, `password`, `job`, `names` (agents as `@node`), `nodes`
-(node -> its workers) and `beat` (seconds between two heartbeats of one). They listen to what real ones listen to. The
-process speaks with its starter by lines of JSON:
+Run as `python crowd_member.py '<json>'`, with the keys `host`, `port`, `user`, `password`, `job`, `names` (agents are
+written as `@node`), `nodes` (the workers of each node) and `beat` (the heartbeat interval in seconds). The members
+subscribe to the same subjects as real ones. The process exchanges JSON lines with its parent:
 
     out  {"connected": {name: client id}}
-    in   {"generation": 3}                         what heartbeats say from now on
-    in   {"end": "n7-3"}                           this worker's process has ended: its connection does too
-    out  {"seq": 812, "at": [...]} a world.changed has come to all: monotonic time of each arrival
+    in   {"generation": 3}              Report this generation in all further heartbeats.
+    in   {"end": "n7-3"}                Close this worker's connection, as if it had died.
+    out  {"seq": 812, "at": [...]}      All members have received a `world.changed`, at these monotonic times.
 
-The protocol is spoken here in a few lines: the client library would take ten times the processor time, on a machine
-that the broker and the services under measurement need.
+This file implements a minimal NATS client, because the client library would take ten times as much CPU time away from
+the broker and the services being measured.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from reknit.events import NodeHeartbeat, Pulse, WorkerHeartbeat, WorldChanged, heartbeats, kind_of
+from reknit.events import Heartbeat, NodeHeartbeat, WorkerHeartbeat, WorldChanged, heartbeats, kind_of
 from reknit.events.subjects import LIVE, ROOT, heartbeat_subject
 from reknit.runtime import msgpack_codec
 
 TURNS = 50
-"""The heartbeats of one interval are spread over so many turns of the loop."""
+"""Number of event loop iterations over which the heartbeats of one interval are spread."""
 STEP_SECONDS = 0.1
 WORKER_AREAS = ("world", "shards", "checkpoint", "job")
 AGENT_AREAS = ("job", "node", "worker", "world")
@@ -37,9 +37,9 @@ _WORLD = kind_of(WorldChanged(generation=0, run="", status="running"))
 
 
 class Client(asyncio.Protocol):
-    """One connection: says who it is, subscribes, and looks at no more of what comes than it must."""
+    """A minimal NATS client that logs in, subscribes, and parses as little of each message as possible."""
 
-    def __init__(self, crowd: Crowd, name: str, areas: tuple[str, ...]) -> None:
+    def __init__(self, crowd: SimulatedMembers, name: str, areas: tuple[str, ...]) -> None:
         self.name = name
         self.client_id = 0
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -47,33 +47,33 @@ class Client(asyncio.Protocol):
         self._areas = areas
         self._transport: asyncio.Transport | None = None
         self._rest = b""
-        self._left = 0  # bytes of a message's body that have not come yet
-        self._head = b""  # of the world that is coming: its headers, as far as they are there
+        self._left = 0  # Bytes of the current message body that have not arrived yet.
+        self._head = b""  # The headers received so far of the current membership event.
         self._is_world = False
         self._head_size = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport; the broker speaks first."""
+        """Store the transport. The broker sends the first message."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """It was thrown out, which spoils what is measured; or it was told to end."""
+        """Report an unexpected disconnect, which invalidates the measurement."""
         if self._crowd.clients.pop(self.name, None) is not None:
-            self._crowd.say(lost=self.name, why=str(exc))
+            self._crowd.report(lost=self.name, why=str(exc))
 
     def send(self, data: bytes) -> None:
-        """Send bytes of the protocol."""
+        """Send raw NATS protocol bytes to the broker."""
         assert self._transport is not None
         self._transport.write(data)
 
     def abort(self) -> None:
-        """End as a process that was killed."""
+        """Close the connection abruptly, as if the process had been killed."""
         assert self._transport is not None
         self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        """Take lines and skip bodies; note the time when the last byte of a world has come."""
+        """Parse protocol lines and skip message bodies. Record when the last byte of a membership event arrives."""
         while data:
             if self._left:
                 took = min(self._left, len(data))
@@ -121,67 +121,71 @@ class Client(asyncio.Protocol):
         elif line == b"PONG" and not self.ready.done():
             self.ready.set_result(None)
         elif word == b"-ERR ":
-            self._crowd.say(error=line.decode(errors="replace"), name=self.name)
+            self._crowd.report(error=line.decode(errors="replace"), name=self.name)
 
     def _named(self) -> str:
         return f"agent/{self.name[1:]}" if self.name.startswith("@") else self.name
 
 
-class Crowd:
-    """All of them."""
+class SimulatedMembers:
+    """All simulated workers and agents of this process."""
 
-    def __init__(self, told: dict[str, Any]) -> None:
-        self.job, self.user, self.password = told["job"], told["user"], told["password"]
+    def __init__(self, config: dict[str, Any]) -> None:
+        self.job, self.user, self.password = config["job"], config["user"], config["password"]
         self.world = f".{_WORLD}".encode()
         self.clients: dict[str, Client] = {}
-        self._where = told["host"], told["port"]
-        self._names: list[str] = told["names"]
-        self._nodes: dict[str, list[str]] = told["nodes"]
-        self._every: float = told["beat"]
+        self._where = config["host"], config["port"]
+        self._names: list[str] = config["names"]
+        self._nodes: dict[str, list[str]] = config["nodes"]
+        self._every: float = config["beat"]
         self._generation = 0
-        self._began = time.monotonic()
-        self._draw = random.Random(self._names[0])
+        self._start_time = time.monotonic()
+        self._rng = random.Random(self._names[0])
         self._arrivals: dict[int, list[float]] = {}
 
     @staticmethod
-    def say(**what: Any) -> None:
-        """Tell the starter."""
-        print(json.dumps(what), flush=True)
+    def report(**fields: Any) -> None:
+        """Send a message to the parent process as one line of JSON."""
+        print(json.dumps(fields), flush=True)
 
     async def run(self) -> None:
-        """Connect, beat, and do as the lines on stdin say, until they end."""
+        """Connect all members, send their heartbeats, and execute commands from stdin until it is closed."""
         loop = asyncio.get_running_loop()
         for name in self._names:
             areas = AGENT_AREAS if name.startswith("@") else WORKER_AREAS
             _, client = await loop.create_connection(self._maker(name, areas), *self._where)
             await client.ready
             self.clients[name] = client
-        self.say(connected={name: client.client_id for name, client in self.clients.items()})
+        self.report(connected={name: client.client_id for name, client in self.clients.items()})
         lines = asyncio.StreamReader()
         await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
-        beating = asyncio.create_task(self._beat())
+        heartbeat_task = asyncio.create_task(self._send_heartbeats())
         while line := await lines.readline():
             self._do(json.loads(line))
-        beating.cancel()
+        heartbeat_task.cancel()
 
     def _maker(self, name: str, areas: tuple[str, ...]) -> Callable[[], Client]:
         return lambda: Client(self, name, areas)
 
-    def _do(self, order: dict[str, Any]) -> None:
-        self._generation = order.get("generation", self._generation)
-        ended = self.clients.pop(order.get("end", ""), None)
+    def _do(self, command: dict[str, Any]) -> None:
+        self._generation = command.get("generation", self._generation)
+        ended = self.clients.pop(command.get("end", ""), None)
         if ended is not None:
             ended.abort()
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         loop = asyncio.get_running_loop()
         due, turn, rounds = loop.time(), 0, 0
         while True:
             members = sum(map(len, self._nodes.values())) if self._generation else 0
             for number, name in enumerate(self._names):
-                one_in = 1 if name.startswith("@") else heartbeats.one_in(members)
-                if number % TURNS == turn and name in self.clients and (rounds + number // TURNS) % one_in == 0:
-                    data = msgpack_codec.encode(self._pulse(name))
+                heartbeat_stride = 1 if name.startswith("@") else heartbeats.heartbeat_stride(members)
+                if (
+                    number % TURNS == turn
+                    and name in self.clients
+                    and (rounds + number // TURNS) % heartbeat_stride == 0
+                ):
+                    data = msgpack_codec.encode(self._heartbeat(name))
                     subject = heartbeat_subject(self.job, name.removeprefix("@"))
                     self.clients[name].send(f"PUB {subject} {len(data)}\r\n".encode() + data + b"\r\n")
             turn = (turn + 1) % TURNS
@@ -189,8 +193,8 @@ class Crowd:
             due += self._every / TURNS
             await asyncio.sleep(due - loop.time())
 
-    def _pulse(self, name: str) -> Pulse:
-        ran = time.monotonic() - self._began
+    def _heartbeat(self, name: str) -> Heartbeat:
+        ran = time.monotonic() - self._start_time
         if name.startswith("@"):
             node = name[1:]
             others = list(self._nodes)
@@ -201,7 +205,7 @@ class Crowd:
                 workers=dict.fromkeys((w for w in self._nodes[node] if w in self.clients), "S"),
                 load=1.0,
                 memory_free=1 << 34,
-                rtt={other: round(self._draw.uniform(0.2, 2.0), 3) for other in watched},
+                rtt={other: round(self._rng.uniform(0.2, 2.0), 3) for other in watched},
             )
         step = int(ran / STEP_SECONDS)
         return WorkerHeartbeat(
@@ -210,8 +214,8 @@ class Crowd:
             generation=self._generation,
             step=step,
             committed=step,
-            phase="compute" if self._draw.random() < 0.7 else "reduce",
-            in_phase=self._draw.uniform(0.0, STEP_SECONDS),
+            phase="compute" if self._rng.random() < 0.7 else "reduce",
+            in_phase=self._rng.uniform(0.0, STEP_SECONDS),
             samples=step * 8000,
             rate=80_000.0,
             step_seconds=STEP_SECONDS,
@@ -223,15 +227,15 @@ class Crowd:
         )
 
     def arrived(self, client: Client, head: bytes) -> None:
-        """A world has come to one of them; tell it once it has come to all."""
+        """Record that a member received a membership event, and report the times once all members have."""
         now = time.monotonic()
         seq = int(head.partition(b"Nats-Sequence: ")[2].partition(b"\r\n")[0])
         at = self._arrivals.setdefault(seq, [])
         if client.name in self.clients:
             at.append(now)
         if len(at) >= len(self.clients):
-            self.say(seq=seq, at=self._arrivals.pop(seq))
+            self.report(seq=seq, at=self._arrivals.pop(seq))
 
 
 if __name__ == "__main__":
-    asyncio.run(Crowd(json.loads(sys.argv[1])).run())
+    asyncio.run(SimulatedMembers(json.loads(sys.argv[1])).run())

@@ -1,8 +1,7 @@
-"""The exactness benchmark's training script: dropout and batch norm, Adam, an uneven last batch.
+"""The training script of `bench/exact.py`, with dropout, batch norm, Adam and a short last batch.
 
-At its end each worker writes the sha256 of its final state into a file. While the file `go` is missing, each
-micro-batch takes a while longer, in the last epoch much longer, so that there is time for something to happen in
-mid-run; that changes no bit.
+At the end, each worker writes the SHA-256 of its final state to a file. Until the file `go` exists, each micro-batch
+sleeps (longer in the last epoch), which leaves time to inject faults and does not affect the results.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ from torch.utils.data import TensorDataset
 import reknit
 
 SAMPLES = 997
-"""With 6 slots of 8 samples: 20 full steps an epoch, then one of 37 samples."""
+"""Dataset size. With 6 slots of 8 samples, an epoch has 20 full steps and one step of 37 samples."""
 SLOTS = 6
 MICRO_BATCH = 8
 LAST = 0.25
-"""Seconds longer a micro-batch of the last epoch, until `go` is there."""
+"""Seconds of sleep per micro-batch in the last epoch, until the file `go` exists."""
 
 
 def net() -> nn.Module:
@@ -48,14 +47,14 @@ def net() -> nn.Module:
 
 
 def data() -> TensorDataset:
-    """Random images (SAMPLES, 1, 8, 8) whose class can be learned from them."""
-    draw = torch.Generator().manual_seed(1)
-    images = torch.randn(SAMPLES, 1, 8, 8, generator=draw)
-    return TensorDataset(images, (images.flatten(1) @ torch.randn(64, 10, generator=draw)).argmax(1))
+    """Return random images of shape (SAMPLES, 1, 8, 8) with learnable labels."""
+    rng = torch.Generator().manual_seed(1)
+    images = torch.randn(SAMPLES, 1, 8, 8, generator=rng)
+    return TensorDataset(images, (images.flatten(1) @ torch.randn(64, 10, generator=rng)).argmax(1))
 
 
 def sha256(*states: dict[str, Any]) -> str:
-    """Hash everything in some state dicts, nested ones too, in order."""
+    """Return the SHA-256 of some state dicts, including their nested values."""
     hasher = hashlib.sha256()
 
     def take(name: str, value: Any) -> None:
@@ -77,14 +76,18 @@ def sha256(*states: dict[str, Any]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder", type=Path)
+    parser.add_argument("directory", type=Path)
     parser.add_argument("--epochs", type=int, default=12)
-    parser.add_argument("--pace", type=float, default=0.0, help="seconds longer a micro-batch, until `go` is there")
-    parser.add_argument("--die", default="", help="WORKER:STEP: SIGKILL itself in the middle of that step, once")
-    parser.add_argument("--noise", action="store_true", help="the gradients' noise says how large the batch is")
+    parser.add_argument(
+        "--pace", type=float, default=0.0, help="seconds of sleep per micro-batch until the file `go` exists"
+    )
+    parser.add_argument(
+        "--die", default="", help="WORKER:STEP: make this worker kill itself once, in the middle of this step"
+    )
+    parser.add_argument("--noise", action="store_true", help="adapt the batch size to the gradient noise")
     args = parser.parse_args()
     torch.set_num_threads(1)
-    folder, go = args.folder, args.folder / "go"
+    directory, go = args.directory, args.directory / "go"
     doomed, _, last_step = args.die.partition(":")
     model = net()
     optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
@@ -94,13 +97,13 @@ def main() -> None:
         for step in ring.steps(data(), micro_batch=MICRO_BATCH, slots=SLOTS, epochs=args.epochs, seed=7, **grows):
             for number, (x, y) in enumerate(step):
                 if ring.id == doomed and step.index == int(last_step) and number == 1:
-                    _die_once(folder / "died")
+                    _die_once(directory / "died")
                 if args.pace and not go.exists():
                     time.sleep(LAST if step.epoch == args.epochs - 1 else args.pace)
                 step.backward(nn.functional.cross_entropy(model(x), y))
             optimizer.step()
         result = {"worker": ring.id, "pid": os.getpid(), "sha256": sha256(model.state_dict(), optimizer.state_dict())}
-    new = folder / f"{ring.id}.{os.getpid()}.new"
+    new = directory / f"{ring.id}.{os.getpid()}.new"
     new.write_text(json.dumps(result))
     new.rename(new.with_suffix(".final"))
 

@@ -1,4 +1,4 @@
-"""The lease benchmark's script: each shard takes a moment; notes when it is not at work on one."""
+"""The script of `bench/lease.py`. It sleeps for each leased shard, and records the time between shards."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import reknit
 
 
 def main() -> None:
-    count, seconds, folder = int(sys.argv[1]), float(sys.argv[2]), Path(sys.argv[3])
+    count, seconds, directory = int(sys.argv[1]), float(sys.argv[2]), Path(sys.argv[3])
     between, last = [], 0.0
     for shard in reknit.lease("bench", range(count)):
         now = time.perf_counter()
@@ -21,7 +21,7 @@ def main() -> None:
         (number,) = shard
         shard.result = number * number
         last = time.perf_counter()
-    (folder / f"worker-{os.getpid()}.json").write_text(json.dumps(between))
+    (directory / f"worker-{os.getpid()}.json").write_text(json.dumps(between))
 
 
 if __name__ == "__main__":

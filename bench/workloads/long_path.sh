@@ -1,10 +1,10 @@
 #!/bin/bash
-# Make the cable at a port of the bridge br0 long, lossy and thin, in both directions, until this process is ended:
-#     long_path.sh PORT FOLDER MILLISECONDS_ONE_WAY LOSS_PERCENT MBIT_A_SECOND
-# FOLDER/ready is there once it is. Needs no netem, but: apt-get install vde-switch vde-wirefilter iproute2
+# Adds latency, packet loss and a bandwidth limit in both directions to a port of the bridge br0 while it runs:
+#     long_path.sh PORT DIRECTORY MILLISECONDS_ONE_WAY LOSS_PERCENT MBIT_PER_SECOND
+# Creates DIRECTORY/ready when done. Does not need netem, but requires: apt-get install vde-switch vde-wirefilter iproute2
 set -e
-port=$1 folder=$2
-mkdir -p "$folder"
+port=$1 directory=$2
+mkdir -p "$directory"
 ip link add name "x$port" type bridge
 for end in a b; do
 	ip tuntap add dev "$end$port" mode tap
@@ -15,10 +15,10 @@ ip link set dev "$port" master "x$port"
 ip link set dev "a$port" master "x$port"
 ip link set dev "b$port" master br0
 ip link set dev "x$port" up
-mkfifo "$folder/input"  # both read commands from their input, and end with it
-exec <>"$folder/input"
-sysctl -qw net.unix.max_dgram_qlen=4096 || true  # of this namespace: ten packets between the two are too few
-setpriv --pdeathsig KILL vde_switch --hub --tap "a$port" --sock "$folder/switch" <&0 &
-until [ -S "$folder/switch/ctl" ]; do kill -0 $!; sleep 0.05; done
-touch "$folder/ready"
-exec wirefilter -v "$folder/switch:tap://b$port" -d "$3" -l "$4"
+mkfifo "$directory/input"  # Both tools read commands from stdin and exit at EOF, so keep it open.
+exec <>"$directory/input"
+sysctl -qw net.unix.max_dgram_qlen=4096 || true  # Per namespace. The default of ten packets is too small.
+setpriv --pdeathsig KILL vde_switch --hub --tap "a$port" --sock "$directory/switch" <&0 &
+until [ -S "$directory/switch/ctl" ]; do kill -0 $!; sleep 0.05; done
+touch "$directory/ready"
+exec wirefilter -v "$directory/switch:tap://b$port" -d "$3" -l "$4"

@@ -1,4 +1,4 @@
-"""Measures a training loop from inside, the same way for all systems."""
+"""Measures throughput from inside a training loop, in the same way for all systems."""
 
 from __future__ import annotations
 
@@ -10,48 +10,48 @@ from pathlib import Path
 
 
 class Meter:
-    """Leaves out the first seconds, measures the next ones, writes what it saw into a file and then does nothing.
+    """Measures a training loop's throughput after a warmup period, and writes the result to a file once.
 
     Args:
-        folder: where the file goes.
-        worker: name of this worker.
-        warm: seconds left out, from the first step on.
-        seconds: seconds measured.
+        directory: The directory of the result file.
+        worker: The name of this worker.
+        warm: Seconds of warmup, counted from the first step.
+        seconds: Seconds to measure.
     """
 
-    def __init__(self, folder: str, worker: str, warm: float, seconds: float) -> None:
-        self._file = Path(folder) / f"{worker}.{os.getpid()}.metered"
+    def __init__(self, directory: str, worker: str, warm: float, seconds: float) -> None:
+        self._file = Path(directory) / f"{worker}.{os.getpid()}.metered"
         self._warm = warm
         self._seconds = seconds
         self._first = 0.0
-        self._began = 0.0
+        self._start = 0.0
         self._cpu = 0.0
         self._last = 0.0
         self._took: list[float] = []
         self._done = False
 
     def completed(self, samples: int) -> None:
-        """Note that a step with so many samples in all is complete."""
+        """Record the completion of a step with a global batch of `samples`."""
         now = time.perf_counter()
         if self._done:
             return
         if not self._first:
             self._first = now
-        if not self._began:
+        if not self._start:
             if now - self._first >= self._warm:
-                self._began = self._last = now
+                self._start = self._last = now
                 self._cpu = time.process_time()
                 self._file.with_suffix(".began").touch()
             return
         self._took.append(now - self._last)
         self._last = now
-        if now - self._began >= self._seconds:
+        if now - self._start >= self._seconds:
             self._done = True
             self._write(samples)
 
     def _write(self, samples: int) -> None:
         steps = len(self._took)
-        seconds = self._last - self._began
+        seconds = self._last - self._start
         result = {
             "steps": steps,
             "samples_per_s": samples * steps / seconds,

@@ -1,4 +1,4 @@
-"""Models and data that all systems under measurement share: the same weights, the same samples, the same batch."""
+"""The models and datasets of the benchmarks. All systems use the same weights, samples and batch size."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 BATCH = 64
-"""Samples of a step in all, however many workers there are, unless the workload says otherwise."""
+"""Default global batch size, which does not depend on the number of workers."""
 VOCABULARY = 96
 CONTEXT = 32
 
 
 @dataclass(frozen=True)
 class Workload:
-    """A model with its data.
+    """A benchmark model with its dataset and loss.
 
     Attributes:
-        model: makes the model, always with the same weights.
-        data: makes the dataset, always the same samples.
-        loss: mean loss of a micro-batch from the model's output and the targets.
-        batch: samples of a step in all.
+        model: Creates the model, with deterministic initial weights.
+        data: Creates the dataset, with deterministic samples.
+        loss: Computes the mean loss of a micro-batch from the model's output and the targets.
+        batch: The global batch size.
     """
 
     model: Callable[[], nn.Module]
@@ -33,7 +33,7 @@ class Workload:
 
 
 def mlp() -> nn.Module:
-    """256-800-800-200-10: 1.0 M parameters."""
+    """Return a 256-800-800-200-10 MLP with 1.0 M parameters."""
     torch.manual_seed(0)
     return nn.Sequential(
         nn.Linear(256, 800),
@@ -47,25 +47,25 @@ def mlp() -> nn.Module:
 
 
 def wide() -> nn.Module:
-    """1024-4096-4096-1000: 25.1 M parameters, light on compute for their number."""
+    """Return a 1024-4096-4096-1000 MLP with 25.1 M parameters, which needs little compute for its size."""
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(1024, 4096), nn.ReLU(), nn.Linear(4096, 4096), nn.ReLU(), nn.Linear(4096, 1000))
 
 
 def wide_vectors() -> TensorDataset:
     """Random vectors (2048, 1024) and labels (2048,) of 1000 classes."""
-    draw = torch.Generator().manual_seed(1)
-    return TensorDataset(torch.randn(2048, 1024, generator=draw), torch.randint(1000, (2048,), generator=draw))
+    rng = torch.Generator().manual_seed(1)
+    return TensorDataset(torch.randn(2048, 1024, generator=rng), torch.randint(1000, (2048,), generator=rng))
 
 
 def vectors(samples: int = 8192) -> TensorDataset:
     """Random vectors (samples, 256) and labels (samples,) of 10 classes."""
-    draw = torch.Generator().manual_seed(1)
-    return TensorDataset(torch.randn(samples, 256, generator=draw), torch.randint(10, (samples,), generator=draw))
+    rng = torch.Generator().manual_seed(1)
+    return TensorDataset(torch.randn(samples, 256, generator=rng), torch.randint(10, (samples,), generator=rng))
 
 
 def conv() -> nn.Module:
-    """Three convolutions with batch norm, two linear layers: 0.55 M parameters, heavy on compute."""
+    """Return a compute-heavy CNN with 0.55 M parameters: three convolutions with batch norm and two linear layers."""
     torch.manual_seed(0)
     layers: list[nn.Module] = []
     for channels, wider in ((3, 32), (32, 64), (64, 128)):
@@ -75,9 +75,9 @@ def conv() -> nn.Module:
 
 def images(samples: int = 2048) -> TensorDataset:
     """Random images (samples, 3, 32, 32) and labels (samples,) of 10 classes."""
-    draw = torch.Generator().manual_seed(1)
-    pictures = torch.randn(samples, 3, 32, 32, generator=draw)
-    return TensorDataset(pictures, torch.randint(10, (samples,), generator=draw))
+    rng = torch.Generator().manual_seed(1)
+    pictures = torch.randn(samples, 3, 32, 32, generator=rng)
+    return TensorDataset(pictures, torch.randint(10, (samples,), generator=rng))
 
 
 class Transformer(nn.Module):
@@ -113,14 +113,14 @@ def language() -> nn.Module:
 
 
 def texts(samples: int = 4096) -> TensorDataset:
-    """Random token sequences (samples, CONTEXT) and the same ones shifted by one."""
-    draw = torch.Generator().manual_seed(1)
-    tokens = torch.randint(VOCABULARY, (samples, CONTEXT + 1), generator=draw)
+    """Random token sequences of shape (samples, CONTEXT), with the next tokens as targets."""
+    rng = torch.Generator().manual_seed(1)
+    tokens = torch.randint(VOCABULARY, (samples, CONTEXT + 1), generator=rng)
     return TensorDataset(tokens[:, :-1].contiguous(), tokens[:, 1:].contiguous())
 
 
 def next_token_loss(logits: Tensor, targets: Tensor) -> Tensor:
-    """Mean cross entropy over all places."""
+    """Return the mean cross entropy over all token positions."""
     return nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
 
 

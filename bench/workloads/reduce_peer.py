@@ -1,7 +1,7 @@
-"""One worker of the all-reduce benchmark, of either system: does what it is told over a socket, and nothing else.
+"""One peer process of the all-reduce benchmark, for the ring or for gloo. It takes commands over a socket.
 
-The ring is the workers' own: `Reduction` over two `Link`s that introduced themselves as always. Its opponent adds its
-two slots and lets gloo all-reduce the sum. Both keep the sum apart from the slots, and both are checked.
+The ring peer uses the workers' own code: a `Reduction` over two authenticated `Link`s. The gloo peer adds its two
+micro-batch buffers and all-reduces the sum. Both write the result to a separate buffer, and both are verified.
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ from reknit.worker.collective import all_reduce
 from reknit.worker.collective.all_reduce import route
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.step_agreement import Settled, StepRequests
-from reknit.worker.links.connect_neighbours import link_next, take_previous
+from reknit.worker.links.connect_neighbors import link_next, take_previous
 from reknit.worker.links.link import Link
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.peer_authentication import Hello
 
 SLOTS_EACH = 2
 TILE = 997
-"""Floats after which a slot repeats itself, so that the sum of all can be checked at once."""
+"""Period, in elements, with which the test data repeats, so that the expected sum is cheap to compute."""
 BLOCK = 1000
-"""Tiles that are checked at a time."""
+"""Number of tiles that are verified at a time."""
 
 
 class Peer(Protocol):
-    """One worker of a system."""
+    """One process of an all-reduce implementation under test."""
 
     def reduce(self, floats: int, times: int) -> float:
-        """Reduce so many floats so many times; returns the seconds that it took."""
+        """Run `times` all-reduces of `floats` elements, and return the elapsed seconds."""
 
     def check(self) -> None:
-        """Check the last result.
+        """Verify the result of the last all-reduce.
 
         Raises:
-            AssertionError: it is wrong.
+            AssertionError: If the result is wrong.
         """
 
 
 def tile(slot: int) -> np.ndarray[tuple[int], np.dtype[np.float32]]:
-    """Return what a slot consists of: values whose sum depends on the order."""
-    draw = np.random.default_rng(slot)
-    return (draw.standard_normal(TILE) * 10.0 ** draw.integers(-6, 6, TILE)).astype(np.float32)
+    """Return the repeating test data of a slot. The sum of these values depends on the order of addition."""
+    rng = np.random.default_rng(slot)
+    return (rng.standard_normal(TILE) * 10.0 ** rng.integers(-6, 6, TILE)).astype(np.float32)
 
 
 def filled(slot: int, floats: int) -> Buffer:
@@ -60,7 +60,7 @@ def filled(slot: int, floats: int) -> Buffer:
 
 
 class RingPeer:
-    """See the module; the ring of worker `rank` among `size`."""
+    """A peer that uses reknit's ring all-reduce, at position `rank` in a ring of `size` workers."""
 
     def __init__(self, rank: int, size: int, control: Connection, host: str) -> None:
         arrived = threading.Event()
@@ -89,14 +89,14 @@ class RingPeer:
         self._results: list[Buffer] = []
 
     def reduce(self, floats: int, times: int) -> float:
-        """See `Peer`."""
+        """Run `times` ring all-reduces of `floats` elements, and return the elapsed seconds."""
         shape = Shape((Section("f4", 0, 4 * floats),))
         if floats != self._floats:
             self._floats = floats
             self._own = [filled(slot, floats) for slot in self._mine]
             self._results = [np.zeros(4 * floats, np.uint8) for _ in range(2)]
         free = [0, 0]
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         for number in range(times):
             turn = number % 2
             while self._following.done < free[turn]:
@@ -104,12 +104,12 @@ class RingPeer:
             result = self._results[turn]
             self._reduce(shape, result)
             free[turn] = self._following.issued
-        seconds = time.perf_counter() - began
+        seconds = time.perf_counter() - start_time
         self._last = result
         return seconds
 
     def check(self) -> None:
-        """See `Peer`."""
+        """Verify that the last result is bitwise identical to the ordered sum of all slots."""
         while self._following.done < self._following.issued:
             self._following.drain(60.0)
         _check(self._last, self._slots, tolerance=0.0)
@@ -126,14 +126,14 @@ class RingPeer:
             chain=self._chain,
             own=lambda: self._own,
             requests=lambda: StepRequests(chain=self._chain),
-            settle=lambda wishes: Settled(self._owners, chain=wishes.chain),
+            settle=lambda step_requests: Settled(self._owners, chain=step_requests.chain),
         )
         _, self._chain = work.run()
         self._step += 1
 
 
 class GlooPeer:
-    """See the module; a static group over a file."""
+    """A peer that uses `torch.distributed.all_reduce` in a static gloo process group."""
 
     def __init__(self, rank: int, size: int, store: str) -> None:
         import torch
@@ -147,26 +147,26 @@ class GlooPeer:
         self._floats = 0
 
     def reduce(self, floats: int, times: int) -> float:
-        """See `Peer`."""
+        """Run `times` gloo all-reduces of `floats` elements, and return the elapsed seconds."""
         torch, dist = self._torch, self._dist
         if floats != self._floats:
             self._floats = floats
             self._own = [torch.from_numpy(filled(slot, floats).view(np.float32)) for slot in self._mine]
             self._total = torch.zeros(floats)
         first, second = self._own
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         for _ in range(times):
             torch.add(first, second, out=self._total)
             dist.all_reduce(self._total)
-        return time.perf_counter() - began
+        return time.perf_counter() - start_time
 
     def check(self) -> None:
-        """See `Peer`."""
+        """Verify that the last result matches the sum of all slots within a tolerance."""
         _check(self._total.numpy().view(np.uint8), self._slots, tolerance=1e-5)
 
 
 def _check(result: Buffer, slots: int, *, tolerance: float) -> None:
-    """Compare with the fold of all slots; `tolerance` is relative to the sum of magnitudes, 0 means bit for bit."""
+    """Compare a result with the ordered sum. `tolerance` is relative to the sum of magnitudes; 0 means bitwise."""
     total = tile(0)
     scale = abs(total)
     for slot in range(1, slots):
@@ -191,21 +191,21 @@ def _fail() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("system", choices=("ring", "gloo"))
-    parser.add_argument("folder")
+    parser.add_argument("directory")
     parser.add_argument("rank", type=int)
     parser.add_argument("size", type=int)
     parser.add_argument("host", nargs="?", default="127.0.0.1")
     args = parser.parse_args()
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if args.host == "127.0.0.1" else "eth0")
-    with Client(f"{args.folder}/{args.system}{args.rank}") as control:
+    with Client(f"{args.directory}/{args.system}{args.rank}") as control:
         peer: Peer = (
             RingPeer(args.rank, args.size, control, args.host)
             if args.system == "ring"
-            else GlooPeer(args.rank, args.size, f"{args.folder}/store")
+            else GlooPeer(args.rank, args.size, f"{args.directory}/store")
         )
         control.send("ready")
-        while (order := control.recv()) is not None:
-            control.send(peer.reduce(*order) if order else peer.check())
+        while (command := control.recv()) is not None:
+            control.send(peer.reduce(*command) if command else peer.check())
 
 
 if __name__ == "__main__":

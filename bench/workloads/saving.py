@@ -1,6 +1,6 @@
-"""The checkpoint benchmark's training script: one loop, whose state one of several systems saves every so many steps.
+"""The training script of `bench/checkpoint.py`, which saves its state periodically with one of several systems.
 
-It writes when each step ended and when each save was durable; with `--restore` it loads what was saved instead.
+It records when each step ended and when each save became durable. With `--restore`, it loads a checkpoint instead.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ WIDTH = 1024
 
 
 def stack(mb: int) -> Workload:
-    """Linear layers whose weights are, with the two moments of Adam, about so many MB."""
+    """Return a workload of linear layers whose weights and Adam moments take about `mb` MB."""
 
     def model() -> nn.Module:
         torch.manual_seed(0)
@@ -33,14 +33,14 @@ def stack(mb: int) -> Workload:
         return nn.Sequential(*(part for _ in range(count) for part in (nn.Linear(WIDTH, WIDTH), nn.ReLU())))
 
     def data() -> Dataset[tuple[Tensor, ...]]:
-        draw = torch.Generator().manual_seed(1)
-        return TensorDataset(torch.randn(1024, WIDTH, generator=draw), torch.randint(WIDTH, (1024,), generator=draw))
+        rng = torch.Generator().manual_seed(1)
+        return TensorDataset(torch.randn(1024, WIDTH, generator=rng), torch.randint(WIDTH, (1024,), generator=rng))
 
     return Workload(model, data, nn.functional.cross_entropy)
 
 
 def sync(path: Path) -> None:
-    """Make a file durable, as `torch.save` and safetensors don't."""
+    """Flush a file to disk, which `torch.save` and safetensors do not do."""
     fd = os.open(path, os.O_RDONLY)
     os.fsync(fd)
     os.close(fd)
@@ -51,13 +51,13 @@ def whole(model: nn.Module, optimizer: Optimizer) -> dict[str, Any]:
 
 
 def flat(model: nn.Module, optimizer: Optimizer) -> dict[str, Tensor]:
-    """All tensors, each by a name of its own: safetensors keeps nothing else."""
+    """Return the model and optimizer state as a flat dictionary of tensors, as safetensors requires."""
     moments = {f"{n}.{name}": t for n, one in optimizer.state_dict()["state"].items() for name, t in one.items()}
     return {**model.state_dict(), **moments}
 
 
 def save(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Future[Any]:
-    """Save as the system's pages say; the future is done when all is on disk."""
+    """Save the state as the system's documentation recommends. The future completes when the data is on disk."""
     if system == "dcp":
         import torch.distributed.checkpoint as dcp
 
@@ -77,7 +77,7 @@ def save(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Fut
 
 
 def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> None:
-    """Load it, in the same way."""
+    """Load a checkpoint that the given system wrote into the model and optimizer."""
     if system == "reknit":
         from reknit.checkpoint.restore import read_checkpoint
         from reknit.worker.state import serialization
@@ -88,7 +88,7 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
     elif system == "dcp":
         import torch.distributed.checkpoint as dcp
 
-        dcp.load(whole(model, optimizer), checkpoint_id=path, no_dist=True)  # into the tensors that are there
+        dcp.load(whole(model, optimizer), checkpoint_id=path, no_dist=True)  # Loads in place.
     elif system == "torch_save":
         state = torch.load(path / "state", weights_only=True)
         model.load_state_dict(state["model"])
@@ -103,7 +103,7 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
 
 
 def train_reknit(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
-    """Train under `reknit run`, which saves."""
+    """Train under `reknit run`, which writes the checkpoints."""
     import reknit
 
     model = workload.model()
@@ -119,11 +119,11 @@ def train_reknit(workload: Workload, optimizer_of: Callable[..., Optimizer], arg
             ended.append(time.time())
             if len(ended) == args.steps:
                 break
-    (Path(args.folder) / f"{os.getpid()}.ended").write_text(json.dumps({"ended": ended}))
+    (Path(args.directory) / f"{os.getpid()}.ended").write_text(json.dumps({"ended": ended}))
 
 
 def train_alone(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
-    """Train in a plain loop, and save in it."""
+    """Train in a plain PyTorch loop that writes its own checkpoints."""
     model = workload.model()
     optimizer = optimizer_of(model.parameters())
     ended: list[float] = []
@@ -141,15 +141,15 @@ def train_alone(workload: Workload, optimizer_of: Callable[..., Optimizer], args
             if step % args.every == 0:
                 if saving is not None:
                     saving.result()
-                saving = save(args.system, model, optimizer, Path(args.folder) / f"saved-{step}")
+                saving = save(args.system, model, optimizer, Path(args.directory) / f"saved-{step}")
                 saving.add_done_callback(lambda _, step=step: durable.update({step: time.time()}))
     if saving is not None:
         saving.result()
-    (Path(args.folder) / "alone.ended").write_text(json.dumps({"ended": ended, "durable": durable}))
+    (Path(args.directory) / "alone.ended").write_text(json.dumps({"ended": ended, "durable": durable}))
 
 
 def restore(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
-    """Load from disk, not from the kernel's memory, into a model that has everything but the right values."""
+    """Time the loading of a checkpoint that is not in the page cache into an initialized model and optimizer."""
     model, path = workload.model(), Path(args.restore)
     optimizer = optimizer_of(model.parameters())
     for parameter in model.parameters():
@@ -158,16 +158,18 @@ def restore(workload: Workload, optimizer_of: Callable[..., Optimizer], args: ar
     for file in (file for file in path.rglob("*") if file.is_file()):
         with file.open("rb") as opened:
             os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-    began = time.perf_counter()
+    start = time.perf_counter()
     load(args.system, model, optimizer, path)
-    (Path(args.folder) / "restored").write_text(str(time.perf_counter() - began))
+    (Path(args.directory) / "restored").write_text(str(time.perf_counter() - start))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder")
+    parser.add_argument("directory")
     parser.add_argument("--system", choices=("reknit", "dcp", "torch_save", "safetensors"), required=True)
-    parser.add_argument("--mb", type=int, default=0, help="0: the transformer of the throughput benchmark")
+    parser.add_argument(
+        "--mb", type=int, default=0, help="size of the state in MB; 0 uses the transformer of the throughput benchmark"
+    )
     parser.add_argument("--steps", type=int, default=64)
     parser.add_argument("--every", type=int, default=16)
     parser.add_argument("--slots", type=int, default=1)
@@ -176,7 +178,7 @@ def main() -> None:
     torch.set_num_threads(1)
     workload = stack(args.mb) if args.mb else WORKLOADS["transformer"]
     act = restore if args.restore else train_reknit if args.system == "reknit" else train_alone
-    momentum = partial(torch.optim.SGD, lr=0.01, momentum=0.9)  # as in the throughput benchmark
+    momentum = partial(torch.optim.SGD, lr=0.01, momentum=0.9)  # As in the throughput benchmark.
     act(workload, torch.optim.Adam if args.mb else momentum, args)
 
 

@@ -1,7 +1,7 @@
-"""The throughput benchmark's training script for DDP over gloo: a static group, gradients accumulated without sync.
+"""The DDP training script of `bench/throughput.py`: a static gloo group that accumulates gradients with `no_sync`.
 
-Model, data, micro-batches and global batch are as with reknit: each of W workers computes slots / W micro-batches a
-step.
+The model, data, micro-batches and global batch are the same as for reknit. Each of W workers computes slots / W
+micro-batches per step.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ def endless(data: Dataset[tuple[Tensor, ...]], micro_batch: int, rank: int, size
 def work(rank: int, args: argparse.Namespace) -> None:
     """Train as one rank until killed."""
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", init_method=f"file://{args.folder}/store", rank=rank, world_size=args.workers)
+    dist.init_process_group("gloo", init_method=f"file://{args.directory}/store", rank=rank, world_size=args.workers)
     workload = WORKLOADS[args.model]
     bare = workload.model()
     optimizer = torch.optim.SGD(bare.parameters(), lr=0.01, momentum=0.9)
     model = DistributedDataParallel(bare)
     batches = endless(workload.data(), workload.batch // args.slots, rank, args.workers)
-    meter = Meter(args.folder, f"rank{rank}", args.warm, args.seconds)
+    meter = Meter(args.directory, f"rank{rank}", args.warm, args.seconds)
     each = args.slots // args.workers
     while True:
         optimizer.zero_grad()
@@ -56,7 +56,7 @@ def work(rank: int, args: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder")
+    parser.add_argument("directory")
     parser.add_argument("--model", default="mlp")
     parser.add_argument("--slots", type=int, required=True)
     parser.add_argument("--workers", type=int, required=True)

@@ -13,7 +13,7 @@ import reknit
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder")
+    parser.add_argument("directory")
     parser.add_argument("--model", default="mlp")
     parser.add_argument("--slots", type=int, required=True)
     parser.add_argument("--warm", type=float, default=2.0)
@@ -25,7 +25,7 @@ def main() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer)
-        meter = Meter(args.folder, ring.id, args.warm, args.seconds)
+        meter = Meter(args.directory, ring.id, args.warm, args.seconds)
         for step in ring.steps(data, micro_batch=workload.batch // args.slots, slots=args.slots, epochs=1_000_000):
             for x, y in step:
                 step.backward(workload.loss(model(x), y))

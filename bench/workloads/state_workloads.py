@@ -28,7 +28,7 @@ rank = dist.get_rank()
 
 
 class Trap:
-    """An item that kills its rank in the middle of a snapshot or a restore, when the benchmark asks for it."""
+    """A state item that kills its rank in the middle of a snapshot or a restore when the benchmark requests it."""
 
     def state_dict(self):
         self.spring("snapshot")

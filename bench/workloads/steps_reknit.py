@@ -1,4 +1,4 @@
-"""The training script of the recovery and join benchmarks for reknit: trains on and on, notes every completed step."""
+"""The ring-mode training script of the recovery and join benchmarks. It logs every completed step."""
 
 from __future__ import annotations
 
@@ -7,20 +7,22 @@ import importlib
 import time
 
 import torch
-from diary import Diary
 from models import WORKLOADS
+from step_log import StepLog
 
 import reknit
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder")
+    parser.add_argument("directory")
     parser.add_argument("--model", choices=WORKLOADS, default="mlp")
     parser.add_argument("--slots", type=int, default=8)
     parser.add_argument("--micro-batch", type=int, default=8)
     parser.add_argument("--adam", action="store_true", help="Adam instead of SGD with momentum")
-    parser.add_argument("--elsewhere", type=float, default=0.0, help="seconds a micro-batch is computed elsewhere")
+    parser.add_argument(
+        "--elsewhere", type=float, default=0.0, help="seconds of sleep per micro-batch, to simulate an accelerator"
+    )
     parser.add_argument("--epochs", type=int, default=1_000_000)
     parser.add_argument("--import", dest="modules", action="append", default=[], help="import this module first")
     args = parser.parse_args()
@@ -36,7 +38,7 @@ def main() -> None:
     )
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer)
-        diary = Diary(args.folder, ring.id)
+        step_log = StepLog(args.directory, ring.id)
         for step in ring.steps(data, micro_batch=args.micro_batch, slots=args.slots, epochs=args.epochs):
             computed = 0
             for x, y in step:
@@ -44,7 +46,7 @@ def main() -> None:
                 time.sleep(args.elsewhere)
                 computed += 1
             optimizer.step()
-            diary.completed(step.index, step.generation, computed)
+            step_log.completed(step.index, step.generation, computed)
 
 
 if __name__ == "__main__":

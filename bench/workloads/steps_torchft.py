@@ -1,7 +1,7 @@
-"""The recovery benchmark's training script for torchft: one replica, a store and a manager of its own.
+"""The torchft training script of the recovery benchmark: one replica with its own store and manager.
 
-The gradients go through `manager.allreduce` as one flat tensor. torchft's own DDP wrapper is not used: with 0.2.0 the
-survivors of a kill crash in it every now and then. Only steps that the manager commits are noted.
+The gradients are passed to `manager.allreduce` as one flat tensor. torchft's DDP wrapper is not used, because in
+version 0.2.0 the survivors of a kill occasionally crash in it. Only steps that the manager commits are logged.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from diary import Diary
 from models import BATCH, WORKLOADS
+from step_log import StepLog
 from torch.distributed import TCPStore
 from torchft import Manager, Optimizer, ProcessGroupGloo
 
 TIMEOUT = timedelta(seconds=60)
-"""torchft's default."""
+"""torchft's default timeout for collectives."""
 
 
-def main(folder: str, name: str, replicas: int) -> None:
+def main(directory: str, name: str, replicas: int) -> None:
     torch.set_num_threads(1)
     workload = WORKLOADS["mlp"]
     model, data = workload.model(), workload.data()
@@ -48,10 +48,10 @@ def main(folder: str, name: str, replicas: int) -> None:
         hostname="127.0.0.1",
     )
     optimizer = Optimizer(manager, plain)
-    diary = Diary(folder, name)
-    draw = torch.Generator().manual_seed(os.getpid())
+    step_log = StepLog(directory, name)
+    rng = torch.Generator().manual_seed(os.getpid())
     while True:
-        picked = torch.randint(len(data), (BATCH // replicas,), generator=draw)  # type: ignore[arg-type]
+        picked = torch.randint(len(data), (BATCH // replicas,), generator=rng)  # type: ignore[arg-type]
         x, y = data[picked]
         optimizer.zero_grad()
         workload.loss(model(x), y).backward()
@@ -63,8 +63,8 @@ def main(folder: str, name: str, replicas: int) -> None:
         step = manager.current_step()
         optimizer.step()
         if manager.current_step() != step:
-            # the quorum's number is what tells one world from the next, and has no public name
-            diary.completed(step, manager._quorum_id, 1)  # noqa: SLF001
+            # The quorum ID distinguishes one membership from the next, but has no public accessor.
+            step_log.completed(step, manager._quorum_id, 1)  # noqa: SLF001
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""The balance benchmark's training script: each worker enters the control group that holds it to its part of a core.
+"""The training script of `bench/balance.py`, in which the workers run at different speeds.
 
-Or it waits for each sample, as for an accelerator, the last of three workers three times as long. The same under
-`reknit run` and, with `--ddp`, under torchrun. Notes each completed step; at the end each worker of reknit writes the
-sha256 of its state.
+Each worker either joins a cgroup that limits its CPU time, or sleeps for each sample, with the third worker sleeping
+three times as long. The script runs under `reknit run`, or with `--ddp` under torchrun. It logs each completed step,
+and each reknit worker finally writes the SHA-256 of its state.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from diary import Diary
 from exact_net import sha256
 from models import WORKLOADS
+from step_log import StepLog
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import reknit
 
 BATCH = 96
-"""Samples of a step in all."""
+"""The global batch size."""
 
 
 def enter(groups: str, number: int) -> None:
-    """From here on this process has no more than its part of a core."""
+    """Move this process into the cgroup that limits the CPU time of worker `number`."""
     if groups:
         (Path(groups.split(",")[number]) / "cgroup.procs").write_text(str(os.getpid()))
 
@@ -41,7 +41,7 @@ def with_reknit(args: argparse.Namespace) -> None:
         number = int(ring.id.rpartition("-")[2])
         enter(args.groups, number)
         ring.track(model=model, optimizer=optimizer)
-        diary = Diary(args.folder, ring.id)
+        step_log = StepLog(args.directory, ring.id)
         for step in ring.steps(workload.data(), micro_batch=BATCH // args.slots, slots=args.slots, steps=args.steps):
             computed = 0
             for x, y in step:
@@ -49,8 +49,8 @@ def with_reknit(args: argparse.Namespace) -> None:
                 time.sleep(args.elsewhere * len(x) * (3 if number == 2 else 1))
                 computed += 1
             optimizer.step()
-            diary.completed(step.index, step.generation, computed)
-        final = Path(args.folder) / f"{ring.id}.final"
+            step_log.completed(step.index, step.generation, computed)
+        final = Path(args.directory) / f"{ring.id}.final"
         final.write_text(sha256(model.state_dict(), optimizer.state_dict()))
 
 
@@ -64,7 +64,7 @@ def with_ddp(args: argparse.Namespace) -> None:
     model = DistributedDataParallel(workload.model())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     enter(args.groups, rank)
-    diary = Diary(args.folder, f"rank-{rank}")
+    step_log = StepLog(args.directory, f"rank-{rank}")
     step = 0
     while step < args.steps:
         sampler.set_epoch(step)
@@ -73,16 +73,18 @@ def with_ddp(args: argparse.Namespace) -> None:
             time.sleep(args.elsewhere * len(x) * (3 if rank == 2 else 1))
             workload.loss(model(x), y).backward()
             optimizer.step()
-            diary.completed(step, 0, 1)
+            step_log.completed(step, 0, 1)
             step += 1
     dist.destroy_process_group()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder")
-    parser.add_argument("--groups", default="", help="folder of each worker's control group, with commas")
-    parser.add_argument("--elsewhere", type=float, default=0.0, help="seconds that a sample is waited for")
+    parser.add_argument("directory")
+    parser.add_argument("--groups", default="", help="comma-separated cgroup directories, one per worker")
+    parser.add_argument(
+        "--elsewhere", type=float, default=0.0, help="seconds of sleep per sample, to simulate an accelerator"
+    )
     parser.add_argument("--model", default="conv")
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--slots", type=int, default=12)

@@ -1,4 +1,4 @@
-"""Trains a small model, and has the trouble that a file names: `WORKER WHAT [NUMBER]`. For bench/monitor.py."""
+"""The training script of `bench/monitor.py`. It simulates the fault in a control file: `WORKER FAULT [NUMBER]`."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from torch.utils.data import TensorDataset
 
 import reknit
 
-SLOW = 0.05  # seconds longer that a slow worker takes for a micro-batch
-LOST = 2 << 20  # bytes that a leaking one loses in a step
+SLOW = 0.05  # Extra seconds per micro-batch on a slow worker.
+LEAK_BYTES = 2 << 20  # Bytes leaked per micro-batch.
 
 
-class Trouble:
-    """What the file says of one worker."""
+class FaultInjector:
+    """Simulates the fault that the control file assigns to one worker."""
 
     def __init__(self, file: Path, worker: str) -> None:
         self._file, self._worker = file, worker
@@ -28,7 +28,7 @@ class Trouble:
         self._libc.malloc.argtypes = [ctypes.c_size_t]
 
     def now(self) -> tuple[str, int]:
-        """Return what it has, "" for nothing, and the number behind it."""
+        """Return the name of this worker's current fault (empty if there is none) and its numeric argument."""
         words = self._file.read_text().split() if self._file.exists() else []
         if len(words) < 2 or words[0] not in (self._worker, "all"):
             self._since = 0.0
@@ -36,21 +36,21 @@ class Trouble:
         self._since = self._since or time.monotonic()
         return words[1], int(words[2]) if len(words) > 2 else 0
 
-    def befall(self) -> None:
-        """Be slow, lose memory, hang or fail, in the middle of a micro-batch."""
-        what, _ = self.now()
-        match what:
+    def inject(self) -> None:
+        """Slow down, leak memory, hang or raise an exception, according to the current fault."""
+        kind, _ = self.now()
+        match kind:
             case "slow":
                 time.sleep(SLOW)
             case "slower":
                 time.sleep(SLOW * (1 + (time.monotonic() - self._since) / 20))
             case "leak":
-                ctypes.memset(self._libc.malloc(LOST), 1, LOST)
+                ctypes.memset(self._libc.malloc(LEAK_BYTES), 1, LEAK_BYTES)
             case "hang":
                 while self.now()[0] == "hang":
                     time.sleep(0.1)
             case "raise":
-                raise RuntimeError("as asked")
+                raise RuntimeError("injected fault")
 
 
 def main(file: str) -> None:
@@ -58,18 +58,18 @@ def main(file: str) -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(32, 256), nn.ReLU(), nn.Linear(256, 8))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    draw = torch.Generator().manual_seed(1)
-    data = TensorDataset(torch.randn(4096, 32, generator=draw), torch.randn(4096, 8, generator=draw))
+    rng = torch.Generator().manual_seed(1)
+    data = TensorDataset(torch.randn(4096, 32, generator=rng), torch.randn(4096, 8, generator=rng))
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer)
-        trouble = Trouble(Path(file), ring.id)
+        faults = FaultInjector(Path(file), ring.id)
         for step in ring.steps(data, micro_batch=16, slots=8, epochs=1_000_000):
             for x, y in step:
-                trouble.befall()
-                time.sleep(0.01)  # leave the machine to the others
-                what, at = trouble.now()
+                faults.inject()
+                time.sleep(0.01)  # Leave CPU time for the other processes.
+                kind, at = faults.now()
                 loss = nn.functional.mse_loss(model(x), y)
-                step.backward(loss * float("nan") if what == "nan" and step.index >= at else loss)
+                step.backward(loss * float("nan") if kind == "nan" and step.index >= at else loss)
             optimizer.step()
 
 

@@ -1,4 +1,4 @@
-"""Each kind of fault alone: what must come of it, and what must not."""
+"""Tests for the effect of each kind of simulated fault on the membership."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import dataclasses
 
 import pytest
 
-from reknit.events import NodeHeld
+from reknit.events import NodeQuarantined
 from reknit.gossip.config import TRAIN, Preset
-from reknit.services.membership.failure_detector import LONGEST_BURST
+from reknit.services.membership.failure_detector import MAX_BURST
 from support.simulation.cluster import Cluster
 from support.simulation.fault_spec import parse
 from support.simulation.invariants import Invariants
@@ -17,7 +17,7 @@ from support.simulation.scenario import Outcome, Scenario, play
 SEED = 11
 
 
-def played(lines: str, seed: int = SEED) -> Outcome:
+def run_scenario(lines: str, seed: int = SEED) -> Outcome:
     outcome = play(Scenario.parse(lines), seed)
     assert not outcome.violations, "\n".join([lines, *map(str, outcome.violations), *outcome.lines])
     return outcome
@@ -28,12 +28,12 @@ def worlds(outcome: Outcome) -> list[str]:
 
 
 @pytest.mark.parametrize("how", ["power", "killed"])
-def test_a_quarter_vanishes_in_one_change(how: str) -> None:
-    outcome = played(f"nodes 40\nat 3 crash 25% {how}")
+def test_crash_of_quarter_of_nodes_causes_one_membership_change(how: str) -> None:
+    outcome = run_scenario(f"nodes 40\nat 3 crash 25% {how}")
     assert len(worlds(outcome)) == 2
     assert " 30 -10 +0 " in worlds(outcome)[1]
     after = float(worlds(outcome)[1].split()[0]) - 3
-    assert after < (1.8 if how == "power" else LONGEST_BURST + 0.1)
+    assert after < (1.8 if how == "power" else MAX_BURST + 0.1)
 
 
 @pytest.mark.parametrize(
@@ -52,15 +52,15 @@ def test_a_quarter_vanishes_in_one_change(how: str) -> None:
         "at 0 duplicate 10%\nat 0 reorder 20%",
     ],
 )
-def test_nobody_goes(line: str) -> None:
-    """Late, slow, deaf or without the broker: nobody of these is dead."""
-    outcome = played(f"nodes 30\n{line}\nat 30 loss 1%")
+def test_nonfatal_fault_evicts_no_worker(line: str) -> None:
+    """Packet loss, slow nodes, clock jumps and control plane outages must not be mistaken for worker failures."""
+    outcome = run_scenario(f"nodes 30\n{line}\nat 30 loss 1%")
     assert len(worlds(outcome)) == 1
 
 
 @pytest.mark.parametrize("share", ["10%", "30%", "50%"])
-def test_a_partition_is_one_change_and_its_end_brings_all_back(share: str) -> None:
-    outcome = played(f"nodes 40\nat 3 part {share} for 12")
+def test_partition_causes_one_change_and_nodes_rejoin_after_it_heals(share: str) -> None:
+    outcome = run_scenario(f"nodes 40\nat 3 part {share} for 12")
     gone = round(40 * float(share[:-1]) / 100)
     assert f" {40 - gone} -{gone} +0 " in worlds(outcome)[1]
     assert " 40 -0 " in worlds(outcome)[-1]
@@ -70,54 +70,54 @@ def test_a_partition_is_one_change_and_its_end_brings_all_back(share: str) -> No
     "fault", ["crash 3 power", "freeze 2 for 5", "wall 2 in for 8", "part 30% for 8", "restart 2 killed for 1"]
 )
 @pytest.mark.parametrize("outage", [5, 60])
-def test_an_outage_of_the_broker_during_it(fault: str, outage: int) -> None:
-    """Nobody hears anybody meanwhile; afterwards all is found out, and no more than that."""
-    played(f"nodes 24\nat 4 {fault}\nat 4.5 outage for {outage}")
+def test_invariants_hold_when_broker_fails_during_fault(fault: str, outage: int) -> None:
+    """After a broker outage, the service evicts the workers that failed during the outage and no others."""
+    run_scenario(f"nodes 24\nat 4 {fault}\nat 4.5 outage for {outage}")
 
 
 @pytest.mark.parametrize("jump", ["-3600", "3600"])
 @pytest.mark.parametrize("after", ["0.3", "2", "5"])
-def test_a_node_boots_again_under_its_name_with_another_wall_clock(jump: str, after: str) -> None:
-    played(f"nodes 20\nat 3 jump 20 {jump}\nat 4 restart 2 power for {after}")
+def test_invariants_hold_when_node_reboots_with_different_wall_clock(jump: str, after: str) -> None:
+    run_scenario(f"nodes 20\nat 3 jump 20 {jump}\nat 4 restart 2 power for {after}")
 
 
-def test_the_service_dies_in_the_middle_of_a_cut_and_another_goes_on() -> None:
+def test_standby_service_takes_over_during_eviction() -> None:
     for moment in (1.0, 1.2, 1.35, 1.45, 1.5):
-        outcome = played(f"nodes 30\nhubs 2\nat 3 crash 5 power\nat {3 + moment} hub-kill 0 for 3")
+        outcome = run_scenario(f"nodes 30\nhubs 2\nat 3 crash 5 power\nat {3 + moment} hub-kill 0 for 3")
         assert len(worlds(outcome)) == 2
 
 
-def test_all_join_within_seconds() -> None:
-    outcome = played("nodes 40\nstorm\nat 12 loss 1%")
+def test_all_nodes_join_when_started_within_seconds() -> None:
+    outcome = run_scenario("nodes 40\nstorm\nat 12 loss 1%")
     assert " 40 " in worlds(outcome)[-1]
 
 
-def test_a_line_that_makes_no_sense_is_refused_by_name() -> None:
+def test_invalid_scenario_line_is_rejected() -> None:
     for line, reason in {
         "in 3 crash 1 power": "not a fault",
-        "at 3 explode 1": "no such fault",
-        "at 3 crash 1": "crash wants: COUNT power|killed",
-        "at 3 part 10%": "part wants: for SECONDS",
-        "nodes 3\ncolour red": "no line 'colour red'",
+        "unknown fault": "no such fault",
+        "crash requires: COUNT power|killed": "crash wants: COUNT power|killed",
+        "part requires: for SECONDS": "part wants: for SECONDS",
+        "nodes 3\ncolor red": "invalid scenario line 'color red'",
     }.items():
         with pytest.raises(ValueError, match=reason.replace("|", r"\|")):
             Scenario.parse(line) if line.startswith("nodes") else parse(line)
 
 
-def test_a_node_that_comes_and_goes_is_kept_out_for_a_while_and_then_let_in() -> None:
+def test_flapping_node_is_quarantined_and_later_admitted() -> None:
     cluster = Cluster(nodes=10, seed=SEED)
     invariants = Invariants(cluster)
-    cluster.begin()
+    cluster.start()
     cluster.run(2.0)
     for _ in range(6):
         cluster.restart(cluster.nodes[3:4])
         cluster.run(3.0)
-    held = [entry.event for entry in cluster.broker.log if isinstance(entry.event, NodeHeld)]
+    held = [entry.event for entry in cluster.broker.log if isinstance(entry.event, NodeQuarantined)]
     assert {event.node for event in held} == {"n3"}
     world = cluster.world
     assert world is not None
     assert len(world.members) == 9
-    assert invariants.world_is_whole(), "who is kept out is not missed"
+    assert invariants.membership_is_complete(), "a quarantined node must not count as missing"
     cluster.run(max(event.until for event in held) - cluster.broker.wall + 3.0)
     assert cluster.world is not None
     assert len(cluster.world.members) == 10
@@ -127,22 +127,22 @@ def test_a_node_that_comes_and_goes_is_kept_out_for_a_while_and_then_let_in() ->
 def suspicions(preset: Preset) -> int:
     cluster = Cluster(nodes=40, seed=SEED, preset=preset)
     suspected: list[str] = []
-    cluster.watchers.append(lambda _node, what: suspected.append(what.name) if what.what == "suspected" else None)
-    cluster.begin()
+    cluster.watchers.append(lambda _node, event: suspected.append(event.name) if event.what == "suspected" else None)
+    cluster.start()
     cluster.starve(cluster.draw(4), None)
     cluster.run(20.0)
     return len(suspected)
 
 
-def test_who_reads_late_is_hardly_suspected() -> None:
-    """A probe's answer counts when it comes late; were each of them a suspicion, all would tell it to all, for ever."""
-    assert 4 * suspicions(TRAIN) < suspicions(dataclasses.replace(TRAIN, patience=0.0))
+def test_ack_grace_period_reduces_suspicions_of_slow_nodes() -> None:
+    """A late probe reply still counts. Otherwise, slow nodes would cause an endless stream of suspicion updates."""
+    assert 4 * suspicions(TRAIN) < suspicions(dataclasses.replace(TRAIN, ack_grace=0.0))
 
 
-def test_a_node_whose_clock_was_set_back_comes_back_at_another_address_and_all_know() -> None:
+def test_views_converge_when_node_restarts_at_new_address_with_clock_set_back() -> None:
     cluster = Cluster(nodes=12, seed=SEED)
     invariants = Invariants(cluster)
-    cluster.begin()
+    cluster.start()
     cluster.run(5.0)
     moved, port = cluster.nodes[3], cluster.nodes[3].address[1]
     cluster.crash([moved], "power")
@@ -157,5 +157,5 @@ def test_a_node_whose_clock_was_set_back_comes_back_at_another_address_and_all_k
         assert held is not None
         assert (held.address, held.present) == (moved.address, True), node.name
     assert len({node.gossip.view.digest for node in cluster.nodes if node.gossip is not None}) == 1
-    assert invariants.world_is_whole()
+    assert invariants.membership_is_complete()
     assert not invariants.violations

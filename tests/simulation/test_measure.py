@@ -1,12 +1,12 @@
-"""The measurements that bench/membership_sim.py reports."""
+"""Tests for the measurements that bench/membership_sim.py reports."""
 
 from __future__ import annotations
 
-from support.simulation.measure import Order, measure
+from support.simulation.measure import MeasureConfig, measure
 
 
 def test_simultaneous_crashes_cause_one_membership_change() -> None:
-    found = measure(Order(nodes=40, crash=4, loss=0.01, seed=7))
+    found = measure(MeasureConfig(nodes=40, crash=4, loss=0.01, seed=7))
     assert found.first_s is not None
     assert found.last_s is not None
     assert found.known_s is not None
@@ -17,9 +17,9 @@ def test_simultaneous_crashes_cause_one_membership_change() -> None:
 
 
 def test_starved_nodes_are_not_evicted() -> None:
-    found = measure(Order(nodes=30, preset="fast", starved=0.1, seconds=3))
+    found = measure(MeasureConfig(nodes=30, preset="fast", starved=0.1, seconds=3))
     assert (found.world_changes, found.false_evictions) == (1, 0)
 
 
 def test_membership_is_stable_without_faults() -> None:
-    assert measure(Order(nodes=10, crash=0, seconds=5)).world_changes == 0
+    assert measure(MeasureConfig(nodes=10, crash=0, seconds=5)).world_changes == 0

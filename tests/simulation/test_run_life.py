@@ -1,4 +1,4 @@
-"""Nodes come, are told to leave and are killed in any order, around the last step of a run and around a stop."""
+"""Randomized tests in which nodes join, leave and are killed around the last step of a run or a stop request."""
 
 from __future__ import annotations
 
@@ -15,79 +15,83 @@ from reknit.worker.ring.checkpoint_timing import LeaveCheckpoint
 from support.membership.run_model import GRACE, Job
 
 SEEDS = 80
-"""In the default run; REKNIT_HISTORIES says another number, REKNIT_SEED with which it begins."""
+"""Default number of histories. REKNIT_HISTORIES overrides it, and REKNIT_SEED sets the first seed."""
 
 
-def wait(job: Job, holds: Callable[[], bool], seconds: float) -> bool:
-    """Let time pass until it holds; False if it does not within so many seconds."""
+def wait(job: Job, condition: Callable[[], bool], seconds: float) -> bool:
+    """Advance time until `condition` is true, and return False if that takes longer than `seconds`."""
     until = job.now + seconds
-    while not holds() and job.now < until:
+    while not condition() and job.now < until:
         job.run(0.05)
-    return holds()
+    return condition()
 
 
-def upheaval(job: Job, chance: random.Random, nodes: str) -> bool:
-    """Nodes are told to leave, killed and given again, within half a second; False if somebody stopped the run."""
-    how = chance.choice(["told", "told", "mixed", "mixed", "stop"])
-    spread = chance.choice([0.0, 0.02, 0.5])
+def disrupt(job: Job, rng: random.Random, nodes: str) -> bool:
+    """Terminate, kill and restart random nodes, and return False if the run was stopped instead."""
+    how = rng.choice(["terminated", "terminated", "mixed", "mixed", "stop"])
+    spread = rng.choice([0.0, 0.02, 0.5])
     if how == "stop":
-        job.later(chance.uniform(0.0, spread), job.stop)
-    for node in chance.sample(nodes, len(nodes)):
-        at = chance.uniform(0.0, spread)
-        fate = chance.choice(["told", "killed", "told twice", "killed and given", "nothing"]) if how == "mixed" else how
-        if fate in ("told", "told twice"):
+        job.later(rng.uniform(0.0, spread), job.stop)
+    for node in rng.sample(nodes, len(nodes)):
+        at = rng.uniform(0.0, spread)
+        fate = (
+            rng.choice(["terminated", "killed", "terminated twice", "killed and restarted", "nothing"])
+            if how == "mixed"
+            else how
+        )
+        if fate in ("terminated", "terminated twice"):
             job.later(at, lambda node=node: job.sigterm(node))
-        if fate == "told twice":
-            job.later(at + chance.uniform(0.0, 0.3), lambda node=node: job.sigterm(node))
+        if fate == "terminated twice":
+            job.later(at + rng.uniform(0.0, 0.3), lambda node=node: job.sigterm(node))
         if fate.startswith("killed"):
             job.later(at, lambda node=node: job.sigkill(node))
-        if fate == "killed and given":
-            job.later(at + chance.uniform(0.1, 1.0), lambda node=node: job.give(node))
-    job.run(chance.uniform(1.6, 2.5))
-    for node in nodes:  # whoever is left or has come again
+        if fate == "killed and restarted":
+            job.later(at + rng.uniform(0.1, 1.0), lambda node=node: job.launch(node))
+    job.run(rng.uniform(1.6, 2.5))
+    for node in nodes:  # Terminate the nodes that survived or were restarted.
         launcher = job.launchers.get(node)
-        if launcher is not None and not launcher.polite:
-            job.later(chance.uniform(0.0, 0.5), lambda node=node: job.sigterm(node))
+        if launcher is not None and not launcher.terminating:
+            job.later(rng.uniform(0.0, 0.5), lambda node=node: job.sigterm(node))
     return how != "stop"
 
 
 def play(seed: int) -> Job:
-    """One history: the platform gives nodes and takes them away until the run is completed; then some come too late."""
-    chance = random.Random(seed)
-    least, most = chance.choice([(1, 1), (1, 3), (2, 2), (2, 4), (3, 3)])
+    """Simulate a scheduler that starts and preempts nodes until the run completes, and then starts late nodes."""
+    rng = random.Random(seed)
+    least, most = rng.choice([(1, 1), (1, 3), (2, 2), (2, 4), (3, 3)])
     nodes = "abcd"[:most]
-    identity = chance.choice(["", "uid-7"])
-    job = Job(chance, (least, most), epochs=chance.choice([3, 12]), identity=identity, every=chance.choice([0, 0, 7]))
+    identity = rng.choice(["", "uid-7"])
+    job = Job(rng, (least, most), epochs=rng.choice([3, 12]), identity=identity, every=rng.choice([0, 0, 7]))
 
     def completed() -> bool:
         return job.end is not None and job.end.outcome == "completed"
 
-    upheavals = chance.randrange(1, 4)
+    disruptions = rng.randrange(1, 4)
     for turn in range(8):
         for node in nodes:
-            job.later(chance.uniform(0.0, 0.2), lambda node=node: job.give(node))
+            job.later(rng.uniform(0.0, 0.2), lambda node=node: job.launch(node))
         job.run(0.3)
-        if turn < upheavals:
-            last = job.total - chance.randrange(6)
-            if chance.random() < 0.4:
+        if turn < disruptions:
+            last = job.total - rng.randrange(6)
+            if rng.random() < 0.4:
                 wait(job, lambda last=last: job.furthest >= last or job.over(), 30.0)
             else:
-                job.run(chance.uniform(0.0, 2.0))
-            upheaval(job, chance, nodes)
-        assert wait(job, job.over, 2 * GRACE), f"{sorted(job.launchers)} do not end"
+                job.run(rng.uniform(0.0, 2.0))
+            disrupt(job, rng, nodes)
+        assert wait(job, job.over, 2 * GRACE), f"launchers {sorted(job.launchers)} did not exit"
         job.run(0.5)
-        job.look()
+        job.check_saved()
         if completed():
             break
-    assert completed(), "it does not come to its end"
+    assert completed(), "the run did not complete"
     if identity:
         runs = len([e for _, e, _ in job.log if isinstance(e, JobSubmitted)])
         job.late.clear()
         for place, node in enumerate((*nodes, "z")):
-            job.later(0.1 * place, lambda node=node: job.give(node))
+            job.later(0.1 * place, lambda node=node: job.launch(node))
         job.run(1.0)
-        assert job.late == [*nodes, "z"], "a late node has something to do"
-        assert len([e for _, e, _ in job.log if isinstance(e, JobSubmitted)]) == runs, "a late node begins a run"
+        assert job.late == [*nodes, "z"], "a late node did not exit immediately"
+        assert len([e for _, e, _ in job.log if isinstance(e, JobSubmitted)]) == runs, "a late node started a new run"
     return job
 
 
@@ -96,45 +100,49 @@ def seeds() -> range:
     return range(begin, begin + int(os.environ.get("REKNIT_HISTORIES", str(SEEDS))))
 
 
-def broken(seed: int) -> list[str]:
-    """What did not hold in a history."""
+def violations(seed: int) -> list[str]:
+    """Return the guarantees that were violated in the history with this seed."""
     try:
-        return play(seed).broken
+        return play(seed).violations
     except AssertionError as error:
         return [str(error).partition("\n")[0]]
 
 
 @pytest.mark.timeout(3600)
-def test_any_order_of_signals_deaths_and_newcomers() -> None:
-    """Never two runs from one identity, never a lost checkpoint that was reported; who leaves as asked saves all."""
-    found = {seed: what for seed in seeds() if (what := broken(seed))}
+def test_run_completes_under_random_signals_kills_and_joins() -> None:
+    """A run ID starts only one run, reported checkpoints are never lost, and a graceful exit saves all steps."""
+    found = {seed: what for seed in seeds() if (what := violations(seed))}
     assert not found, "\n".join(f"REKNIT_SEED={seed}: {'; '.join(what)}" for seed, what in found.items())
 
 
-def forgets_the_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+def ignore_dead_writers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reknit.services.checkpoint.state.without", lambda flight, _gone, _members: flight)
 
 
-def waits_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def skip_final_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaveCheckpoint, "is_due", lambda _self, _now, _step: False)
     monkeypatch.setattr(LeaveCheckpoint, "remaining", lambda _self, _now: 0.0)
 
 
-def begins_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = lifecycle.come
+def start_new_run_for_late_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    right = lifecycle.decide_join
 
-    def come(job: str, life: lifecycle.RunLife, comer: JoiningNode, alive: Collection[str]) -> Begin | Join | Late:
-        found = right(job, life, comer, alive)
-        return Begin(comer.spec, life.seq) if isinstance(found, Late) else found
+    def decide_join_wrongly(
+        job: str, state: lifecycle.RunState, node: JoiningNode, alive: Collection[str]
+    ) -> Begin | Join | Late:
+        found = right(job, state, node, alive)
+        return Begin(node.spec, state.seq) if isinstance(found, Late) else found
 
-    monkeypatch.setattr(lifecycle, "come", come)
+    monkeypatch.setattr(lifecycle, "decide_join", decide_join_wrongly)
 
 
-def restores_an_older_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def restore_oldest_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Job, "_restorable", lambda self: min((step for _, _, step in self.disk), default=-1))
 
 
-@pytest.mark.parametrize("mistake", [forgets_the_dead, waits_for_nothing, begins_anew, restores_an_older_one])
-def test_a_mistake_is_found(mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
-    mistake(monkeypatch)
-    assert any(broken(seed) for seed in range(200))
+@pytest.mark.parametrize(
+    "bug", [ignore_dead_writers, skip_final_checkpoint, start_new_run_for_late_node, restore_oldest_checkpoint]
+)
+def test_injected_bug_is_detected(bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    bug(monkeypatch)
+    assert any(violations(seed) for seed in range(200))

@@ -1,4 +1,4 @@
-"""Scenarios drawn from seeds: whatever goes wrong, the invariants hold, and the seed replays to the letter."""
+"""Tests that the invariants hold in random fault scenarios and that each seed is reproducible."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import sys
 
 import pytest
 
-from support.simulation.fault_spec import VERBS
+from support.simulation.fault_spec import FAULT_TYPES
 from support.simulation.scenario import Outcome, Scenario, draw, play
 
 FEW = (1, 4, 13, 24, 37)
-"""Seeds of the default run: between them partitions, outages of the broker, starved nodes, a failover, a flip-flop."""
+"""Default seeds. Together they cover partitions, broker outages, starved nodes, a failover and a flapping link."""
 
 
-def told(scenario: Scenario, seed: int, outcome: Outcome) -> str:
+def failure_message(scenario: Scenario, seed: int, outcome: Outcome) -> str:
     violations = "\n".join(map(str, outcome.violations))
     return f"seed {seed}:\n{scenario}\n{violations}"
 
@@ -24,28 +24,28 @@ def told(scenario: Scenario, seed: int, outcome: Outcome) -> str:
 def test_invariants_hold(seed: int) -> None:
     scenario = draw(seed, nodes=30)
     outcome = play(scenario, seed)
-    assert not outcome.violations, told(scenario, seed, outcome)
+    assert not outcome.violations, failure_message(scenario, seed, outcome)
     assert outcome.worlds >= 1
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(100, 200))
-def test_invariants_hold_in_many(seed: int) -> None:
+def test_invariants_hold_in_long_scenarios(seed: int) -> None:
     scenario = draw(seed, nodes=60, long=True)
     outcome = play(scenario, seed)
-    assert not outcome.violations, told(scenario, seed, outcome)
+    assert not outcome.violations, failure_message(scenario, seed, outcome)
 
 
-def test_a_seed_replays_to_the_letter_and_another_does_not() -> None:
+def test_simulation_is_determined_by_seed() -> None:
     scenario = draw(4, nodes=20)
     first, again, other = play(scenario, 4), play(scenario, 4), play(scenario, 5)
     assert (first.digest, first.lines) == (again.digest, again.lines)
     assert first.digest != other.digest
 
 
-def test_a_seed_replays_in_another_process_whatever_its_hashes_are() -> None:
-    """Sets of strings come in another order in every process; nothing may depend on it."""
+def test_simulation_is_independent_of_python_hash_seed() -> None:
+    """The iteration order of string sets differs between processes and must not affect the simulation."""
     program = "from support.simulation.scenario import draw, play; print(play(draw(4, nodes=20), 4).digest)"
     command = [sys.executable, "-c", program]
     printed = [
@@ -63,15 +63,15 @@ def test_a_seed_replays_in_another_process_whatever_its_hashes_are() -> None:
     assert printed[0].strip()
 
 
-def test_what_is_drawn_can_be_written_down_and_read_again() -> None:
+def test_random_scenario_round_trips_through_text() -> None:
     for seed in range(200):
         scenario = draw(seed)
         assert Scenario.parse(str(scenario)) == scenario
         assert draw(seed) == scenario
 
 
-def test_draws_reach_every_fault() -> None:
-    drawn = {fault.verb for seed in range(300) for fault in draw(seed).faults}
-    assert drawn == set(VERBS)
+def test_random_scenarios_cover_every_fault_type() -> None:
+    drawn = {fault.kind for seed in range(300) for fault in draw(seed).faults}
+    assert drawn == set(FAULT_TYPES)
     assert any(draw(seed).storm for seed in range(50))
     assert any(fault.seconds == 60.0 for seed in range(100) for fault in draw(seed, long=True).faults)

@@ -1,4 +1,4 @@
-"""A real agent over a real broker, for tests: started, watched, and in any case ended with all that is below it."""
+"""Runs a real agent against a real broker, and kills the agent and its descendants after the test."""
 
 from __future__ import annotations
 
@@ -32,37 +32,37 @@ from reknit.events import (
 from reknit.runtime.errors import ControlPlaneUnreachable
 
 E = TypeVar("E")
-PATIENCE = 30.0
+TIMEOUT = 30.0
 
 
-def until(condition: Callable[[], E | None], what: str, seconds: float = PATIENCE, every: float = 0.01) -> E:
-    """Poll until the condition holds; its value."""
+def until(condition: Callable[[], E | None], what: str, seconds: float = TIMEOUT, every: float = 0.01) -> E:
+    """Poll until the condition returns a truthy value, and return that value."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         value = condition()
         if value:
             return value
         time.sleep(every)
-    raise AssertionError(f"not within {seconds:g} s: {what}")
+    raise AssertionError(f"timed out after {seconds:g} s waiting for: {what}")
 
 
 def alive(pid: int) -> bool:
-    """True if the process exists and is no zombie."""
+    """Return whether the process exists and is not a zombie."""
     with contextlib.suppress(psutil.NoSuchProcess):
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     return False
 
 
 class AgentUnderTest:
-    """One agent process of a job of its own."""
+    """An agent process that belongs to a job with a unique name."""
 
-    def __init__(self, endpoint: Endpoint, folder: Path, source: str, **fields: object) -> None:
-        self.folder = folder
+    def __init__(self, endpoint: Endpoint, directory: Path, source: str, **fields: object) -> None:
+        self.directory = directory
         self.endpoint = endpoint
-        self.script = folder / "script.py"
+        self.script = directory / "script.py"
         self.script.write_text(textwrap.dedent(source))
-        self.out = folder / "agent.out"
-        self.err = folder / "agent.err"
+        self.out = directory / "agent.out"
+        self.err = directory / "agent.err"
         values: dict[str, object] = {
             "endpoint": endpoint,
             "job": f"j{os.getpid()}-{time.monotonic_ns()}",
@@ -70,7 +70,7 @@ class AgentUnderTest:
             "node": "w0",
             "nproc": 1,
             "script": str(self.script),
-            "log_dir": str(folder / "logs"),
+            "log_dir": str(directory / "logs"),
             "grace": 5.0,
             "evict_grace": 1.0,
         }
@@ -83,14 +83,14 @@ class AgentUnderTest:
     def start(self, env: dict[str, str] | None = None, stdout: int | None = None) -> AgentUnderTest:
         self.process = subprocess.Popen(
             [sys.executable, "-P", "-m", "reknit.worker.agent"],
-            # most scripts here do not need torch: an agent is up three times sooner without
+            # Most test scripts do not need torch, and the agent starts three times faster without preloading it.
             env=os.environ
             | {AGENT: to_env(self.context), "REKNIT_PRELOAD_MODULES": "reknit.worker.training.process_main"}
             | (env or {}),
             stdout=self.out.open("ab") if stdout is None else stdout,
             stderr=self.err.open("ab"),
             stdin=subprocess.DEVNULL,
-            cwd=self.folder,
+            cwd=self.directory,
             start_new_session=True,
         )
         return self
@@ -101,7 +101,7 @@ class AgentUnderTest:
         return self.process.pid
 
     def descendants(self) -> list[psutil.Process]:
-        """All processes below the agent now; remembered, so that `end` can end orphans too."""
+        """Return the agent's descendants, and remember them so that `end` can also kill orphans."""
         try:
             found = psutil.Process(self.pid).children(recursive=True)
         except psutil.NoSuchProcess:
@@ -113,26 +113,26 @@ class AgentUnderTest:
         assert self.process is not None
         self.process.send_signal(number)
 
-    def wait(self, seconds: float = PATIENCE) -> int:
+    def wait(self, seconds: float = TIMEOUT) -> int:
         assert self.process is not None
         try:
             return self.process.wait(seconds)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"the agent did not end\n{self.told()}") from None
+            raise AssertionError(f"the agent did not exit\n{self.output()}") from None
 
-    def told(self) -> str:
-        """What the agent wrote, stdout and then stderr."""
+    def output(self) -> str:
+        """Return the agent's stdout followed by its stderr."""
         return self.out.read_text(errors="replace") + self.err.read_text(errors="replace")
 
-    def says(self, text: str, seconds: float = PATIENCE) -> None:
-        until(lambda: text in self.told(), f"{text!r} in the agent's output", seconds)
+    def wait_for_output(self, text: str, seconds: float = TIMEOUT) -> None:
+        until(lambda: text in self.output(), f"{text!r} in the agent's output", seconds)
 
     def log(self, worker: str = "w0-0") -> str:
-        return (self.folder / "logs" / f"{worker}.log").read_text(errors="replace")
+        return (self.directory / "logs" / f"{worker}.log").read_text(errors="replace")
 
     @property
     def bus(self) -> BusThread:
-        """The test's own connection."""
+        """The test's connection to the broker, opened on first use."""
         if self._bus is None:
             self._bus = BusThread(self.endpoint, "test")
             self._bus.start()
@@ -147,30 +147,30 @@ class AgentUnderTest:
         return self
 
     def events(self, kind: type[E]) -> list[E]:
-        """All events of a kind that the job's log holds now."""
-        found = until(self._backlog, "the broker answers")
+        """Return all events of the given type that are in the job's event log."""
+        found = until(self._backlog, "a reply from the broker")
         return [r.event for r in found if isinstance(r.event, kind)]
 
     def _backlog(self) -> list[Received]:
-        # empty while the broker is away: a job's log has its submission at least
+        # An empty result means that the broker is down, because the event log always contains the submission.
         with contextlib.suppress(ControlPlaneUnreachable):
-            return self.bus.call(lambda bus: bus.backlog(job=self.job), timeout=PATIENCE)
+            return self.bus.call(lambda bus: bus.backlog(job=self.job), timeout=TIMEOUT)
         return []
 
-    def event(self, kind: type[E], number: int = 1, seconds: float = PATIENCE) -> E:
-        """Wait for the n-th event of a kind."""
+    def event(self, kind: type[E], number: int = 1, seconds: float = TIMEOUT) -> E:
+        """Wait until `number` events of the given type exist, and return the last of them."""
         try:
             return until(
                 lambda: (self.events(kind) + [None] * number)[number - 1], f"{number} {kind.__name__}", seconds
             )
         except AssertionError as error:
-            raise AssertionError(f"{error}\n{self.told()}") from None
+            raise AssertionError(f"{error}\n{self.output()}") from None
 
     def started(self, number: int = 1) -> WorkerStarted:
         return self.event(WorkerStarted, number)
 
     def register(self, started: WorkerStarted) -> Member:
-        """Say what a session would say once it is ready."""
+        """Publish the registration that a worker sends once it is ready, and return the worker as a member."""
         self.publish(
             WorkerRegistered(
                 worker=started.worker,
@@ -191,11 +191,11 @@ class AgentUnderTest:
         )
 
     def targets(self, **targets: int) -> None:
-        """Say how many workers each node shall keep, as membership would."""
+        """Publish the target number of workers per node, in place of the membership service."""
         self.publish(TargetsSet(run=self.context.run, targets=targets, reason="the test says so"))
 
     def world(self, generation: int, *members: Member) -> None:
-        """Say what membership would say."""
+        """Publish a membership change, in place of the membership service."""
         self.publish(
             WorldChanged(
                 generation=generation,
@@ -207,11 +207,11 @@ class AgentUnderTest:
         )
 
     def finished(self, outcome: Literal["completed", "failed", "stopped"], reason: str = "", root: str = "") -> None:
-        """Say that the run is over."""
+        """Publish the event that finishes the run."""
         self.publish(JobFinished(run=self.context.run, outcome=outcome, reason=reason, root_worker=root))
 
     def end(self) -> None:
-        """End the agent and all that was ever seen below it."""
+        """Kill the agent and all descendants that have been observed."""
         self.descendants()
         if self._bus is not None:
             self._bus.close(0.0)
@@ -219,7 +219,7 @@ class AgentUnderTest:
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
             self.process.wait()
-        # its guard first: what is being forked at this moment, and never seen here, is ended by nobody else
+        # Let the subreaper clean up first. Only it can kill processes that were forked after the last scan.
         give_up = time.monotonic() + 5.0
         while any(map(alive, self._seen)) and time.monotonic() < give_up:
             time.sleep(0.01)
@@ -230,10 +230,10 @@ class AgentUnderTest:
 
 
 @contextlib.contextmanager
-def agent(endpoint: Endpoint, folder: Path, source: str, **fields: object) -> Iterator[AgentUnderTest]:
-    """An agent that is not started yet, ended at the exit whatever happens."""
-    one = AgentUnderTest(endpoint, folder, source, **fields)
+def agent(endpoint: Endpoint, directory: Path, source: str, **fields: object) -> Iterator[AgentUnderTest]:
+    """Yield an agent that has not been started, and kill it on exit."""
+    instance = AgentUnderTest(endpoint, directory, source, **fields)
     try:
-        yield one
+        yield instance
     finally:
-        one.end()
+        instance.end()

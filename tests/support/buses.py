@@ -1,4 +1,4 @@
-"""Brokers and buses for tests: real ones, closed whatever happens."""
+"""Helpers for tests that use a real broker and real bus connections."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ from reknit.events import JobScaled
 from reknit.launcher.embedded_broker import Broker, binary
 
 DEADLINE = 30.0
-"""Seconds after which a test gives up waiting; nothing is ever expected to need nearly that long."""
+"""Default timeout in seconds. It only detects hangs, so it is generous."""
 
 
-async def until(true: Callable[[], object], what: str = "it", timeout: float = DEADLINE) -> None:
-    """Return as soon as `true()` is; fail after the deadline."""
-    end = time.monotonic() + timeout
-    while not true():
-        assert time.monotonic() < end, f"{what} did not come within {timeout:g} s"
+async def until(condition: Callable[[], object], what: str = "it", timeout: float = DEADLINE) -> None:
+    """Wait until `condition()` is truthy, and fail after `timeout` seconds."""
+    deadline = time.monotonic() + timeout
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out after {timeout:g} s waiting for: {what}"
         await asyncio.sleep(0.005)
 
 
-def wait_until(true: Callable[[], object], what: str = "it", timeout: float = DEADLINE) -> None:
-    """The same for tests without a loop."""
-    end = time.monotonic() + timeout
-    while not true():
-        assert time.monotonic() < end, f"{what} did not come within {timeout:g} s"
+def wait_until(condition: Callable[[], object], what: str = "it", timeout: float = DEADLINE) -> None:
+    """Block until `condition()` is truthy, and fail after `timeout` seconds."""
+    deadline = time.monotonic() + timeout
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out after {timeout:g} s waiting for: {what}"
         time.sleep(0.005)
 
 
 def numbered(n: int) -> JobScaled:
-    """An event that carries a number."""
+    """Return an arbitrary event that carries the number `n`."""
     return JobScaled(workers=n)
 
 
 def numbers(received: list[Received]) -> list[int]:
-    """The numbers of such events."""
+    """Return the numbers of the received events that were created by `numbered`."""
     return [r.event.workers for r in received if isinstance(r.event, JobScaled)]
 
 
 @contextlib.asynccontextmanager
 async def joined(endpoint: Endpoint, source: str = "test", timeout: float = 10.0) -> AsyncIterator[Bus]:
-    """A bus, closed at the end."""
+    """Yield a connected bus, and close it on exit."""
     bus = await Bus.connect(endpoint, source=source, timeout=timeout)
     try:
         yield bus
@@ -54,7 +54,7 @@ async def joined(endpoint: Endpoint, source: str = "test", timeout: float = 10.0
 
 
 class PlainServer(Broker):
-    """nats-server with a configuration of the test's own in place of ours (JSON is valid there)."""
+    """A nats-server whose JSON configuration the test modifies through the `make` callback."""
 
     def __init__(self, store: Path, make: Callable[[dict[str, object]], None]) -> None:
         super().__init__(store)

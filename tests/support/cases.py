@@ -1,7 +1,7 @@
-"""Training scripts that hold what real ones hold, written once: for a ring (`train`), and for plain torch (plain.py).
+"""Realistic training cases that run both with reknit (`train`) and with plain PyTorch (plain.py).
 
-A case says what a script says: `objects` to track, `inner` for a micro-batch, `after` for a step. `train` leaves a
-trail of hashes, one a step, so that a test can name the first step in which two histories differ.
+A case defines the `objects` to track, `inner` for each micro-batch, and `after` for each step. `train` records hashes
+after every step, so that a test can report the first step at which two runs differ.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ SEED = 3
 
 
 class Case:
-    """What a script does, without saying who runs it."""
+    """The model, data and update rule of a training script, independent of the training loop."""
 
     micro, slots, epochs = 4, 6, 2
     dataset: Dataset[Any]
 
     def objects(self) -> dict[str, Any]:
-        """What is tracked."""
+        """Return the objects to track, by name."""
         raise NotImplementedError
 
     def inner(self, step: Any, batch: Any) -> None:
-        """One micro-batch."""
+        """Run the forward and backward pass of one micro-batch."""
         raise NotImplementedError
 
     def after(self, step: Any, ring: Any) -> None:
-        """After the loop over the micro-batches."""
+        """Update the state after all micro-batches of a step."""
         raise NotImplementedError
 
 
@@ -50,11 +50,11 @@ def _data(samples: int = 100, width: int = 8) -> TensorDataset:
     return TensorDataset(x, (x[:, 0] + 0.3 * x[:, 1] > 0).long())
 
 
-# ---------------------------------------------------------------------------------- several optimizers, schedulers, EMA
+# Multiple optimizers, schedulers and EMA
 
 
 class _Trunk(nn.Module):
-    """Tied, frozen and never used parameters; batch norm; two heads of which a micro-batch uses one."""
+    """A model with tied, frozen and unused parameters, batch norm, and two heads. Each micro-batch uses one head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +72,7 @@ class _Trunk(nn.Module):
 
 
 class _Average:
-    """A running average written by hand, with a state_dict."""
+    """A handwritten moving average of the weights that implements `state_dict`."""
 
     def __init__(self, model: nn.Module) -> None:
         self.shadow = {name: p.detach().clone() for name, p in model.named_parameters()}
@@ -93,7 +93,7 @@ class _Average:
 
 
 class Many(Case):
-    """Two optimizers (SGD with momentum, AdamW with two groups), three schedulers, two averages, two backwards."""
+    """A case with two optimizers, three schedulers, two weight averages and two backward passes per micro-batch."""
 
     def __init__(self) -> None:
         self.dataset = _data()
@@ -137,11 +137,11 @@ class Many(Case):
         self.by_hand.update(self.model)
 
 
-# ------------------------------------------------------------------------------------------------------ mixed precision
+# Mixed precision
 
 
 class Amp(Case):
-    """fp16 autocast with a GradScaler that overflows now and then, and grows again."""
+    """A case with fp16 autocast and a GradScaler whose scale repeatedly overflows and grows."""
 
     def __init__(self) -> None:
         self.dataset = _data()
@@ -165,11 +165,11 @@ class Amp(Case):
         self.scaler.update()
 
 
-# ------------------------------------------------------------------------------------------------------- odd parameters
+# Unusual parameters
 
 
 class _Counter:
-    """A custom object: counters, numpy arrays, text, nested containers."""
+    """A custom stateful object with counters, NumPy arrays, strings and nested containers."""
 
     def __init__(self) -> None:
         self.seen, self.curve, self.best = 0, np.zeros(4), {"step": -1, "loss": float("inf")}
@@ -182,7 +182,7 @@ class _Counter:
 
 
 class _Odd(nn.Module):
-    """Sparse with padding, transposed, complex, bf16 and fp64 parameters; buffers assigned anew in forward."""
+    """A model with sparse, transposed, complex, bf16 and fp64 parameters, and buffers that `forward` reassigns."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -205,14 +205,14 @@ class _Odd(nn.Module):
 
 
 class Odd(Case):
-    """Parameters and buffers of all kinds; plain SGD, which has no state; a custom object."""
+    """A case with unusual parameters and buffers, a stateless optimizer and a custom stateful object."""
 
     micro = 3
 
     def __init__(self) -> None:
         g = torch.Generator().manual_seed(1)
         ids = torch.randint(0, 12, (50, 4), generator=g)
-        ids[::5] = 0  # some micro-batches hold padding only
+        ids[::5] = 0  # Some micro-batches contain only padding.
         self.dataset = TensorDataset(ids, torch.randint(0, 2, (50,), generator=g))
         self.model = _Odd()
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.3)
@@ -234,19 +234,19 @@ class Odd(Case):
             self.counter.best = {"step": step.index, "loss": step.loss}
 
 
-# --------------------------------------------------------------------------------------------------------- bad batches
+# Non-finite batches
 
 
 class Skip(Case):
-    """A script that leaves bad batches out: without a backward they have no weight; one step has no good one at all."""
+    """A case that skips the backward pass of non-finite micro-batches. In one step, it skips all of them."""
 
     def __init__(self) -> None:
         self.dataset = _data(60)
         self.model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 2))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
-        course = SampleSchedule(60, self.micro, self.slots, self.epochs, SEED)
-        bad = [int(i) for i in course.slot_samples(1, 2)[:2]]
-        bad += [int(course.slot_samples(4, s)[0]) for s in range(self.slots)]
+        schedule = SampleSchedule(60, self.micro, self.slots, self.epochs, SEED)
+        bad = [int(i) for i in schedule.slot_samples(1, 2)[:2]]
+        bad += [int(schedule.slot_samples(4, s)[0]) for s in range(self.slots)]
         self.dataset.tensors[0][bad] = float("nan")
 
     def objects(self) -> dict[str, Any]:
@@ -265,7 +265,7 @@ class Skip(Case):
 
 
 class Bad(Skip):
-    """The same data, and a script that does not look: NaN reaches everybody, and is named."""
+    """A case that backpropagates non-finite losses, so that NaN reaches all workers and is reported."""
 
     def inner(self, step: Any, batch: Any) -> None:
         x, y = batch
@@ -281,19 +281,19 @@ CASES: dict[str, Callable[[], Case]] = {"many": Many, "amp": Amp, "odd": Odd, "s
 
 
 def make(name: str, seed: int = 0) -> Case:
-    """A case with fresh weights."""
+    """Create the named case with newly initialized weights."""
     torch.manual_seed(seed)
     return CASES[name]()
 
 
-# -------------------------------------------------------------------------------------------------------- who runs them
+# Running the cases
 
 
 def sha(value: Any) -> str:
-    """A hash of everything in nested state, types and bits."""
+    """Return a hash of the types and exact values in a nested state."""
     hasher = hashlib.sha256()
 
-    def take(value: Any) -> None:
+    def update(value: Any) -> None:
         if isinstance(value, torch.Tensor):
             plain = value.detach().contiguous()
             hasher.update(f"{value.dtype}{tuple(value.shape)}".encode())
@@ -303,20 +303,20 @@ def sha(value: Any) -> str:
         elif isinstance(value, dict):
             for key in value:
                 hasher.update(repr(key).encode())
-                take(value[key])
+                update(value[key])
         elif isinstance(value, list | tuple):
             hasher.update(f"{type(value).__name__}{len(value)}".encode())
             for item in value:
-                take(item)
+                update(item)
         else:
             hasher.update(repr(value).encode())
 
-    take(value)
+    update(value)
     return hasher.hexdigest()[:16]
 
 
 def hashes(case: Case) -> dict[str, str]:
-    """Hash of each tracked object; modules with the buffers that are not persistent."""
+    """Return a hash of each tracked object. For modules, also hash all buffers, including non-persistent ones."""
     found = {}
     for name, value in case.objects().items():
         found[name] = sha(value.state_dict())
@@ -325,8 +325,8 @@ def hashes(case: Case) -> dict[str, str]:
     return found
 
 
-def told(case: Case, step: Any) -> list[Any]:
-    """What a step left behind, as plain values that JSON keeps bit for bit."""
+def step_state(case: Case, step: Any) -> list[Any]:
+    """Return the state after a step as plain values that survive a JSON round trip exactly."""
     loss = None if step.loss is None else float(step.loss).hex()
     metrics = {name: value.hex() for name, value in step.metrics.items()}
     grads = sha([p.grad for m in case.objects().values() if isinstance(m, nn.Module) for p in m.parameters()])
@@ -342,12 +342,12 @@ def train(
     pace: float = 0.0,
     **_: Any,
 ) -> dict[str, Any]:
-    """Run a case through reknit.
+    """Train a case with reknit.
 
     Args:
-        seeds: worker -> of its fresh weights, 0 where it is not named.
-        epochs: other than the case's own.
-        pace: seconds longer a micro-batch, so that there is time for something to happen.
+        seeds: The seed of each worker's initial weights. The default is 0.
+        epochs: If nonzero, overrides the case's number of epochs.
+        pace: Extra seconds per micro-batch, which give the test time to inject a fault.
     """
     c = make(case, (seeds or {}).get(ring.id, 0))
     ring.track(**c.objects())
@@ -357,11 +357,11 @@ def train(
     nonfinite = {}
     for step in ring.steps(c.dataset, micro_batch=c.micro, slots=c.slots, epochs=epochs or c.epochs, seed=SEED):
         for number, batch in enumerate(step):
-            gate.pass_by(step.index, number)
+            gate.hold_if_requested(step.index, number)
             time.sleep(pace)
             c.inner(step, batch)
         c.after(step, ring)
-        trail[str(step.index)] = told(c, step)
+        trail[str(step.index)] = step_state(c, step)
         if step.nonfinite:
             nonfinite[str(step.index)] = [[slot, list(ids)] for slot, ids in step.nonfinite]
     return {"trail": trail, "final": hashes(c), "nonfinite": nonfinite}

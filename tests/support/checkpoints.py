@@ -1,4 +1,4 @@
-"""Checkpoints for tests: small states, written by the real writer, committed as the service does it."""
+"""Creates small checkpoints with the real writer, and commits them as the checkpoint service does."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from reknit.checkpoint.latest import newest
+from reknit.checkpoint.latest import read_latest
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     Manifest,
@@ -33,7 +33,7 @@ CHUNK = 4096
 
 
 class Model(torch.nn.Module):
-    """About 20 kB of parameters that all say which step they are of, and a buffer."""
+    """A model with about 20 kB of parameters and one buffer, all of whose values encode the step."""
 
     def __init__(self, step: int = 0) -> None:
         super().__init__()
@@ -42,13 +42,13 @@ class Model(torch.nn.Module):
         self.set(step)
 
     def set(self, step: int) -> None:
-        """Take the state after `step` steps."""
+        """Set the values that represent the state after `step` steps."""
         with torch.no_grad():
             self.weight.copy_(torch.arange(5000) * 0.5 + step)
         self.step.fill_(step)
 
-    def says(self) -> int:
-        """Return the step of the state; fails if it is mixed from several."""
+    def encoded_step(self) -> int:
+        """Return the step that the state encodes. Fail if the state mixes values of several steps."""
         step = int(self.step)
         assert torch.equal(self.weight.detach(), torch.arange(5000) * 0.5 + step), f"torn state of step {step}"
         return step
@@ -57,7 +57,7 @@ class Model(torch.nn.Module):
 def snapshot(
     step: int, *, model: Model | None = None, tracked: Tracked | None = None, chain: int = 7, generation: int = 1
 ) -> Snapshot:
-    """A snapshot of the model at a step, or of what is tracked."""
+    """Return a snapshot of `tracked`, of `model`, or by default of a `Model` at the given step."""
     tracked = tracked or Tracked(model=model or Model(step))
     layout = describe(tracked)
     memory = memoryview(bytearray(layout.total))
@@ -74,19 +74,19 @@ def write_files(
     chunk_bytes: int = CHUNK,
     tracked: Tracked | None = None,
 ) -> list[CheckpointWritten | CheckpointFailed]:
-    """Write all files of a checkpoint, each worker its part."""
-    said: list[CheckpointWritten | CheckpointFailed] = []
+    """Write all files of a checkpoint, divided among the workers, and return the writers' events."""
+    reports: list[CheckpointWritten | CheckpointFailed] = []
     copied = snapshot(step, tracked=tracked)
     numbers = file_numbers(chunk_count(copied.layout.total, chunk_bytes))
     for worker, part in assign(numbers, workers).items():
-        writer = Writer(worker, job=JOB, checkpoint_dir=root, post=said.append, chunk_bytes=chunk_bytes)
+        writer = Writer(worker, job=JOB, checkpoint_dir=root, post=reports.append, chunk_bytes=chunk_bytes)
         writer.write(copied, checkpoint, part, writers=workers)
         assert writer.close(30)
-    return said
+    return reports
 
 
 def manifest_of(root: Path, written: Sequence[CheckpointWritten], *, run: str = RUN, parent: str = "") -> Manifest:
-    """The manifest of written files, with the next number."""
+    """Return a manifest for the written files, with the next unused checkpoint number."""
     files = {
         w.chunk: StoredFile(number=w.chunk, file=w.file, bytes=w.bytes, hash=w.hash, worker=w.worker) for w in written
     }
@@ -115,7 +115,7 @@ def save(
     workers: Sequence[str] = ("w0", "w1"),
     tracked: Tracked | None = None,
 ) -> Path:
-    """Make a whole committed checkpoint and return its directory."""
+    """Write and commit a checkpoint, and return its directory."""
     checkpoint = checkpoint or f"{run}-{step}"
     written = [
         w for w in write_files(root, step, checkpoint, workers, tracked=tracked) if isinstance(w, CheckpointWritten)
@@ -125,6 +125,6 @@ def save(
     return path
 
 
-def newest_verified(checkpoint_dir: Path, job: str, **which: Any) -> tuple[Manifest | None, tuple[str, ...]]:
-    """The newest checkpoint that verifies, None if there is none at all, and why newer ones were skipped."""
-    return newest(checkpoint_dir, job, verify, **which)
+def latest_verified(checkpoint_dir: Path, job: str, **which: Any) -> tuple[Manifest | None, tuple[str, ...]]:
+    """Return the latest valid checkpoint (or None), and the reasons why later checkpoints were skipped."""
+    return read_latest(checkpoint_dir, job, verify, **which)

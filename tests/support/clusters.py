@@ -1,4 +1,4 @@
-"""Three real nats-servers that are a cluster, with infra/nats/cluster.conf, on the loopback."""
+"""Runs a real three-server NATS cluster on the loopback interface, using infra/nats/cluster.conf."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ CONFIG = Path(__file__).parents[2] / "infra" / "nats" / "cluster.conf"
 
 
 class Cluster:
-    """Use it in a `with`: all servers are gone afterwards. `kill(i)`, `start(i)`, `await leader()`."""
+    """A NATS cluster. Use it as a context manager, which starts all servers and kills them on exit."""
 
-    def __init__(self, folder: Path, size: int = 3, *, keys: bool = False) -> None:
-        self._secure = folder / "secure" if keys else None
+    def __init__(self, directory: Path, size: int = 3, *, keys: bool = False) -> None:
+        self._secure = directory / "secure" if keys else None
         if self._secure:
             authority.create(self._secure)
-            folder = self._secure / "broker"
-        self._folder = folder
+            directory = self._secure / "broker"
+        self._directory = directory
         ports = free_ports(3 * size)
         self._client, self._route, self._http = ports[::3], ports[1::3], ports[2::3]
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * size
@@ -73,7 +73,7 @@ class Cluster:
 
     def start(self, i: int) -> None:
         name = self.names[i]
-        config = self._folder / f"{name}.conf"
+        config = self._directory / f"{name}.conf"
         text = CONFIG.read_text().replace("0.0.0.0:4222", f"127.0.0.1:{self._client[i]}")
         text = text.replace("0.0.0.0:6222", f"127.0.0.1:{self._route[i]}")
         text = text.replace("0.0.0.0:8222", f"127.0.0.1:{self._http[i]}")
@@ -84,20 +84,20 @@ class Cluster:
         }
         env = os.environ | {
             "REKNIT_NATS_NAME": name,
-            "REKNIT_NATS_STORE": str(self._folder / name),
+            "REKNIT_NATS_STORE": str(self._directory / name),
             "REKNIT_NATS_PASSWORD": "p-one",
             "REKNIT_NATS_SYSTEM_PASSWORD": "p-two",
             "REKNIT_NATS_ROUTE_PASSWORD": "p-three",
             **routes,
         }
-        log = (self._folder / f"{name}.log").open("ab")
+        log = (self._directory / f"{name}.log").open("ab")
         with log:
             self._processes[i] = subprocess.Popen(
-                [binary(), "-c", config], env=env, cwd=self._folder, stdout=log, stderr=log
+                [binary(), "-c", config], env=env, cwd=self._directory, stdout=log, stderr=log
             )
 
     def kill(self, i: int) -> None:
-        """SIGKILL."""
+        """Kill server `i` with SIGKILL."""
         process = self._processes[i]
         assert process is not None
         process.kill()
@@ -105,13 +105,13 @@ class Cluster:
         self._processes[i] = None
 
     async def info(self, stream: str = "REKNIT") -> dict[str, Any]:
-        """What the cluster says of a stream; waits until it has a leader."""
-        return await self._asked(
+        """Wait until a stream has a leader, and return the stream's info."""
+        return await self._request_until(
             f"$JS.API.STREAM.INFO.{stream}", lambda found: bool((found.get("cluster") or {}).get("leader"))
         )
 
     async def formed(self) -> int:
-        """Wait until all servers have found each other; returns the number of the one that leads the cluster itself."""
+        """Wait until all servers have joined the cluster, and return the index of the metadata leader."""
         async with asyncio.timeout(60.0):
             while True:
                 for i, name in enumerate(self.names):
@@ -124,25 +124,26 @@ class Cluster:
     def _all_current(self, group: dict[str, Any]) -> bool:
         return sum(one["current"] for one in group.get("replicas", ())) == len(self.names) - 1
 
-    async def whole(self) -> None:
-        """Return once the log is up to date on all servers."""
+    async def wait_until_replicated(self) -> None:
+        """Wait until the event log is up to date on all servers."""
         async with asyncio.timeout(60.0):
-            for i in range(len(self.names)):  # the leader calls one current for some seconds after its death
+            # Check each server directly, because the leader reports a dead replica as current for several seconds.
+            for i in range(len(self.names)):
                 while True:
                     with contextlib.suppress(OSError):
                         self.monitored(i, "healthz")
                         break
                     await asyncio.sleep(0.1)
-        await self._asked("$JS.API.STREAM.INFO.REKNIT", lambda found: self._all_current(found["cluster"]))
+        await self._request_until("$JS.API.STREAM.INFO.REKNIT", lambda found: self._all_current(found["cluster"]))
 
     def monitored(self, i: int, page: str) -> Any:
-        """A page of a server's monitoring port."""
+        """Return the JSON response of one of a server's HTTP monitoring endpoints."""
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
             f"http://127.0.0.1:{self._http[i]}/{page}", timeout=30
-        ) as answer:
-            return json.load(answer)
+        ) as response:
+            return json.load(response)
 
-    async def _asked(self, subject: str, fits: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+    async def _request_until(self, subject: str, accept: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         end = self.endpoint
         deadline = asyncio.get_running_loop().time() + 60.0
         while True:
@@ -153,15 +154,15 @@ class Cluster:
                 )
                 try:
                     found: dict[str, Any] = json.loads((await connection.request(subject, timeout=2.0)).data)
-                    if "error" not in found and fits(found):
+                    if "error" not in found and accept(found):
                         return found
                 finally:
                     await connection.close()
-            assert asyncio.get_running_loop().time() < deadline, f"no answer to {subject}"
+            assert asyncio.get_running_loop().time() < deadline, f"no valid reply to {subject}"
             await asyncio.sleep(0.1)
 
     async def leader(self, stream: str = "REKNIT") -> int:
-        """Number of the server that leads a stream."""
+        """Return the index of the server that leads a stream."""
         return self.names.index((await self.info(stream))["cluster"]["leader"])
 
 

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from support.agents import until
-from support.launchers import Place
+from support.launchers import Sandbox
 
 TIMEOUT = 180.0  # Only reached if a test fails.
 
@@ -17,10 +17,10 @@ class JobEvents:
     With ``follow``, new events are added until the job finishes. Otherwise the log is read once.
     """
 
-    def __init__(self, place: Place, job: str, *, follow: bool = False) -> None:
-        self._place = place
-        self._follower = place.start("events", "--job", job, "--follow", "--json") if follow else None
-        self._rows = [] if follow else place.json("events", "--job", job)
+    def __init__(self, sandbox: Sandbox, job: str, *, follow: bool = False) -> None:
+        self._place = sandbox
+        self._follower = sandbox.start("events", "--job", job, "--follow", "--json") if follow else None
+        self._rows = [] if follow else sandbox.json("events", "--job", job)
 
     def of(self, kind: str, **fields: Any) -> list[dict[str, Any]]:
         """Return the events of a kind that have the given field values."""

@@ -1,4 +1,4 @@
-"""A cluster's keys: good ones, and those that strangers may have."""
+"""Valid and invalid credentials files for security tests."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ JOB, OTHER = "Mine", "other"
 
 
 class Keys:
-    """`keys["node"]` is the path of a key file."""
+    """The credentials files of a test cluster. `keys["node"]` returns the path of the file named "node"."""
 
     def __init__(self, home: Path) -> None:
-        self.folder = home / "secure"
-        for folder in (self.folder, home / "elsewhere"):
-            authority.create(folder)
-        with authority.editing(self.folder) as keys:
+        self.directory = home / "secure"
+        for directory in (self.directory, home / "elsewhere"):
+            authority.create(directory)
+        with authority.editing(self.directory) as keys:
             keys.add("lost")
         shutil.copy(self["lost"], self["revoked"])
         shutil.copy(key_path(home / "elsewhere"), self["foreign"])
-        with authority.editing(self.folder) as keys:
+        with authority.editing(self.directory) as keys:
             keys.rotate(["lost"])
             keys.finish()
             keys.add("any")
@@ -41,7 +41,7 @@ class Keys:
             keys.add("expired", days=-1)
 
     def __getitem__(self, name: str) -> str:
-        return str(key_path(self.folder, name))
+        return str(key_path(self.directory, name))
 
 
 def permission_violations(home: Path) -> list[str]:
@@ -62,7 +62,7 @@ async def connected(endpoint: Endpoint) -> AsyncIterator[Connection]:
 
 
 class Tap:
-    """Passes one connection on, and keeps what its dialer has sent."""
+    """A TCP proxy for one connection that records the bytes sent by the client."""
 
     def __init__(self, target: str) -> None:
         self.sent = bytearray()
@@ -72,15 +72,15 @@ class Tap:
 
     def _serve(self, target: str) -> None:
         with contextlib.suppress(OSError):
-            near, far = self._socks[0].accept()[0], socket.create_connection(split(target))
-            self._socks += near, far
-            threading.Thread(target=self._pass, args=(far, near, bytearray()), daemon=True).start()
-            self._pass(near, far, self.sent)
+            client, server = self._socks[0].accept()[0], socket.create_connection(split(target))
+            self._socks += client, server
+            threading.Thread(target=self._forward, args=(server, client, bytearray()), daemon=True).start()
+            self._forward(client, server, self.sent)
 
-    def _pass(self, source: socket.socket, sink: socket.socket, kept: bytearray) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket, recorded: bytearray) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 20):
-                kept += data
+                recorded += data
                 sink.sendall(data)
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from support.launchers import REKNIT, Command, Place
+from support.launchers import REKNIT, Command, Sandbox
 from support.saved_files import saved_files
 
 SCRIPTS = Path(__file__).parent / "torchrun_scripts"
@@ -24,16 +24,20 @@ def reknit_run(ranks: int, *flags: str) -> list[str]:
     return [*REKNIT, "run", "--standalone", f"--nproc-per-node={ranks}", *flags]
 
 
-def start(place: Place, launcher: list[str], script: str, out: str, *args: str, **variables: str) -> Command:
+def start(sandbox: Sandbox, launcher: list[str], script: str, out: str, *args: str, **variables: str) -> Command:
     """Start a script that saves its files in the directory `out`."""
-    env = place.env | {"OMP_NUM_THREADS": "1", "OUT": out, "HF_HOME": str(place.folder / "huggingface")} | variables
-    place.commands.append(Command(place, [*launcher, str(SCRIPTS / f"{script}.py"), *args], env, subprocess.PIPE))
-    return place.commands[-1]
+    env = (
+        sandbox.env
+        | {"OMP_NUM_THREADS": "1", "OUT": out, "HF_HOME": str(sandbox.directory / "huggingface")}
+        | variables
+    )
+    sandbox.commands.append(Command(sandbox, [*launcher, str(SCRIPTS / f"{script}.py"), *args], env, subprocess.PIPE))
+    return sandbox.commands[-1]
 
 
-def run(place: Place, launcher: list[str], script: str, out: str, *, code: int = 0, **variables: str) -> Command:
+def run(sandbox: Sandbox, launcher: list[str], script: str, out: str, *, code: int = 0, **variables: str) -> Command:
     """Run a script that saves its files in the directory `out`, and check its exit code."""
-    command = start(place, launcher, script, out, **variables)
+    command = start(sandbox, launcher, script, out, **variables)
     assert command.wait(TIMEOUT) == code, command.shown
     return command
 
@@ -66,21 +70,21 @@ def run_in_sequence(
 ) -> dict[str, Outcome]:
     """Run scripts one after the other in a single job. `scripts` maps each script to its environment variables."""
     plan = {name: [str(SCRIPTS / f"{name}.py"), dict(variables)] for name, variables in scripts.items()}
-    place = Place(directory)
+    sandbox = Sandbox(directory)
     try:
-        command = start(place, launcher, "run_in_sequence", "out", json.dumps(plan))
+        command = start(sandbox, launcher, "run_in_sequence", "out", json.dumps(plan))
         assert command.wait(TIMEOUT) == 0, command.shown
-        place.nothing_left()
+        sandbox.assert_no_processes()
     finally:
-        place.clean()
+        sandbox.clean()
     return {name: Outcome(directory / name) for name in scripts}
 
 
-def run_with_kill(place: Place, script: str, expected: Outcome, *, kill_at: int, **variables: str) -> Command:
+def run_with_kill(sandbox: Sandbox, script: str, expected: Outcome, *, kill_at: int, **variables: str) -> Command:
     """Run a script on two ranks with one kill, and require that it saves the tensors of the reference."""
-    actual = run(place, reknit_run(2), script, "actual", KILL_AT=str(kill_at), **variables)
+    actual = run(sandbox, reknit_run(2), script, "actual", KILL_AT=str(kill_at), **variables)
     files = saved_files(expected.out)
     assert any(files.values())
-    assert saved_files(place.folder / "actual") == files, actual.shown
-    place.nothing_left()
+    assert saved_files(sandbox.directory / "actual") == files, actual.shown
+    sandbox.assert_no_processes()
     return actual

@@ -1,4 +1,4 @@
-"""Real `reknit` commands in a home of their own, and what they leave running."""
+"""Runs real `reknit` commands with a temporary state directory, and tracks the processes that they start."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from support.agents import until
 
 REKNIT = [sys.executable, "-m", "reknit.cli"]
 WITHOUT_TORCH = {"REKNIT_PRELOAD_MODULES": "reknit.worker.training.process_main"}
-"""Environment of a run whose script needs no torch: its agent is ready three times sooner."""
+"""Environment for scripts that do not need torch. The agent starts three times faster without preloading it."""
 
 
 class Command:
-    """One command that runs, its output collected as it comes."""
+    """A running command whose output is collected in the background."""
 
-    def __init__(self, place: Place, argv: list[str], env: dict[str, str], stdout: int) -> None:
+    def __init__(self, sandbox: Sandbox, argv: list[str], env: dict[str, str], stdout: int) -> None:
         self.process = subprocess.Popen(
             argv,
-            cwd=place.folder,
+            cwd=sandbox.directory,
             env=env,
             stdin=subprocess.DEVNULL,
             stdout=stdout,
@@ -50,7 +50,7 @@ class Command:
 
     def _read(self, stream: Any, lines: list[str]) -> None:
         for line in stream:
-            lines.append(line.rstrip("\n"))  # noqa: PERF401  (read while it grows)
+            lines.append(line.rstrip("\n"))  # noqa: PERF401 - Other threads read the list while it grows.
 
     @property
     def pid(self) -> int:
@@ -61,7 +61,7 @@ class Command:
         return "\n".join([*self.out, *self.err])
 
     def until(self, text: str, within: float = 60.0) -> None:
-        """Wait until a line that holds the text was written."""
+        """Wait until the command's output contains the text."""
         with contextlib.suppress(AssertionError):
             until(lambda: text in self.shown or self.process.poll() is not None, text, within)
         if self.process.poll() is not None:
@@ -84,24 +84,24 @@ class Command:
         self.process.send_signal(number)
 
 
-class Place:
-    """A folder for scripts, a home, and all processes that were started with it."""
+class Sandbox:
+    """A temporary working directory and state directory, and the processes that were started with them."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.home = folder / "home"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.home = directory / "home"
         self.env = {k: v for k, v in os.environ.items() if not k.startswith(("REKNIT_", "PET_"))}
         self.env |= {"REKNIT_HOME": str(self.home), "NO_COLOR": "1"}
         self.commands: list[Command] = []
 
     def script(self, name: str, text: str) -> Path:
-        file = self.folder / name
+        file = self.directory / name
         file.write_text(text)
         return file
 
     def open(self, gate: str) -> None:
-        """Let scripts end that wait for this file."""
-        (self.folder / gate).touch()
+        """Create the file `gate`, which releases the scripts that wait for it."""
+        (self.directory / gate).touch()
 
     def start(
         self,
@@ -124,7 +124,7 @@ class Place:
         return json.loads("\n".join(self.call(*args, "--json", code=code).out))
 
     def processes(self) -> dict[int, str]:
-        """All living processes that were started with this home, or one beside or inside it: pid -> command line."""
+        """Return the command lines, by pid, of the live processes whose REKNIT_HOME starts with this sandbox's."""
         found = {}
         mark = os.fsencode(f"REKNIT_HOME={self.home}")
         for entry in Path("/proc").iterdir():
@@ -139,10 +139,10 @@ class Place:
     def pids(self, of: str) -> list[int]:
         return sorted(pid for pid, command in self.processes().items() if of in command)
 
-    def nothing_left(self, within: float = 15.0) -> None:
+    def assert_no_processes(self, within: float = 15.0) -> None:
         with contextlib.suppress(AssertionError):
-            until(lambda: not self.processes(), "nothing left", within)
-        assert not self.processes(), "left running"
+            until(lambda: not self.processes(), "all processes to exit", within)
+        assert not self.processes(), "processes are still running"
 
     def clean(self) -> None:
         deadline = time.monotonic() + 10.0
@@ -155,9 +155,9 @@ class Place:
             command.process.wait(5.0)
 
 
-def kill_control_plane(place: Place) -> None:
+def kill_control_plane(sandbox: Sandbox) -> None:
     """Kill what ``reknit up`` has started: first the supervisor, so that it cannot restart the broker."""
-    [broker] = place.pids("nats-server")
+    [broker] = sandbox.pids("nats-server")
     os.kill(psutil.Process(broker).ppid(), signal.SIGKILL)
     with contextlib.suppress(ProcessLookupError):
         os.kill(broker, signal.SIGKILL)

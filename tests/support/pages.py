@@ -1,35 +1,28 @@
-"""Examples of the documentation, run as they stand."""
+"""Runs the examples of the ring mode guides, which share a setup block at the top of each page."""
 
 from __future__ import annotations
 
 import contextlib
 import io
-import re
-from pathlib import Path
 from typing import Any
 
-PAGE = Path(__file__).parents[2] / "docs" / "script.md"
+from support.documentation import code_blocks, program
+
+PAGES = ("docs/how-to/ring-data.md", "docs/how-to/ring-recipes.md")
 
 
 def examples() -> dict[str, str]:
-    """Heading and number -> whole script, with the lines that all of them begin with."""
-    found: dict[str, str] = {}
-    heading, begin = "", ""
-    for part in re.split(r"(^## [^\n]*$|^```python\n.*?^```$)", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL):
-        if part.startswith("## "):
-            heading = part[3:]
-        elif part.startswith("```python"):
-            code = part.removeprefix("```python\n").removesuffix("```")
-            if not begin:
-                begin = code
-            else:
-                found[f"{heading} {sum(k.startswith(heading) for k in found)}"] = begin + code
-    return found
+    """Return the source of each example that trains, preceded by its page's setup code. Keys are ``page:line``."""
+    return {
+        str(block): program(block.page, "setup_model.py").code + block.code
+        for block in code_blocks("python")
+        if block.page in PAGES and not block.title and "reknit.join()" in block.code
+    }
 
 
 def run(_gate: Any, name: str, **_: Any) -> str:
-    """Run one and return what it prints."""
+    """Run the named example and return its standard output."""
     out = io.StringIO()
     with contextlib.redirect_stdout(out):
-        exec(compile(examples()[name], f"script.md, {name}", "exec"), {"__name__": "__main__"})
+        exec(compile(examples()[name], name, "exec"), {"__name__": "__main__"})
     return out.getvalue()

@@ -1,8 +1,8 @@
-"""All that reads bytes from a network or a disk, each with good input to begin from.
+"""Fuzz targets for all parsers of network and disk input, each with valid seed inputs.
 
-A parser may return, or raise a `ReknitError`, or what its entry names. Where a hash or a seal guards it the input is
-given a right one, as by an attacker who knows how. `python tests/support/parsers.py CORPUS -max_total_time=3600` runs
-atheris over all of them (`make fuzz`); the first byte of an input chooses the parser.
+A parser may return, raise a `ReknitError`, or raise an exception that its entry lists. If a hash or MAC protects the
+input, the target computes a valid one, as a capable attacker would. `python tests/support/parsers.py CORPUS
+-max_total_time=3600` (`make fuzz`) runs atheris on all targets. The first byte of an input selects the parser.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ import torch
 import xxhash
 
 if __name__ == "__main__":
-    sys.path.pop(0)  # this folder's files would hide libraries
+    sys.path.pop(0)  # Modules in this directory would shadow libraries.
     sys.path.append(str(Path(__file__).parents[1]))
     import atheris
 
 with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" else contextlib.nullcontext():
     from reknit.bus import jetstream
-    from reknit.bus.envelope import opened
+    from reknit.bus.envelope import decode_event
     from reknit.checkpoint import manifest, restore
     from reknit.checkpoint.formats import state_dicts, weight_files
     from reknit.checkpoint.tensor_layout import Index
     from reknit.config import address, home, host_list, labels, resolve, scaling_goal
     from reknit.events import AREAS
-    from reknit.gossip.codec import Seal
+    from reknit.gossip.codec import PacketCodec
     from reknit.gossip.messages import Packet
     from reknit.launcher import preemption, trace_files
     from reknit.runtime import msgpack_codec as codec
@@ -57,10 +57,10 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.worker.state.tracked import Tracked
     from support.samples import SAMPLES
 
-PARSERS: dict[str, Callable[[bytes], bool]] = {}  # True: it was accepted
+PARSERS: dict[str, Callable[[bytes], bool]] = {}  # Each target returns True if the parser accepted the input.
 SEEDS: dict[str, tuple[bytes, ...]] = {}
-FOLDER = Path(tempfile.mkdtemp(prefix="reknit-fuzz-"))
-atexit.register(shutil.rmtree, FOLDER, ignore_errors=True)
+DIRECTORY = Path(tempfile.mkdtemp(prefix="reknit-fuzz-"))
+atexit.register(shutil.rmtree, DIRECTORY, ignore_errors=True)
 
 
 def add(name: str, parse: Callable[[bytes], object], *seeds: bytes, raises: tuple[type[Exception], ...] = ()) -> None:
@@ -74,9 +74,10 @@ def add(name: str, parse: Callable[[bytes], object], *seeds: bytes, raises: tupl
 
 
 def file(name: str, data: bytes) -> Path:
-    (FOLDER / name).unlink(missing_ok=True)  # a file that is written over goes to the disk at once
-    (FOLDER / name).write_bytes(data)
-    return FOLDER / name
+    # Unlink first, because overwriting a file makes the file system flush it to disk.
+    (DIRECTORY / name).unlink(missing_ok=True)
+    (DIRECTORY / name).write_bytes(data)
+    return DIRECTORY / name
 
 
 def text(data: bytes) -> str:
@@ -84,13 +85,13 @@ def text(data: bytes) -> str:
 
 
 def peer(data: bytes) -> SimpleNamespace:
-    """Who says this as one message, again and again."""
+    """Return a fake socket that repeatedly delivers `data` as a length-prefixed message."""
     stream = io.BytesIO(3 * (struct.pack("<I", len(data)) + data))
     return SimpleNamespace(recv=stream.read, recv_into=stream.readinto, sendall=len)
 
 
 def example(kind: object) -> object:
-    """A value of a type, with all fields, as it is on the wire."""
+    """Return an example value of a type in its wire format, with all fields set."""
     about = kind if isinstance(kind, msgspec.inspect.Type) else msgspec.inspect.type_info(kind)
     if hasattr(about, "fields"):
         values = {about.tag_field: about.tag} if getattr(about, "tag", None) is not None else {}
@@ -108,14 +109,14 @@ def example(kind: object) -> object:
     return next((make(getattr(about, name)) for name, make in ways.items() if hasattr(about, name)), plain)
 
 
-# ---------------------------------------------------------------------------------------------------- from the broker
+# Input from the broker
 
 EVENTS = [codec.encode(sample) for sample in SAMPLES]
 
 
 def event(data: bytes) -> None:
     area = next((area for area in AREAS if f"{area}.".encode() in data[:24]), "heartbeat")
-    opened(jetstream.Stored(f"reknit.j.{area}.changed", 1, {}, data))
+    decode_event(jetstream.Stored(f"reknit.j.{area}.changed", 1, {}, data))
 
 
 def headers(data: bytes) -> None:
@@ -132,13 +133,13 @@ VALUES = [torch.ones(2), torch.ones(0), np.ones(2), np.float32(1), {1: {2}}, byt
 VALUES += [collections.OrderedDict(a=1), collections.deque([1]), datetime.date.min, socket.AF_INET, torch.Size([1])]
 add("value", value_bytes.from_bytes, *(value_bytes.to_bytes(value, "") for value in VALUES))
 
-# --------------------------------------------------------------------------------------------------------- from peers
+# Input from peers
 
-authority.create(FOLDER)
-KEY = key_file.key_path(FOLDER)
+authority.create(DIRECTORY)
+KEY = key_file.key_path(DIRECTORY)
 TLS = mutual_tls.MutualTls(str(KEY), "j")
-((AUTHORITY, MINE),) = TLS._credentials().items()
-OFFER = mutual_tls._Handshake(MINE, server=False).step(b"")
+((AUTHORITY, OWN_CREDENTIALS),) = TLS._credentials().items()
+OFFER = mutual_tls._Handshake(OWN_CREDENTIALS, server=False).step(b"")
 HELLO = peer_authentication.Hello("j", "ring", 1, "a", 1, "b")
 SHAPE = flat_layout.Shape((flat_layout.Section("f4", 0, 8, 4),), b"a").encode()
 
@@ -147,14 +148,14 @@ def records(data: bytes) -> None:
     theirs, ours = socket.socketpair()
     with theirs:
         theirs.sendall(data[:60_000])
-    client, server = (mutual_tls._Handshake(MINE, server=side) for side in (False, True))
+    client, server = (mutual_tls._Handshake(OWN_CREDENTIALS, server=side) for side in (False, True))
     server.step(client.step(server.step(client.step(b""))))
     with server.wrap(ours) as sock:
-        assert not sock.recv(9), "forged without the key"
+        assert not sock.recv(9), "a record was forged without the key"
 
 
 def gossip(data: bytes) -> None:
-    seal = Seal("s")
+    seal = PacketCodec("s")
     first, older = (b"RKG2" + bytes(16) + counter + data for counter in (b"\xff" * 8, xxhash.xxh64_digest(data)))
     seal.open(first + seal._tags(first)[0])
     for datagram in (older + seal._tags(older)[0], b"RKGR" + data):
@@ -166,7 +167,7 @@ add("tls offer", lambda data: TLS.accept(peer(data)), codec.pack({"tls": {AUTHOR
 add(
     "tls answer",
     lambda data: TLS.connect(None, peer(data)),
-    codec.pack({"authority": AUTHORITY, "tls": mutual_tls._Handshake(MINE, server=True).step(OFFER)}),
+    codec.pack({"authority": AUTHORITY, "tls": mutual_tls._Handshake(OWN_CREDENTIALS, server=True).step(OFFER)}),
 )
 add(
     "hello",
@@ -204,21 +205,21 @@ add(
     codec.pack([codec.pack(example(recovery_collectives.Committed)), SHAPE]),
 )
 add("gossip", gossip, codec.pack(example(Packet)))
-add("page", actions.read, json.dumps(example(actions.Asked)).encode())
-for url, answer in {
+add("page", actions.read, json.dumps(example(actions.ActionRequest)).encode())
+for url, response in {
     "/latest/meta-data/": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
     "/metadata/scheduledevents": b'{"Events": [{"EventType": "Preempt", "NotBefore": "19 Sep 2016 18:29:47 GMT"}]}',
 }.items():
-    add(url, lambda data, url=url: preemption.notice(url, text(data), "m"), answer, raises=MALFORMED)
+    add(url, lambda data, url=url: preemption.notice(url, text(data), "m"), response, raises=MALFORMED)
 
-# --------------------------------------------------------------------------------------------------------- from disks
+# Input from disk
 
 TRACKED = Tracked()
 TRACKED.add(model=torch.nn.BatchNorm1d(2))
 LAYOUT = serialization.capture(TRACKED).layout
 CHUNK = json.dumps({"flat": {"data_offsets": [0, LAYOUT.total]}}).encode()
 INDEX = Index(layout=LAYOUT, chunk_bytes=1 << 62).encode()
-(FOLDER / "step-00000001-c").mkdir()
+(DIRECTORY / "step-00000001-c").mkdir()
 
 
 def checkpoint(index: bytes = INDEX, header: bytes = CHUNK) -> restore.Restored:
@@ -259,20 +260,20 @@ def key(data: bytes) -> None:
 
 def weights_index(data: bytes) -> None:
     found = weight_files._parts(file("m.safetensors.index.json", data).parent, [file("m.safetensors", b"")])
-    assert all(".." not in part.relative_to(FOLDER).parts for part in found)
+    assert all(".." not in part.relative_to(DIRECTORY).parts for part in found)
 
 
 add("manifest", hashed_manifest, msgspec.json.encode(RESTORED.manifest))
 add("index", lambda data: state_dicts.state_dicts(checkpoint(index=data)), INDEX)
 add("chunk", lambda data: checkpoint(header=data), CHUNK)
 add("skeleton", skeleton, LAYOUT.skeleton)
-add("state", state, LAYOUT.skeleton, raises=MALFORMED)  # as the script's own load_state_dict may
+add("state", state, LAYOUT.skeleton, raises=MALFORMED)  # A script's own load_state_dict may raise these errors too.
 add("weights index", weights_index, b'{"weight_map": {"w": "m.safetensors"}}')
 add("key", key, KEY.read_bytes())
 add("endpoint", lambda data: home.read_endpoint(file("endpoint.json", data)), b'{"url": "nats://a:1", "replicas": 1}')
 add(
     "run file",
-    lambda data: home.JobFolder(file("run.json", data).parent).running,
+    lambda data: home.JobDirectory(file("run.json", data).parent).running,
     json.dumps(example(home.RunFile)).encode(),
 )
 add(
@@ -292,11 +293,11 @@ add("goal", lambda data: scaling_goal.parse(text(data)), b"act,efficiency=0.8,de
 
 
 def fuzz(data: bytes) -> None:
-    """Keep what is found, once for each place, and go on: one find must not end the hour."""
-    name, began = list(PARSERS)[sum(data[:1]) % len(PARSERS)], time.process_time()
+    """Run one input. Save the first failure of each source location to a file, and continue fuzzing."""
+    name, started = list(PARSERS)[sum(data[:1]) % len(PARSERS)], time.process_time()
     try:
         PARSERS[name](data[1:])
-        assert time.process_time() - began < 2, "seconds for one input"
+        assert time.process_time() - started < 2, "one input took more than 2 s of CPU time"
     except Exception as error:  # noqa: BLE001
         at = traceback.extract_tb(error.__traceback__)[-1]
         found = Path(f"{corpus}-found-{Path(at.filename).stem}-{at.lineno}-{type(error).__name__}")

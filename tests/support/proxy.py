@@ -1,4 +1,4 @@
-"""A TCP proxy that loses what a test wants lost: the network between a client and the broker."""
+"""A TCP proxy that injects network faults between a client and the broker."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from types import TracebackType
 
 
 class Proxy:
-    """Passes bytes on both ways.
+    """Forwards bytes in both directions, unless a fault is enabled.
 
     Attributes:
-        port: where it listens on the loopback.
-        deaf: while True, what the server says is thrown away; the client still gets through.
-        cut_at: once, all is cut when a client says this.
+        port: The loopback port on which the proxy listens.
+        drop_replies: While True, data from the server is discarded. Data from the client is still forwarded.
+        cut_at: If set, all connections are reset the next time that a client sends these bytes.
     """
 
     def __init__(self, target_port: int) -> None:
         self.port = 0
-        self.deaf = False
+        self.drop_replies = False
         self.cut_at = b""
         self._target = target_port
         self._server: asyncio.Server | None = None
@@ -41,7 +41,7 @@ class Proxy:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def cut(self) -> None:
-        """Break all connections, with a reset."""
+        """Reset all connections."""
         for writer in list(self._writers):
             writer.transport.abort()
         self._writers.clear()
@@ -54,18 +54,18 @@ class Proxy:
             return
         self._writers |= {writer, up_writer}
         for source, sink, down in ((reader, up_writer, False), (up_reader, writer, True)):
-            task = asyncio.create_task(self._pass(source, sink, down))
+            task = asyncio.create_task(self._forward(source, sink, down))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _pass(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, down: bool) -> None:
+    async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, down: bool) -> None:
         with contextlib.suppress(OSError):
             while data := await source.read(65536):
                 if self.cut_at and not down and self.cut_at in data:
                     self.cut_at = b""
                     self.cut()
                     return
-                if not (down and self.deaf):
+                if not (down and self.drop_replies):
                     sink.write(data)
                     await sink.drain()
         sink.transport.abort()

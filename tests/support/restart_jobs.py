@@ -7,56 +7,56 @@ from pathlib import Path
 from typing import Any
 
 from support.agents import until
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 
 SCRIPT = Path(__file__).parent / "scripts" / "scripted_rank.py"
 JOB = "scripted"
 TIMEOUT = 180.0  # Only reached if a test fails.
 
 
-def preloading_forkservers(place: Place) -> list[int]:
+def preloading_forkservers(sandbox: Sandbox) -> list[int]:
     """Return the pids of the forkservers that have finished preloading a script's imports."""
-    return place.pids("reknit forkserver: has loaded")
+    return sandbox.pids("reknit forkserver: preloaded")
 
 
-def wait_for_worker_process(place: Place, job: str, worker: str) -> None:
+def wait_for_worker_process(sandbox: Sandbox, job: str, worker: str) -> None:
     """Wait until a node has joined the job and forked the process of a worker."""
-    until(lambda: place.pids(f"reknit worker {job}/{worker}"), f"the process of {worker}", TIMEOUT, 0.2)
+    until(lambda: sandbox.pids(f"reknit worker {job}/{worker}"), f"the process of {worker}", TIMEOUT, 0.2)
 
 
 class RestartJob:
     """A job whose nodes all run on this machine."""
 
-    def __init__(self, place: Place) -> None:
-        self.place = place
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.sandbox = sandbox
 
     def start_node(self, *flags: str, env: dict[str, str] | None = None) -> Command:
-        return self.place.start("run", "--job", JOB, *flags, str(SCRIPT), env=self.place.env | (env or {}))
+        return self.sandbox.start("run", "--job", JOB, *flags, str(SCRIPT), env=self.sandbox.env | (env or {}))
 
     def ranks(self, restarts: int, size: int) -> list[dict[str, Any]]:
         """Wait until all ranks of an attempt have started, and return and delete what they recorded."""
-        files = [self.place.folder / f"started-{restarts}-{size}-{rank}.json" for rank in range(size)]
+        files = [self.sandbox.directory / f"started-{restarts}-{size}-{rank}.json" for rank in range(size)]
         try:
             until(lambda: all(file.exists() for file in files), f"{size} ranks after {restarts} restarts", TIMEOUT)
         except AssertionError as error:
-            raise AssertionError("\n".join([str(error), *(c.shown for c in self.place.commands)])) from None
+            raise AssertionError("\n".join([str(error), *(c.shown for c in self.sandbox.commands)])) from None
         records = [json.loads(file.read_text()) for file in files]
         for file in files:
             file.unlink()
         return records
 
     def command(self, rank: int, code: str) -> None:
-        draft = self.place.script("command", code)
+        draft = self.sandbox.script("command", code)
         draft.rename(draft.with_name(f"command-{rank}"))
 
     def status(self) -> dict[str, Any]:
-        return self.place.json("status", "--job", JOB)
+        return self.sandbox.json("status", "--job", JOB)
 
     def wait_for_preloading(self, nodes: int = 1) -> None:
-        until(lambda: len(preloading_forkservers(self.place)) == nodes, "preloading", TIMEOUT, 0.2)
+        until(lambda: len(preloading_forkservers(self.sandbox)) == nodes, "preloading", TIMEOUT, 0.2)
 
     def finish(self, *nodes: Command) -> None:
-        self.place.open("finish")
+        self.sandbox.open("finish")
         for node in nodes:
             assert node.wait(TIMEOUT) == 0, node.shown
-        self.place.nothing_left()
+        self.sandbox.assert_no_processes()

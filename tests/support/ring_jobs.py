@@ -6,16 +6,16 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 
 JOB = "j"
 TIMEOUT = 240.0  # Only reached if a test fails.
 
 
-def start_ring(place: Place, workers: int, *args: str | Path, node: str = "n", **variables: str) -> Command:
+def start_ring(sandbox: Sandbox, workers: int, *args: str | Path, node: str = "n", **variables: str) -> Command:
     """Start a node of the job. `args` are further flags, the script and its arguments."""
     flags = ["--ring", "--job", JOB, "--node", node, "--nproc-per-node", str(workers)]
-    return place.start("run", *flags, *map(str, args), env=place.env | variables)
+    return sandbox.start("run", *flags, *map(str, args), env=sandbox.env | variables)
 
 
 def results(output: str) -> set[str]:
@@ -23,11 +23,11 @@ def results(output: str) -> set[str]:
     return {line.partition("RESULT ")[2].strip() for line in output.splitlines() if "RESULT " in line}
 
 
-def run_alone(place: Place, *args: str | Path) -> set[str]:
+def run_alone(sandbox: Sandbox, *args: str | Path) -> set[str]:
     """Run a script without a launcher, and return its results."""
-    env = place.env | {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
+    env = sandbox.env | {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
     command = [sys.executable, *map(str, args)]
-    done = subprocess.run(command, cwd=place.folder, env=env, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=sandbox.directory, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert results(done.stdout), done.stdout
     return results(done.stdout)

@@ -31,9 +31,9 @@ _EVIDENCE = (
     events.Evidence(about="n3-0", source="exit", observer="n3", detail="signal 9", certain=True),
     events.Evidence(about="n3-0", source="ring", observer="n1-0", detail="reset by peer", certain=False),
 )
-_BIG = 2**64 - 1  # chains are unsigned 64-bit numbers
+_BIG = 2**64 - 1  # Rolling hashes are unsigned 64-bit integers.
 
-SAMPLES: tuple[events.Event | events.Pulse, ...] = (
+SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.JobSubmitted(
         run="r1",
         script="train.py",
@@ -68,7 +68,7 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         numerics="relaxed",
         chaos=True,
         gossip="fast",
-        foresee="act",
+        predict_failures="act",
         autoscale="cost",
     ),
     events.JobScaled(workers=6),
@@ -77,18 +77,18 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         hosts=(events.ListedHost(host="n1", slots=4, addresses=("10.0.0.1", "fd00::1")), events.ListedHost(host="n2")),
         source="script:/etc/hosts.sh on n1",
     ),
-    events.DrainAsked(target="n2", reason="kernel update"),
-    events.JobStopAsked(reason="enough", at_once=True),
+    events.DrainRequested(target="n2", reason="kernel update"),
+    events.JobStopRequested(reason="enough", at_once=True),
     events.JobInexact(run="r1", worker="n2-0", incarnation=1, node="n2", difference="numerics.threads differs"),
-    events.JobDoubted(run="r1", step=17, worker="n2-0", reason="diverged: step 17 was computed with other weights"),
-    events.ChaosAsked(worker="n1-0", fault="flip-bit", target="moments", at_step=12, bit=77),
+    events.JobUnverified(run="r1", step=17, worker="n2-0", reason="diverged: step 17 was computed with other weights"),
+    events.ChaosRequested(worker="n1-0", fault="flip-bit", target="moments", at_step=12, bit=77),
     events.JobFinished(
         run="r1", outcome="failed", reason="budget spent", step=99, state_hash="ff00", root_worker="n1-0"
     ),
     events.AgentJoined(node="n1", run="r1", host="10.0.0.1", pid=70, nproc=2, client_id=12),
     events.AgentLeft(node="n1", reason="asked"),
-    events.NodesAsked(run="r1", nodes=3, reason="6 workers need 3 nodes", decided_by="monitor-h-1"),
-    events.NodeHeld(
+    events.NodesRequested(run="r1", nodes=3, reason="6 workers need 3 nodes", decided_by="monitor-h-1"),
+    events.NodeQuarantined(
         node="n1", run="r1", cause="failing", until=1.75e9, seconds=120.0, count=6, reason="3 of its workers failed"
     ),
     events.WorkerStarted(worker="n1-0", incarnation=4, node="n1", pid=71, attempt=3),
@@ -170,7 +170,7 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
                 shards=((3, 9), (12, 13)),
                 refused="other items",
                 failed=(events.FailedShard(number=5, reason="ValueError: bad", token=6),),
-                set_aside=1,
+                failed_count=1,
             ),
         ),
     ),
@@ -187,7 +187,7 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         left=True,
     ),
     events.ShardsRequeued(lease="embed", shards=(5, 6), reason="the files are there now"),
-    events.ResultsGiven(
+    events.ResultsPublished(
         run="r1",
         lease="embed",
         worker="n2-0",
@@ -209,7 +209,7 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         generation=3,
         step=41,
         link_seconds=0.003,
-        roll_call_seconds=0.002,
+        handshake_seconds=0.002,
         decision="slots 3 to 4 of n3-0: n1-0 takes 3, n2-0 takes 4",
     ),
     events.RingRepaired(worker="n1-0", generation=3, without=("n2-0",), step=41, seconds=0.75),
@@ -228,7 +228,7 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         leaving=("n1-0",),
         restarts=5,
         planned=True,
-        apart=("n3-0",),
+        partitioned=("n3-0",),
         mode="restart",
         first_generation=2,
     ),
@@ -314,7 +314,7 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         micro_batches=(7, 8),
         worker="n2-0",
         first="n1-0",
-        detail="loss is 0.25 there, 0.5 here",
+        detail="loss was 0.25 the first time and 0.5 the second time",
     ),
     events.TrainerSaveProgress(
         run="r1", save="after/100/00000000000000ff/0", step=100, worker="n2-0", generation=3, finished=True
@@ -360,14 +360,14 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
 STABLE_SAMPLES = tuple(sample for sample in SAMPLES if isinstance(sample, events.STABLE_EVENTS))
 
 
-def name_of(sample: events.Event | events.Pulse) -> str:
-    """Name of the file of a type, without its ending."""
+def name_of(sample: events.Event | events.Heartbeat) -> str:
+    """Return the name of a sample's corpus file, without the extension."""
     tag = str(sample.__struct_config__.tag)
     return tag if isinstance(sample, events.Event) else f"heartbeat.{tag}"
 
 
 def write_missing() -> None:
-    """Write the bytes of stable events that have none yet."""
+    """Write a corpus file for each stable event that does not have one."""
     CORPUS.mkdir(exist_ok=True)
     for sample in STABLE_SAMPLES:
         path = CORPUS / f"{name_of(sample)}.bin"

@@ -1,16 +1,17 @@
-"""Crews: real workers in real processes over a real broker, and a world log that the test writes itself.
+"""Runs real worker processes against a real broker, with membership changes that the test publishes itself.
 
-    with Crew(endpoint, folder, "support.cases:train", case="digits") as crew:
-        crew.start("w0", "w1", hold={"w1": (3, 1)})     # w1 waits in its second micro-batch of step 3
-        crew.world("w0", "w1")
-        crew.held("w1")
-        crew.kill("w1")
-        crew.world("w0")
-        results = crew.finish("w0")                     # what the script returned, by worker
+Example:
+    with WorkerGroup(endpoint, directory, "support.cases:train", case="digits") as group:
+        group.start("w0", "w1", hold={"w1": (3, 1)})  # w1 blocks in its second micro-batch of step 3.
+        group.world("w0", "w1")
+        group.held("w1")
+        group.kill("w1")
+        group.world("w0")
+        results = group.finish("w0")  # The script's return value, by worker.
 
-The script is `module:function`, called as `function(ring, gate, **options)` inside `with reknit.join() as ring`; with
-the option `joins=False` as `function(gate, **options)`, and joins itself. It must be importable: processes are forked
-from a server that has torch loaded, and nothing of the test's own threads.
+The script is given as `module:function` and called as `function(ring, gate, **options)` inside `with reknit.join() as
+ring`. With the option `joins=False`, it is called as `function(gate, **options)` and must join by itself. It must be
+importable, because workers are forked from a forkserver that has preloaded torch, not from the test process.
 """
 
 from __future__ import annotations
@@ -36,53 +37,53 @@ from reknit.events import Event, JobSubmitted, Member, WorkerCaughtUp, WorkerHea
 WITHIN = 60.0
 
 
-def until(true: Callable[[], object], what: Callable[[], str], within: float = WITHIN) -> None:
-    """Poll until `true()`."""
+def until(condition: Callable[[], object], what: Callable[[], str], within: float = WITHIN) -> None:
+    """Poll until `condition()` is truthy. On a timeout, fail with the description that `what` returns."""
     end = time.monotonic() + within
-    while not true():
-        assert time.monotonic() < end, f"not within {within:g} s: {what()}"
+    while not condition():
+        assert time.monotonic() < end, f"timed out after {within:g} s waiting for: {what()}"
         time.sleep(0.003)
 
 
 class Gate:
-    """Where a script can be held, as the script sees it; by files, so that it works over processes.
+    """Lets a test block a training script at chosen points. It uses files, so it works across processes.
 
     Args:
-        folder: the crew's.
-        worker: who holds.
-        at: (step, number of the worker's own micro-batch in it) where it holds, or None.
+        directory: The directory of the worker group.
+        worker: The name of the worker that runs the script.
+        at: The step and the index among the worker's own micro-batches at which to block, or None.
     """
 
-    def __init__(self, folder: Path, worker: str, at: tuple[int, int] | None = None) -> None:
-        self.folder, self._worker, self._at = folder, worker, at
+    def __init__(self, directory: Path, worker: str, at: tuple[int, int] | None = None) -> None:
+        self.directory, self._worker, self._at = directory, worker, at
 
-    def pass_by(self, step: int, number: int) -> None:
-        """Wait here if this is the place, until `Crew.go`."""
+    def hold_if_requested(self, step: int, number: int) -> None:
+        """Block until `WorkerGroup.go` is called, if the test has requested a hold at this micro-batch."""
         if (step, number) == self._at:
             self.hold("gate")
 
     def hold(self, name: str) -> None:
-        """Say that we are at a place, and wait there until `Crew.go`."""
-        (self.folder / f"{name}.{self._worker}.held").touch()
-        while not (self.folder / f"{name}.{self._worker}.go").exists():
+        """Signal that the worker has reached the named point, and block until `WorkerGroup.go` is called."""
+        (self.directory / f"{name}.{self._worker}.held").touch()
+        while not (self.directory / f"{name}.{self._worker}.go").exists():
             time.sleep(0.002)
 
     def wanted(self, name: str) -> bool:
-        """True if the test wants this worker to hold at this place."""
-        return (self.folder / f"{name}.{self._worker}.wanted").exists()
+        """Return whether the test has requested that this worker block at the named point."""
+        return (self.directory / f"{name}.{self._worker}.wanted").exists()
 
 
-class Crew:
-    """Workers of one job."""
+class WorkerGroup:
+    """The worker processes of one job."""
 
-    def __init__(self, endpoint: Endpoint, folder: Path, script: str, **options: Any) -> None:
-        self.job = f"crew-{uuid.uuid4().hex[:8]}"
+    def __init__(self, endpoint: Endpoint, directory: Path, script: str, **options: Any) -> None:
+        self.job = f"group-{uuid.uuid4().hex[:8]}"
         self.run = "run-1"
-        self.folder = folder / self.job
-        self.folder.mkdir()
+        self.directory = directory / self.job
+        self.directory.mkdir()
         self.script, self.options = script, options
         self.events: list[Received] = []
-        self.pulses: dict[str, WorkerHeartbeat] = {}
+        self.heartbeats: dict[str, WorkerHeartbeat] = {}
         self.processes: dict[str, ForkServerProcess] = {}
         self.generation = 0
         self.worlds: list[WorldChanged] = []
@@ -96,7 +97,9 @@ class Crew:
     def __enter__(self) -> Self:
         self.bus.start()
         self.bus.follow(self.events.append, job=self.job)
-        self.bus.call(lambda bus: bus.pulses(lambda _job, pulse: self._heard(pulse), job=self.job))
+        self.bus.call(
+            lambda bus: bus.subscribe_heartbeats(lambda _job, heartbeat: self._on_heartbeat(heartbeat), job=self.job)
+        )
         self.publish(JobSubmitted(run=self.run, script=self.script, stuck_after=self.options.get("stuck_after", 120.0)))
         return self
 
@@ -107,11 +110,11 @@ class Crew:
             process.join(10.0)
         self.bus.close(0.0)
 
-    def _heard(self, pulse: object) -> None:
-        if isinstance(pulse, WorkerHeartbeat):
-            self.pulses[pulse.worker] = pulse
+    def _on_heartbeat(self, heartbeat: object) -> None:
+        if isinstance(heartbeat, WorkerHeartbeat):
+            self.heartbeats[heartbeat.worker] = heartbeat
 
-    # ------------------------------------------------------------------------------------------------- workers
+    # Workers
 
     def start(self, *names: str, hold: dict[str, tuple[int, int]] | None = None, **options: Any) -> None:
         """Start workers and wait until they have registered."""
@@ -125,23 +128,23 @@ class Crew:
                 worker=name,
                 incarnation=self._incarnations[name],
                 secret="secret",
-                checkpoint_dir=str(self.folder / "checkpoints") if self.options.get("checkpoints") else "",
+                checkpoint_dir=str(self.directory / "checkpoints") if self.options.get("checkpoints") else "",
                 transport=self.transport,
                 verify_weights=self.verifies,
             )
             at = (hold or {}).get(name)
             process = self._context.Process(
-                target=_work,
-                args=(to_env(context), str(self.folder), self.script, at, self.options | options),
+                target=_run_worker,
+                args=(to_env(context), str(self.directory), self.script, at, self.options | options),
                 name=name,
                 daemon=True,
             )
             process.start()
             self.processes[name] = process
-        until(lambda: all(self.registered(n) for n in names), lambda: f"{names} registered\n{self.story()}")
+        until(lambda: all(self.registered(n) for n in names), lambda: f"{names} registered\n{self.diagnostics()}")
 
     def registered(self, name: str) -> WorkerRegistered | None:
-        """The newest registration of a worker's present life."""
+        """Return the latest registration of the worker's current incarnation, or None."""
         found = [
             e
             for e in self.of(WorkerRegistered)
@@ -150,69 +153,73 @@ class Crew:
         return found[-1] if found else None
 
     def kill(self, name: str) -> None:
-        """SIGKILL."""
+        """Kill a worker with SIGKILL, and wait for it to exit."""
         pid = self.processes[name].pid
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
         self.processes[name].join(10.0)
 
-    def held(self, *names: str, place: str = "gate") -> None:
-        """Wait until these workers are at the place where they hold."""
-        files = [self.folder / f"{place}.{name}.held" for name in names]
-        until(lambda: self._alive(names) and all(f.exists() for f in files), lambda: f"{names} held\n{self.story()}")
+    def held(self, *names: str, point: str = "gate") -> None:
+        """Wait until these workers are blocked at the named point."""
+        files = [self.directory / f"{point}.{name}.held" for name in names]
+        until(
+            lambda: self._alive(names) and all(f.exists() for f in files), lambda: f"{names} held\n{self.diagnostics()}"
+        )
 
-    def go(self, *names: str, place: str = "gate") -> None:
-        """Let held workers go on."""
+    def go(self, *names: str, point: str = "gate") -> None:
+        """Release the workers that are blocked at the named point."""
         for name in names:
-            (self.folder / f"{place}.{name}.go").touch()
+            (self.directory / f"{point}.{name}.go").touch()
 
-    def want(self, *names: str, place: str) -> None:
-        """Let these workers hold at this place (`Gate.wanted`)."""
+    def want(self, *names: str, point: str) -> None:
+        """Request that these workers block at the named point (see `Gate.wanted`)."""
         for name in names:
-            (self.folder / f"{place}.{name}.wanted").touch()
+            (self.directory / f"{point}.{name}.wanted").touch()
 
     def finish(self, *names: str, within: float = WITHIN) -> dict[str, Any]:
-        """Wait until these have ended; what their scripts returned."""
+        """Wait until the scripts of these workers have returned, and return their results by worker."""
 
-        def over() -> bool:
+        def done() -> bool:
             for name in names:
                 self._alive([name])
             return all(self._result(name).exists() for name in names)
 
-        until(over, lambda: f"{names} done\n{self.story()}", within)
+        until(done, lambda: f"{names} done\n{self.diagnostics()}", within)
         return {name: json.loads(self._result(name).read_text()) for name in names}
 
     def failure(self, name: str) -> str:
-        """The traceback with which a worker ended, empty if it did not."""
-        file = self.folder / f"{name}.failed"
+        """Return the traceback of a failed worker, or an empty string if it has not failed."""
+        file = self.directory / f"{name}.failed"
         return file.read_text() if file.exists() else ""
 
     def _result(self, name: str) -> Path:
-        return self.folder / f"{name}.{self._incarnations[name]}.result"
+        return self.directory / f"{name}.{self._incarnations[name]}.result"
 
     def _alive(self, names: Any) -> bool:
         for name in names:
             process = self.processes[name]
             if process.exitcode not in (None, 0):
-                raise AssertionError(f"{name} ended with {process.exitcode}\n{self.failure(name)}\n{self.story()}")
+                raise AssertionError(
+                    f"{name} exited with code {process.exitcode}\n{self.failure(name)}\n{self.diagnostics()}"
+                )
         return True
 
-    # --------------------------------------------------------------------------------------------------- world
+    # Membership
 
     def world(self, *names: str, planned: bool = False, **roles: str) -> None:
-        """The next world: these workers, in this order."""
+        """Publish a new generation that consists of these workers in ring order."""
         self.generation += 1
         members = []
         for name in names:
-            told = self.registered(name)
-            assert told is not None, name
+            registration = self.registered(name)
+            assert registration is not None, name
             members.append(
                 Member(
                     worker=name,
-                    incarnation=told.incarnation,
-                    node=told.node,
-                    pid=told.pid,
-                    address=told.address,
+                    incarnation=registration.incarnation,
+                    node=registration.node,
+                    pid=registration.pid,
+                    address=registration.address,
                     role=roles.get(name, "active"),  # type: ignore[arg-type]
                 )
             )
@@ -223,83 +230,83 @@ class Crew:
         self.publish(world)
 
     def pause(self) -> None:
-        """The next world has nobody in it, and waits."""
+        """Publish a new generation that is paused and has no members."""
         self.generation += 1
         world = WorldChanged(generation=self.generation, run=self.run, status="paused", awaiting="workers")
         self.worlds.append(world)
         self.publish(world)
 
     def join(self, name: str, *others: str, **more: Any) -> None:
-        """Start a worker, let it catch up as a candidate, and make a world of the others with it at the end."""
+        """Start a worker, wait until it has synced, and publish a generation of `others` followed by that worker."""
         self.start(name, **more)
-        until(lambda: self.caught_up(name), lambda: f"{name} caught up\n{self.story()}")
+        until(lambda: self.caught_up(name), lambda: f"{name} caught up\n{self.diagnostics()}")
         self.world(*others, name, planned=True)
 
     def caught_up(self, name: str) -> bool:
-        """True if this life of the worker has said that it has caught up."""
+        """Return whether the worker's current incarnation has reported that it has caught up."""
         return any(e.worker == name and e.incarnation >= self._incarnations[name] for e in self.of(WorkerCaughtUp))
 
-    # -------------------------------------------------------------------------------------------------- events
+    # Events
 
     def publish(self, event: Event) -> None:
-        """Store an event of the test's own."""
+        """Publish an event to the job's event log."""
         self.bus.publish(self.job, event)
 
     def of(self, kind: type[Event]) -> list[Any]:
-        """All events of a kind heard so far."""
+        """Return all events of the given type that have been received so far."""
         return [r.event for r in list(self.events) if isinstance(r.event, kind)]
 
-    def story(self) -> str:
-        """What may be of interest when a test hangs."""
-        states = [f"{n}: exit {p.exitcode}, {self.pulses.get(n)}" for n, p in self.processes.items()]
+    def diagnostics(self) -> str:
+        """Return the worker states, recent events and tracebacks, for use in failure messages."""
+        states = [f"{n}: exit {p.exitcode}, {self.heartbeats.get(n)}" for n, p in self.processes.items()]
         kinds = [f"{r.seq} {r.source} {type(r.event).__name__}" for r in list(self.events)[-40:]]
         failed = [self.failure(n) for n in self.processes]
         return "\n".join([*states, *kinds, *failed])
 
 
 def server() -> ForkServerContext:
-    """The server that workers are forked from; it has everything loaded that scripts need."""
+    """Return the forkserver context for workers, which preloads the modules that the scripts need."""
     context = multiprocessing.get_context("forkserver")
-    # the first optimizer made in a process imports torch._dynamo, for seconds
+    # Creating the first optimizer in a process imports torch._dynamo, which takes seconds.
     context.set_forkserver_preload(["torch", "torch._dynamo", "reknit", "reknit.worker.training.ring_api"])
     return context
 
 
-def _work(context: str, folder: str, script: str, at: tuple[int, int] | None, options: dict[str, Any]) -> None:
-    """One worker, from its fork to its end."""
+def _run_worker(context: str, directory: str, script: str, at: tuple[int, int] | None, options: dict[str, Any]) -> None:
+    """Run the script in a worker process, and write its result or traceback to a file."""
     import torch
 
     import reknit
     from reknit.worker.training import current_session
 
     torch.set_num_threads(1)
-    # as workers have it: a script may have loader processes, and they are forks
+    # Match real workers, whose scripts can fork DataLoader processes.
     multiprocessing.set_start_method(None, force=True)
     multiprocessing.current_process()._config["daemon"] = False  # type: ignore[attr-defined]
     os.environ[WORKER] = context
-    told = json.loads(context)
-    name, life = told["worker"], told["incarnation"]
-    here = Path(folder)
+    fields = json.loads(context)
+    name, incarnation = fields["worker"], fields["incarnation"]
+    path = Path(directory)
     module, _, function = script.partition(":")
     run = getattr(importlib.import_module(module), function)
     try:
         if options.pop("joins", True):
             with reknit.join() as ring:
-                result = run(ring, Gate(here, name, at), **options)
+                result = run(ring, Gate(path, name, at), **options)
         else:
-            result = run(Gate(here, name, at), **options)
-        new = here / f"{name}.{life}.new"
-        new.write_text(json.dumps(result))
-        new.rename(here / f"{name}.{life}.result")
+            result = run(Gate(path, name, at), **options)
+        temporary = path / f"{name}.{incarnation}.new"
+        temporary.write_text(json.dumps(result))
+        temporary.rename(path / f"{name}.{incarnation}.result")
     except BaseException:
-        (here / f"{name}.failed").write_text(traceback.format_exc())
+        (path / f"{name}.failed").write_text(traceback.format_exc())
         if (session := current_session.current()) is not None and session.bus is not None:
-            session.bus.close(5.0)  # as a worker does: `worker.failed` may still be in the outbox
+            session.bus.close(5.0)  # Flush as a real worker does, because `worker.failed` may still be in the outbox.
         raise
 
 
-def alone(script: str, folder: Path, **options: Any) -> Any:
-    """Run a script in a world of one, without any broker, in this process."""
+def alone(script: str, directory: Path, **options: Any) -> Any:
+    """Run a script in this process as a single worker without a broker, and return its result."""
     import torch
 
     import reknit
@@ -310,7 +317,7 @@ def alone(script: str, folder: Path, **options: Any) -> Any:
     torch.set_num_threads(1)
     try:
         with reknit.join() as ring:
-            result = run(ring, Gate(folder, ring.id), **options)
+            result = run(ring, Gate(directory, ring.id), **options)
     finally:
         torch.set_num_threads(threads)
     return json.loads(json.dumps(result))

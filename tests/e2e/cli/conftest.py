@@ -4,14 +4,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.launchers import Place
+from support.launchers import Sandbox
 
 
 @pytest.fixture(scope="module")
-def module_place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
-    """Like ``place``, for a job or control plane that the tests of a module share."""
-    place = Place(tmp_path_factory.mktemp("shared"))
+def module_sandbox(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
+    """Like ``sandbox``, for a job or control plane that the tests of a module share."""
+    sandbox = Sandbox(tmp_path_factory.mktemp("shared"))
     try:
-        yield place
+        yield sandbox
     finally:
-        place.clean()
+        sandbox.clean()

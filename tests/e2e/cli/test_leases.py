@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.agents import until
-from support.launchers import WITHOUT_TORCH, Place
+from support.launchers import WITHOUT_TORCH, Sandbox
 from support.runs.probes import TIMEOUT, events, poll
 
 pytestmark = pytest.mark.timeout(300)
@@ -33,50 +33,50 @@ for shard in reknit.lease("files", [f"f{n}" for n in range(20)], size=2):
 
 
 @pytest.fixture(autouse=True)
-def script(place: Place) -> Path:
-    place.env |= WITHOUT_TORCH
-    (place.folder / "attempts").mkdir()
-    return place.script("s.py", SCRIPT)
+def script(sandbox: Sandbox) -> Path:
+    sandbox.env |= WITHOUT_TORCH
+    (sandbox.directory / "attempts").mkdir()
+    return sandbox.script("s.py", SCRIPT)
 
 
-def attempts(place: Place) -> dict[str, int]:
-    return {file.name: len(file.read_text().splitlines()) for file in (place.folder / "attempts").iterdir()}
+def attempts(sandbox: Sandbox) -> dict[str, int]:
+    return {file.name: len(file.read_text().splitlines()) for file in (sandbox.directory / "attempts").iterdir()}
 
 
-def test_all_shards_complete_when_the_launcher_and_later_a_worker_are_killed(place: Place, script: Path) -> None:
-    first = place.start("run", "--job", "j", "--nproc-per-node", "2", "s.py")
-    until(lambda: len(attempts(place)) == 2, "both workers to start a shard", TIMEOUT)
-    poll(lambda: place.json("status")["leases"][0]["held"] == 2, "two leased shards")
+def test_all_shards_complete_when_the_launcher_and_later_a_worker_are_killed(sandbox: Sandbox, script: Path) -> None:
+    first = sandbox.start("run", "--job", "j", "--nproc-per-node", "2", "s.py")
+    until(lambda: len(attempts(sandbox)) == 2, "both workers to start a shard", TIMEOUT)
+    poll(lambda: sandbox.json("status")["leases"][0]["held"] == 2, "two leased shards")
     first.signal(signal.SIGKILL)
     first.wait()
-    place.nothing_left()
-    assert place.json("status")["state"] == "interrupted"
-    assert "--resume" in place.call("run", "--job", "j", "s.py", "other", code=2).shown
+    sandbox.assert_no_processes()
+    assert sandbox.json("status")["state"] == "interrupted"
+    assert "--resume" in sandbox.call("run", "--job", "j", "s.py", "other", code=2).shown
 
-    place.open("gate")
-    place.open("kill")
-    place.call("run", "--job", "j", "--nproc-per-node", "3", "s.py", within=TIMEOUT)
-    assert len(attempts(place)) == 10
-    assert not (place.folder / "kill").exists()
-    assert attempts(place)["f4"] >= 2
-    (lease,) = place.json("shards", "ls")
-    assert (lease["lease"], lease["shards"], lease["done"], lease["set_aside"]) == ("files", 10, 10, 0)
-    assert [event["workers"] for event in events(place, "j", "job.scaled")] == [3]
-    assert [file.read_bytes() for file in place.home.glob("data/data/*/*")] == [script.read_bytes()]
-    place.nothing_left()
+    sandbox.open("gate")
+    sandbox.open("kill")
+    sandbox.call("run", "--job", "j", "--nproc-per-node", "3", "s.py", within=TIMEOUT)
+    assert len(attempts(sandbox)) == 10
+    assert not (sandbox.directory / "kill").exists()
+    assert attempts(sandbox)["f4"] >= 2
+    (lease,) = sandbox.json("shards", "ls")
+    assert (lease["lease"], lease["shards"], lease["done"], lease["failed_shards"]) == ("files", 10, 10, 0)
+    assert [event["workers"] for event in events(sandbox, "j", "job.scaled")] == [3]
+    assert [file.read_bytes() for file in sandbox.home.glob("data/data/*/*")] == [script.read_bytes()]
+    sandbox.assert_no_processes()
 
 
-def test_next_run_processes_only_the_failed_shard(place: Place) -> None:
-    place.open("gate")
-    place.open("raise")
+def test_next_run_processes_only_the_failed_shard(sandbox: Sandbox) -> None:
+    sandbox.open("gate")
+    sandbox.open("raise")
     command = ("run", "--job", "j", "--nproc-per-node", "2", "s.py")
-    run = place.call(*command, code=1, within=TIMEOUT)
+    run = sandbox.call(*command, code=1, within=TIMEOUT)
     assert "ValueError: f4 is damaged" in run.shown
-    (row,) = place.json("shards", "show", "files")
+    (row,) = sandbox.json("shards", "show", "files")
     assert (row["shards"], row["reason"]) == ("2", "ValueError: f4 is damaged")
 
-    (place.folder / "raise").unlink()
-    before = attempts(place)
+    (sandbox.directory / "raise").unlink()
+    before = attempts(sandbox)
     assert len(before) == 10
-    place.call(*command, within=TIMEOUT)
-    assert attempts(place) == before | {"f4": before["f4"] + 1}
+    sandbox.call(*command, within=TIMEOUT)
+    assert attempts(sandbox) == before | {"f4": before["f4"] + 1}

@@ -16,8 +16,8 @@ import threading
 import pytest
 
 from support.agents import until
-from support.ipv6 import ipv6_here
-from support.launchers import REKNIT, Command, Place
+from support.ipv6 import has_ipv6
+from support.launchers import REKNIT, Command, Sandbox
 from support.runs.probes import (
     TIMEOUT,
     TRAINING,
@@ -70,49 +70,49 @@ class Terminal:
 
 
 @pytest.fixture(scope="module")
-def run(module_place: Place) -> Command:
+def run(module_sandbox: Sandbox) -> Command:
     """Three workers, which communicate over IPv6 if it is available."""
-    host = ("--host", "::1") if ipv6_here() else ()
-    script = str(module_place.script("train.py", TRAINING))
-    run = module_place.start("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", "3", *host, script)
+    host = ("--host", "::1") if has_ipv6() else ()
+    script = str(module_sandbox.script("train.py", TRAINING))
+    run = module_sandbox.start("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", "3", *host, script)
     wait_for_steps(run, 5)
     return run
 
 
 @pytest.fixture
-def place(module_place: Place, run: Command) -> Place:
-    return module_place
+def sandbox(module_sandbox: Sandbox, run: Command) -> Sandbox:
+    return module_sandbox
 
 
-@pytest.mark.skipif(not ipv6_here(), reason="this machine has no IPv6 loopback")
-def test_killed_worker_is_replaced_over_ipv6(place: Place, run: Command) -> None:
-    before = members(place, "t")
+@pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6 loopback")
+def test_killed_worker_is_replaced_over_ipv6(sandbox: Sandbox, run: Command) -> None:
+    before = members(sandbox, "t")
     assert [member["address"].rpartition(":")[0] for member in before.values()] == ["[::1]"] * 3
     os.kill(before["n-2"]["pid"], signal.SIGKILL)
-    poll(lambda: members(place, "t").get("n-2", before["n-2"])["pid"] != before["n-2"]["pid"], "the replacement")
+    poll(lambda: members(sandbox, "t").get("n-2", before["n-2"])["pid"] != before["n-2"]["pid"], "the replacement")
     wait_for_steps(run)
 
 
-def test_scale_rejects_more_workers_than_slots(place: Place) -> None:
-    assert "slots" in place.call("scale", "99", "--job", "t", code=2).shown
+def test_scale_rejects_more_workers_than_slots(sandbox: Sandbox) -> None:
+    assert "slots" in sandbox.call("scale", "99", "--job", "t", code=2).shown
 
 
-def test_drain_lists_the_valid_targets_when_the_target_is_unknown(place: Place) -> None:
-    assert "n-0" in place.call("drain", "n-7", "--job", "t", code=2).shown
+def test_drain_lists_the_valid_targets_when_the_target_is_unknown(sandbox: Sandbox) -> None:
+    assert "n-0" in sandbox.call("drain", "n-7", "--job", "t", code=2).shown
 
 
-def test_top_prints_the_status_when_it_has_no_terminal(place: Place) -> None:
-    assert "n-0" in place.call("top", "--job", "t").shown
+def test_top_prints_the_status_when_it_has_no_terminal(sandbox: Sandbox) -> None:
+    assert "n-0" in sandbox.call("top", "--job", "t").shown
 
 
-def test_top_drains_and_scales_by_key_and_restores_the_terminal(place: Place) -> None:
-    terminal = Terminal("top", "--job", "t", env=place.env)
+def test_top_drains_and_scales_by_key_and_restores_the_terminal(sandbox: Sandbox) -> None:
+    terminal = Terminal("top", "--job", "t", env=sandbox.env)
     try:
         terminal.wait_for("n-2")
         terminal.press("\x1b[B\x1b[Bdy")  # Select the second worker, drain it, and confirm.
-        poll(lambda: members(place, "t").keys() == {"n-0", "n-2"}, "the drain")
+        poll(lambda: members(sandbox, "t").keys() == {"n-0", "n-2"}, "the drain")
         terminal.press("s3\ry")
-        poll(lambda: len(members(place, "t")) == 3, "the new worker")
+        poll(lambda: len(members(sandbox, "t")) == 3, "the new worker")
         terminal.press("q")
         assert terminal.process.wait(TIMEOUT) == 0
         assert terminal.mode == terminal.initial_mode
@@ -120,23 +120,23 @@ def test_top_drains_and_scales_by_key_and_restores_the_terminal(place: Place) ->
         terminal.close()
 
 
-def test_ledger_show_attributes_a_sample_to_the_worker_of_its_slot(place: Place) -> None:
+def test_ledger_show_attributes_a_sample_to_the_worker_of_its_slot(sandbox: Sandbox) -> None:
     show = ("ledger", "show", "--job", "t")
-    use = json.loads(poll(lambda: place.call(*show, "--sample", "5", "--jsonl", code=None).out, "a record")[0])
-    spans = map(json.loads, place.call(*show, "--jsonl").out)
+    use = json.loads(poll(lambda: sandbox.call(*show, "--sample", "5", "--jsonl", code=None).out, "a record")[0])
+    spans = map(json.loads, sandbox.call(*show, "--jsonl").out)
     (span,) = (span for span in spans if span["first"] <= use["step"] <= span["last"])
     assert use["worker"] == next(part["worker"] for part in span["ranges"] if use["slot"] < part["end"])
-    first_row = place.call(*show, "--sample", "5").out[1]
+    first_row = sandbox.call(*show, "--sample", "5").out[1]
     assert (use["epoch"], first_row.split()[0]) == (0, "1"), "tables count epochs from 1, as progress lines do"
-    place.call(*show, "--sample", "99999999", code=2)
+    sandbox.call(*show, "--sample", "99999999", code=2)
 
 
-def test_draining_the_last_node_stops_the_job_with_a_checkpoint(place: Place, run: Command) -> None:
-    follow = place.start("events", "--follow", "--json", "--area", "world,shards", "--job", "t")
+def test_draining_the_last_node_stops_the_job_with_a_checkpoint(sandbox: Sandbox, run: Command) -> None:
+    follow = sandbox.start("events", "--follow", "--json", "--area", "world,shards", "--job", "t")
     follow.until("world.changed")
-    place.call("drain", "n", "--job", "t")
+    sandbox.call("drain", "n", "--job", "t")
     assert run.wait(TIMEOUT) == 143, run.shown
-    assert latest_checkpoint_step(place, "t") == committed_steps(place, "t") > 0
+    assert latest_checkpoint_step(sandbox, "t") == committed_steps(sandbox, "t") > 0
 
     rows = [json.loads(line) for line in list(follow.out)]
     assert {row["event"]["kind"].partition(".")[0] for row in rows} == {"world", "shards"}

@@ -15,7 +15,7 @@ import sys
 import pytest
 
 from support.agents import until
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.runs.probes import TIMEOUT, events, latest_checkpoint_step, members, poll
 
 pytestmark = pytest.mark.timeout(400)
@@ -42,9 +42,9 @@ def train(step, seconds=0.0):
 """
 
 
-def start(place: Place, source: str, workers: int) -> Command:
-    script = str(place.script("train.py", SETUP + source))
-    return place.start("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", str(workers), script)
+def start(sandbox: Sandbox, source: str, workers: int) -> Command:
+    script = str(sandbox.script("train.py", SETUP + source))
+    return sandbox.start("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", str(workers), script)
 
 
 # The metric improves until epoch 15. With a patience of 8 epochs and 6 steps per epoch, the last step is 143.
@@ -69,16 +69,16 @@ with reknit.join() as ring:
 """
 
 
-def test_early_stopping_ends_at_the_same_step_when_a_worker_is_replaced(place: Place) -> None:
-    place.open("kill")
-    run = start(place, EARLY_STOPPING, 2)
+def test_early_stopping_ends_at_the_same_step_when_a_worker_is_replaced(sandbox: Sandbox) -> None:
+    sandbox.open("kill")
+    run = start(sandbox, EARLY_STOPPING, 2)
     assert run.wait(TIMEOUT) == 0, run.shown
-    assert not (place.folder / "kill").exists()
-    env = place.env | {"OMP_NUM_THREADS": "1"}
-    baseline = subprocess.check_output([sys.executable, "train.py"], cwd=place.folder, env=env, text=True)
+    assert not (sandbox.directory / "kill").exists()
+    env = sandbox.env | {"OMP_NUM_THREADS": "1"}
+    baseline = subprocess.check_output([sys.executable, "train.py"], cwd=sandbox.directory, env=env, text=True)
     assert baseline.startswith("END 143 ")
     assert set(re.findall(r"END .*", run.shown)) == {baseline.strip()}
-    assert latest_checkpoint_step(place, "t") == 144
+    assert latest_checkpoint_step(sandbox, "t") == 144
 
 
 # After its handler has run, n-2 ignores the signal, and the other workers save and leave the loop.
@@ -96,22 +96,22 @@ with reknit.join() as ring:
 """
 
 
-def test_only_the_signaled_worker_leaves_when_script_handles_sigterm(place: Place) -> None:
-    run = start(place, SIGTERM_HANDLER, 4)
-    until(lambda: len(list(place.folder.glob("*.trains"))) == 4, "all workers to train", TIMEOUT)
-    pids = {name: member["pid"] for name, member in members(place, "t").items()}
+def test_only_the_signaled_worker_leaves_when_script_handles_sigterm(sandbox: Sandbox) -> None:
+    run = start(sandbox, SIGTERM_HANDLER, 4)
+    until(lambda: len(list(sandbox.directory.glob("*.trains"))) == 4, "all workers to train", TIMEOUT)
+    pids = {name: member["pid"] for name, member in members(sandbox, "t").items()}
 
-    place.call("scale", "2", "--job", "t")
-    poll(lambda: members(place, "t").keys() == {"n-0", "n-1"}, "n-2 and n-3 to leave")
+    sandbox.call("scale", "2", "--job", "t")
+    poll(lambda: members(sandbox, "t").keys() == {"n-0", "n-1"}, "n-2 and n-3 to leave")
     os.kill(pids["n-1"], signal.SIGTERM)
-    poll(lambda: set(pids.values()) & place.processes().keys() == {pids["n-0"]}, "all workers but n-0 to exit")
-    assert {file.name for file in place.folder.glob("*.pt")} == {"n-1.pt", "n-3.pt"}
+    poll(lambda: set(pids.values()) & sandbox.processes().keys() == {pids["n-0"]}, "all workers but n-0 to exit")
+    assert {file.name for file in sandbox.directory.glob("*.pt")} == {"n-1.pt", "n-3.pt"}
 
-    (place.folder / "n-0.trains").unlink()
-    until((place.folder / "n-0.trains").exists, "n-0 to continue", TIMEOUT)
-    place.call("stop", "--job", "t")
+    (sandbox.directory / "n-0.trains").unlink()
+    until((sandbox.directory / "n-0.trains").exists, "n-0 to continue", TIMEOUT)
+    sandbox.call("stop", "--job", "t")
     assert run.wait(TIMEOUT) in {0, 143}, run.shown  # The last worker's handler can end the loop first.
-    assert place.json("ledger", "verify", "--job", "t")["ok"]
+    assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
 
 
 CTRL_C = """
@@ -123,19 +123,19 @@ try:
             print("training", step.index, flush=True)
 except KeyboardInterrupt:
     print("caught-interrupt", flush=True)
-if ring.lead:
+if ring.is_main_process:
     time.sleep(1.0)  # A slow save must not be cut short.
     torch.save(model.state_dict(), "final.pt")
 """
 
 
-def test_code_after_the_loop_runs_when_script_catches_ctrl_c(place: Place) -> None:
-    run = start(place, CTRL_C, 2)
+def test_code_after_the_loop_runs_when_script_catches_ctrl_c(sandbox: Sandbox) -> None:
+    run = start(sandbox, CTRL_C, 2)
     run.until("training 3", TIMEOUT)
     run.signal(signal.SIGINT)
     assert run.wait(TIMEOUT) == 130, run.shown
     assert run.shown.count("caught-interrupt") == 2
-    assert (place.folder / "final.pt").exists()
+    assert (sandbox.directory / "final.pt").exists()
     assert "Traceback" not in run.shown
 
 
@@ -145,13 +145,13 @@ for fold in range(3):
         ring.track(model=model, optimizer=optimizer)
         for step in ring.steps(data, micro_batch=10, slots=4, seed=fold):
             train(step)
-        if ring.lead:
+        if ring.is_main_process:
             print("FOLD", fold, flush=True)
 """
 
 
-def test_second_join_fails_the_command_with_a_hint(place: Place) -> None:
-    run = start(place, FOLDS, 2)
+def test_second_join_fails_the_command_with_a_hint(sandbox: Sandbox) -> None:
+    run = start(sandbox, FOLDS, 2)
     assert run.wait(TIMEOUT) == 1, run.shown
     assert re.findall(r"FOLD (\d)", run.shown) == ["0"]
     assert "--job fold$fold" in run.shown
@@ -166,12 +166,12 @@ with reknit.join() as ring:
 """
 
 
-def test_command_fails_when_script_raises_after_its_last_step(place: Place) -> None:
-    run = start(place, FAILS_AFTER_TRAINING, 2)
+def test_command_fails_when_script_raises_after_its_last_step(sandbox: Sandbox) -> None:
+    run = start(sandbox, FAILS_AFTER_TRAINING, 2)
     assert run.wait(TIMEOUT) == 1, run.shown
     assert "ValueError: the final save failed" in "\n".join(run.err[-15:])
-    assert place.json("status", "--job", "t")["state"] == "completed"
-    place.nothing_left()
+    assert sandbox.json("status", "--job", "t")["state"] == "completed"
+    sandbox.assert_no_processes()
 
 
 FAILS_IN_STEP_5 = """
@@ -184,9 +184,9 @@ with reknit.join() as ring:
 """
 
 
-def test_repeated_error_is_printed_once_and_does_not_quarantine_the_node(place: Place) -> None:
-    run = start(place, FAILS_IN_STEP_5, 1)
+def test_repeated_error_is_printed_once_and_does_not_quarantine_the_node(sandbox: Sandbox) -> None:
+    run = start(sandbox, FAILS_IN_STEP_5, 1)
     assert run.wait(TIMEOUT) == 1, run.shown
-    assert [event["step"] for event in events(place, "t", "worker.failed")] == [5] * 4
+    assert [event["step"] for event in events(sandbox, "t", "worker.failed")] == [5] * 4
     assert run.shown.count("Traceback (most recent call last):") == 2  # When it first occurs, and in the summary.
-    assert not events(place, "t", "node.held")
+    assert not events(sandbox, "t", "node.quarantined")

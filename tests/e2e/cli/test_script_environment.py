@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from support.launchers import WITHOUT_TORCH, Place
+from support.launchers import WITHOUT_TORCH, Sandbox
 
 SCRIPT = """
 import json, os, pathlib
@@ -18,10 +18,10 @@ log_level = "warning"
 """
 
 
-def test_script_inherits_no_secret_settings(place: Place) -> None:
-    place.script("reknit.toml", SETTINGS)
-    place.script("dump.py", SCRIPT)
-    place.call("run", "dump.py", env=place.env | WITHOUT_TORCH | {"REKNIT_ALERT_COMMAND": "true hunter2"})
-    environment = json.loads((place.folder / "environment.json").read_text())
+def test_script_inherits_no_secret_settings(sandbox: Sandbox) -> None:
+    sandbox.script("reknit.toml", SETTINGS)
+    sandbox.script("dump.py", SCRIPT)
+    sandbox.call("run", "dump.py", env=sandbox.env | WITHOUT_TORCH | {"REKNIT_ALERT_COMMAND": "true hunter2"})
+    environment = json.loads((sandbox.directory / "environment.json").read_text())
     assert [name for name, value in environment.items() if "hunter2" in value] == []
     assert environment["REKNIT_LOG_LEVEL"] == "warning"

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from support.launchers import WITHOUT_TORCH, Command, Place
+from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.probes import GATED, TIMEOUT, events, poll, wait_for_scripts
 
 pytestmark = pytest.mark.timeout(300)
@@ -17,53 +17,53 @@ pytestmark = pytest.mark.timeout(300)
 SERVICES = {f"reknit-{name}" for name in ("membership", "shards", "checkpoint", "monitor")}
 
 
-def write_hosts(place: Place, text: str) -> None:
+def write_hosts(sandbox: Sandbox, text: str) -> None:
     """Replace the host list atomically, so that the launcher never reads a part of it."""
-    place.script("hosts.new", text).replace(place.folder / "hosts")
+    sandbox.script("hosts.new", text).replace(sandbox.directory / "hosts")
 
 
-def nodes(place: Place) -> dict[str, dict[str, Any]]:
-    return {row["node"]: row for row in place.json("status", "--nodes", "--job", "j")}
+def nodes(sandbox: Sandbox) -> dict[str, dict[str, Any]]:
+    return {row["node"]: row for row in sandbox.json("status", "--nodes", "--job", "j")}
 
 
 @pytest.fixture(scope="module")
-def launchers(module_place: Place) -> dict[str, Command]:
-    place = module_place
-    place.env |= WITHOUT_TORCH
-    place.script("s.py", GATED)
-    write_hosts(place, "a\nb:2\nc:4  # never joins\n")
+def launchers(module_sandbox: Sandbox) -> dict[str, Command]:
+    sandbox = module_sandbox
+    sandbox.env |= WITHOUT_TORCH
+    sandbox.script("s.py", GATED)
+    write_hosts(sandbox, "a\nb:2\nc:4  # never joins\n")
     command = ("run", "--job", "j", "--nnodes", "1:2", "--label", "rack=r1")
-    discover = ("--discover", f"file:{place.folder}/hosts", "--discover-every", "0.2")
-    first = place.start(*command, *discover, "--node", "a", "s.py")
+    discover = ("--discover", f"file:{sandbox.directory}/hosts", "--discover-every", "0.2")
+    first = sandbox.start(*command, *discover, "--node", "a", "s.py")
     wait_for_scripts(first)
-    second = place.start(*command, "--node", "b", "s.py")
+    second = sandbox.start(*command, "--node", "b", "s.py")
     wait_for_scripts(second, 2)  # The list assigns two workers to b.
     return {"a": first, "b": second}
 
 
 @pytest.fixture
-def place(module_place: Place, launchers: dict[str, Command]) -> Place:
-    return module_place
+def sandbox(module_sandbox: Sandbox, launchers: dict[str, Command]) -> Sandbox:
+    return module_sandbox
 
 
-def test_status_shows_listed_hosts_and_node_labels(place: Place) -> None:
-    hosts = {row["host"]: row for row in place.json("status", "--job", "j")["hosts"]}
+def test_status_shows_listed_hosts_and_node_labels(sandbox: Sandbox) -> None:
+    hosts = {row["host"]: row for row in sandbox.json("status", "--job", "j")["hosts"]}
     assert {name: row["nodes"] for name, row in hosts.items()} == {"a": ["a"], "b": ["b"], "c": []}
     assert hosts["c"]["slots"] == 4
-    assert {name: row["labels"]["rack"] for name, row in nodes(place).items()} == {"a": "r1", "b": "r1"}
+    assert {name: row["labels"]["rack"] for name, row in nodes(sandbox).items()} == {"a": "r1", "b": "r1"}
 
 
-def test_status_lists_services_and_follows_a_restart(place: Place) -> None:
+def test_status_lists_services_and_follows_a_restart(sandbox: Sandbox) -> None:
     def healthy_services() -> dict[str, Any] | None:
-        rows = place.json("status", "--services", "--job", "j")
+        rows = sandbox.json("status", "--services", "--job", "j")
         healthy = {row["name"]: row for row in rows if row["health"] == "passing"}
         return healthy if healthy.keys() == SERVICES else None
 
     services = poll(healthy_services, "all services to be healthy")
     assert services["reknit-monitor"]["address"].startswith("http://127.0.0.1:")
-    assert "reknit-monitor" in place.call("status", "--services", "--job", "j").shown
+    assert "reknit-monitor" in sandbox.call("status", "--services", "--job", "j").shown
 
-    follow = place.start("status", "--services", "--follow", "--job", "j", "--json")
+    follow = sandbox.start("status", "--services", "--follow", "--job", "j", "--json")
     killed = int(services["reknit-shards"]["pid"])
 
     def pids(change: str) -> set[int]:
@@ -77,28 +77,28 @@ def test_status_lists_services_and_follows_a_restart(place: Place) -> None:
     assert follow.wait() == 130
 
 
-def test_node_is_not_shown_as_up_while_its_agent_is_frozen(place: Place) -> None:
-    agent = [event["pid"] for event in events(place, "j", "node.joined") if event["node"] == "b"][-1]
+def test_node_is_not_shown_as_up_while_its_agent_is_frozen(sandbox: Sandbox) -> None:
+    agent = [event["pid"] for event in events(sandbox, "j", "node.joined") if event["node"] == "b"][-1]
     os.kill(agent, signal.SIGSTOP)
     try:
-        assert nodes(place)["b"]["state"] in {"silent", "gone"}
+        assert nodes(sandbox)["b"]["state"] in {"unresponsive", "gone"}
     finally:
         os.kill(agent, signal.SIGCONT)
-    poll(lambda: nodes(place)["b"]["state"] == "up", "node b to be up again")
+    poll(lambda: nodes(sandbox)["b"]["state"] == "up", "node b to be up again")
 
 
-def test_node_drains_when_it_is_removed_from_the_host_list(place: Place, launchers: dict[str, Command]) -> None:
-    write_hosts(place, "a:many\n")  # An invalid list is reported and ignored.
+def test_node_drains_when_it_is_removed_from_the_host_list(sandbox: Sandbox, launchers: dict[str, Command]) -> None:
+    write_hosts(sandbox, "a:many\n")  # An invalid list is reported and ignored.
     launchers["a"].until("'many'")
-    write_hosts(place, "a\nc:4\n")
+    write_hosts(sandbox, "a\nc:4\n")
     assert launchers["b"].wait(TIMEOUT) == 0, launchers["b"].shown
-    assert [event["target"] for event in events(place, "j", "job.drain")] == ["b"]
+    assert [event["target"] for event in events(sandbox, "j", "job.drain")] == ["b"]
 
-    follow = place.start("events", "--follow", "--json", "--job", "j")
+    follow = sandbox.start("events", "--follow", "--json", "--job", "j")
     follow.until("job.submitted")
-    place.open("gate")
+    sandbox.open("gate")
     assert launchers["a"].wait(TIMEOUT) == 0, launchers["a"].shown
     assert follow.wait() == 0, "--follow exits when the job has finished"
-    assert {(row["state"], row["gone_at"] > 0) for row in nodes(place).values()} == {("gone", True)}
-    assert len(place.call("status", "--nodes", "--job", "j").out) >= 3  # A header and two nodes.
-    place.nothing_left()
+    assert {(row["state"], row["gone_at"] > 0) for row in nodes(sandbox).values()} == {("gone", True)}
+    assert len(sandbox.call("status", "--nodes", "--job", "j").out) >= 3  # A header and two nodes.
+    sandbox.assert_no_processes()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.launchers import WITHOUT_TORCH, Place
+from support.launchers import WITHOUT_TORCH, Sandbox
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -28,14 +28,14 @@ open(sys.argv[1] + ".idx")
 
 
 def test_run_preserves_undecodable_names_and_tolerates_a_long_tmpdir(tmp_path: Path) -> None:
-    place = Place(tmp_path / UNUSUAL_NAME)
-    tmpdir = place.folder / ("slurm-" + "0" * 110)
+    sandbox = Sandbox(tmp_path / UNUSUAL_NAME)
+    tmpdir = sandbox.directory / ("slurm-" + "0" * 110)
     tmpdir.mkdir(parents=True)
-    script = place.script("tr ai\udcef n.py", SCRIPT)
+    script = sandbox.script("tr ai\udcef n.py", SCRIPT)
     arguments = ["caf\udce9", "ü", "", " $HOME"]
-    env = place.env | WITHOUT_TORCH | ASCII_LOCALE | {"TMPDIR": str(tmpdir)}
+    env = sandbox.env | WITHOUT_TORCH | ASCII_LOCALE | {"TMPDIR": str(tmpdir)}
     try:
-        run = place.call("run", "--job", "j", "--node", "n", str(script), *arguments, env=env, code=1)
+        run = sandbox.call("run", "--job", "j", "--node", "n", str(script), *arguments, env=env, code=1)
         assert "shared [1, 2]" in run.out, run.shown
         assert "args caf\udce9|ü|| $HOME" in run.out
         assert not [*tmpdir.glob("pymp-*"), *tmpdir.glob("reknit-*")]
@@ -43,24 +43,24 @@ def test_run_preserves_undecodable_names_and_tolerates_a_long_tmpdir(tmp_path: P
         assert "FileNotFoundError" in summary
         assert "caf\\udce9.idx" in summary
         assert "site-packages" not in run.shown  # Only the script's own traceback is printed.
-        place.nothing_left()
+        sandbox.assert_no_processes()
 
-        submitted, *later = (row["event"] for row in place.json("events", "--job", "j"))
+        submitted, *later = (row["event"] for row in sandbox.json("events", "--job", "j"))
         assert (submitted["args"], submitted["script"]) == (arguments, str(script))
         errors = [e["error"] for e in later if e["kind"] in {"worker.failed", "worker.exited"} and e["error"]]
         assert errors
         assert all("FileNotFoundError" in error for error in errors)
     finally:
-        place.clean()
+        sandbox.clean()
 
 
-def test_run_works_with_closed_streams_minimal_environment_and_very_many_arguments(place: Place) -> None:
+def test_run_works_with_closed_streams_minimal_environment_and_very_many_arguments(sandbox: Sandbox) -> None:
     """The arguments are larger than the kernel's limit for one environment variable."""
     source = "import pathlib, sys\nprint('x' * 100)\npathlib.Path('arguments').write_text(' '.join(sys.argv[1:]))\n"
     numbers = [str(number) for number in range(100_000, 130_000)]
-    command = [Path(sys.executable).parent / "reknit", "run", "--job", "j", place.script("s.py", source), *numbers]
-    env = WITHOUT_TORCH | {"PATH": "/usr/bin:/bin", "HOME": str(place.folder)}
+    command = [Path(sys.executable).parent / "reknit", "run", "--job", "j", sandbox.script("s.py", source), *numbers]
+    env = WITHOUT_TORCH | {"PATH": "/usr/bin:/bin", "HOME": str(sandbox.directory)}
     shell = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"]
-    assert subprocess.run([*shell, *command], env=env, cwd=place.folder, check=False, timeout=120).returncode == 0
-    assert (place.folder / "arguments").read_text().split() == numbers
-    assert (place.folder / ".local/state/reknit/jobs/j/endpoint.json").exists()
+    assert subprocess.run([*shell, *command], env=env, cwd=sandbox.directory, check=False, timeout=120).returncode == 0
+    assert (sandbox.directory / "arguments").read_text().split() == numbers
+    assert (sandbox.directory / ".local/state/reknit/jobs/j/endpoint.json").exists()

@@ -12,44 +12,44 @@ import pytest
 from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.launcher.embedded_broker import Broker
 from support.agents import until
-from support.launchers import WITHOUT_TORCH, Place
+from support.launchers import WITHOUT_TORCH, Sandbox
 from support.runs.probes import GATED, TIMEOUT, events, poll, wait_for_scripts
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(scope="module")
-def up(module_place: Place) -> Place:
-    """A place with a control plane, on which the job ``one`` has completed."""
-    module_place.env |= WITHOUT_TORCH
-    module_place.script("empty.py", "")
-    module_place.script("gated.py", GATED)
-    module_place.call("up", "--standby")
-    module_place.call("run", "--job", "one", "empty.py")
-    return module_place
+def up(module_sandbox: Sandbox) -> Sandbox:
+    """A sandbox with a control plane, on which the job ``one`` has completed."""
+    module_sandbox.env |= WITHOUT_TORCH
+    module_sandbox.script("empty.py", "")
+    module_sandbox.script("gated.py", GATED)
+    module_sandbox.call("up", "--standby")
+    module_sandbox.call("run", "--job", "one", "empty.py")
+    return module_sandbox
 
 
-def credentials(place: Place) -> tuple[str, str]:
+def credentials(sandbox: Sandbox) -> tuple[str, str]:
     """Return the broker's URL with its credentials, and the password."""
-    endpoint = json.loads((place.home / "up/endpoint.json").read_text())
+    endpoint = json.loads((sandbox.home / "up/endpoint.json").read_text())
     return endpoint["url"].replace("//", f"//{endpoint['user']}:{endpoint['password']}@"), endpoint["password"]
 
 
-def test_runs_and_a_second_up_use_the_running_control_plane(up: Place) -> None:
+def test_runs_and_a_second_up_use_the_running_control_plane(up: Sandbox) -> None:
     up.call("up")
     assert len(up.pids("nats-server")) == 1
     assert len(up.pids("reknit.services.membership")) == 2
     assert not (up.home / "jobs/one/broker").exists()
 
 
-def test_unnamed_jobs_are_independent(up: Place) -> None:
+def test_unnamed_jobs_are_independent(up: Sandbox) -> None:
     runs = [up.start("run", "--node", node, "--nnodes", "1:2", "--last-call", "1", "empty.py") for node in "ab"]
     assert [run.wait(TIMEOUT) for run in runs] == [0, 0], "\n\n".join(run.shown for run in runs)
     jobs = [directory.name for directory in (up.home / "jobs").glob("empty-*")]
     assert sorted([event["node"] for event in events(up, job, "node.joined")] for job in jobs) == [["a"], ["b"]]
 
 
-def test_checkpoints_are_located_through_the_broker_from_another_machine(up: Place) -> None:
+def test_checkpoints_are_located_through_the_broker_from_another_machine(up: Sandbox) -> None:
     index = StoredFile(number=-1, file="index-w.msgpack", bytes=0, hash="")
     chunk = StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=0, hash="")
     manifest = Manifest(checkpoint="r-1", number=1, job="one", run="r", step=7, index=index, chunks=(chunk,))
@@ -63,14 +63,14 @@ def test_checkpoints_are_located_through_the_broker_from_another_machine(up: Pla
     assert "'unknown'" in up.call("debug", "trace", "--job", "unknown", *broker, env=elsewhere, code=2).shown
 
 
-def test_wrong_password_is_rejected_and_not_printed(up: Place) -> None:
+def test_wrong_password_is_rejected_and_not_printed(up: Sandbox) -> None:
     url, password = credentials(up)
     run = up.call("run", "--nats", url.replace(password, "hunter2"), "empty.py", code=77)
     assert url.rpartition("@")[2] in run.shown
     assert "hunter2" not in run.shown
 
 
-def test_agent_is_not_restarted_when_the_broker_rejects_its_credentials(up: Place, tmp_path: Path) -> None:
+def test_agent_is_not_restarted_when_the_broker_rejects_its_credentials(up: Sandbox, tmp_path: Path) -> None:
     url, password = credentials(up)
     (tmp_path / "sitecustomize.py").write_text(
         "import os\nif 'REKNIT_AGENT' in os.environ:\n"
@@ -83,7 +83,7 @@ def test_agent_is_not_restarted_when_the_broker_rejects_its_credentials(up: Plac
     assert "--nats" in run.shown
 
 
-def test_running_job_rejects_a_wrong_secret_and_replaces_a_frozen_service(up: Place) -> None:
+def test_running_job_rejects_a_wrong_secret_and_replaces_a_frozen_service(up: Sandbox) -> None:
     command = ("run", "--nats", credentials(up)[0], "--job", "j", "--nnodes", "1:2", "--last-call", "1")
     run = up.start(*command, "--secret-file", str(up.script("right", "one secret\n")), "gated.py")
     wait_for_scripts(run)
@@ -98,32 +98,33 @@ def test_running_job_rejects_a_wrong_secret_and_replaces_a_frozen_service(up: Pl
     assert run.wait(TIMEOUT) == 0, run.shown
 
 
-def test_node_gives_up_when_the_broker_dies_before_its_agent_joins(place: Place) -> None:
+def test_node_gives_up_when_the_broker_dies_before_its_agent_joins(sandbox: Sandbox) -> None:
     # The agent must not connect before the broker is dead, so it waits for the gate when it starts.
-    place.script(
+    sandbox.script(
         "sitecustomize.py",
-        f"import os, time\nwhile 'REKNIT_AGENT' in os.environ and not os.path.exists({str(place.folder / 'gate')!r}):\n"
+        "import os, time\n"
+        f"while 'REKNIT_AGENT' in os.environ and not os.path.exists({str(sandbox.directory / 'gate')!r}):\n"
         "    time.sleep(0.05)\n",
     )
-    path = os.pathsep.join(filter(None, [str(place.folder), place.env.get("PYTHONPATH")]))
-    place.env |= WITHOUT_TORCH | {"PYTHONPATH": path}
-    broker = Broker(place.folder / "store")
+    path = os.pathsep.join(filter(None, [str(sandbox.directory), sandbox.env.get("PYTHONPATH")]))
+    sandbox.env |= WITHOUT_TORCH | {"PYTHONPATH": path}
+    broker = Broker(sandbox.directory / "store")
     endpoint = broker.start()
     try:
         url = endpoint.url.replace("//", f"//{endpoint.user}:{endpoint.password}@")
-        run = place.start("run", "--job", "t", "--nats", url, str(place.script("empty.py", "")))
-        until(lambda: place.pids("reknit.worker.agent"), "the agent", TIMEOUT, every=0.1)
+        run = sandbox.start("run", "--job", "t", "--nats", url, str(sandbox.script("empty.py", "")))
+        until(lambda: sandbox.pids("reknit.worker.agent"), "the agent", TIMEOUT, every=0.1)
     finally:
         broker.kill()
-    place.open("gate")
+    sandbox.open("gate")
     assert run.wait(TIMEOUT) == 75, run.shown
-    place.nothing_left()
+    sandbox.assert_no_processes()
 
 
-def test_down_stops_everything_and_keeps_the_event_log(up: Place) -> None:
+def test_down_stops_everything_and_keeps_the_event_log(up: Sandbox) -> None:
     up.call("down")
-    up.nothing_left()
+    up.assert_no_processes()
     assert not (up.home / "up/up.json").exists()
     up.call("down")
     assert up.json("status", "--job", "one")["state"] == "completed"
-    up.nothing_left()
+    up.assert_no_processes()

@@ -11,27 +11,27 @@ from pathlib import Path
 import pytest
 import torch
 
-from support.launchers import Place
+from support.launchers import Sandbox
 
 pytestmark = pytest.mark.timeout(600)
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
-def run_python(place: Place, script: str, *args: str) -> str:
+def run_python(sandbox: Sandbox, script: str, *args: str) -> str:
     """Run an example without a launcher, and return its standard output."""
     command = [sys.executable, str(EXAMPLES / script), *args]
-    env = place.env | {"OMP_NUM_THREADS": "1"}
-    result = subprocess.run(command, env=env, cwd=place.folder, capture_output=True, text=True, check=False)
+    env = sandbox.env | {"OMP_NUM_THREADS": "1"}
+    result = subprocess.run(command, env=env, cwd=sandbox.directory, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
 
-def test_ring_demo_passes_its_checks_and_cleans_up(place: Place, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_ring_demo_passes_its_checks_and_cleans_up(sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory) -> None:
     """The checks include the accuracy of digits.py, and that its weights equal those of a run with one worker."""
     tmpdir = tmp_path_factory.mktemp("tmp")
-    place.env["TMPDIR"] = str(tmpdir)
-    report = json.loads(run_python(place, "demo.py", "--json", "--kill", "0"))
+    sandbox.env["TMPDIR"] = str(tmpdir)
+    report = json.loads(run_python(sandbox, "demo.py", "--json", "--kill", "0"))
     assert report["checks"]
     assert all(report["checks"].values())
     assert report["committed"]["after"] < report["replacement"]["active_after"]
@@ -40,23 +40,23 @@ def test_ring_demo_passes_its_checks_and_cleans_up(place: Place, tmp_path_factor
     assert [path for path in tmpdir.iterdir() if not path.name.startswith("torchinductor_")] == []
 
 
-def test_restart_demo_matches_torchrun(place: Place) -> None:
+def test_restart_demo_matches_torchrun(sandbox: Sandbox) -> None:
     """The demo runs level2_state.py, and exits with 1 unless the weights are bitwise identical."""
-    assert "SIGKILL" in run_python(place, "demo_restart.py")
+    assert "SIGKILL" in run_python(sandbox, "demo_restart.py")
 
 
 @pytest.mark.parametrize("script", ["level1_unchanged.py", "level3_ring.py"])
-def test_example_reduces_its_loss(place: Place, script: str) -> None:
-    run = place.call("run", "--nproc-per-node", "2", str(EXAMPLES / script), within=500.0)
+def test_example_reduces_its_loss(sandbox: Sandbox, script: str) -> None:
+    run = sandbox.call("run", "--nproc-per-node", "2", str(EXAMPLES / script), within=500.0)
     assert float(re.findall(r"loss (\d+\.\d+)", "\n".join(run.out))[-1]) < 1.0
 
 
-def test_embed_gives_the_same_vectors_with_one_and_two_workers(place: Place) -> None:
-    result = place.folder / "vectors.pt"
-    run_python(place, "embed.py")
+def test_embed_gives_the_same_vectors_with_one_and_two_workers(sandbox: Sandbox) -> None:
+    result = sandbox.directory / "vectors.pt"
+    run_python(sandbox, "embed.py")
     expected = torch.load(result)
     result.unlink()
-    place.call("run", "--nproc-per-node", "2", str(EXAMPLES / "embed.py"), within=240.0)
+    sandbox.call("run", "--nproc-per-node", "2", str(EXAMPLES / "embed.py"), within=240.0)
     actual = torch.load(result)
     assert actual["files"] == expected["files"]
     assert torch.equal(actual["vectors"], expected["vectors"])

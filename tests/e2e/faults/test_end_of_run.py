@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.launchers import Place
+from support.launchers import Sandbox
 
 SCRIPT = """
 import time
@@ -29,10 +29,10 @@ if late_after_loop:
 
 
 @pytest.mark.timeout(300)
-def test_run_completes_without_failures_when_workers_finish_late(place: Place) -> None:
-    place.script("train.py", SCRIPT)
-    place.call("run", "--ring", "--job=t", "--node=n", "--nproc-per-node=4", "train.py", within=200)
-    assert not {row["event"]["kind"] for row in place.json("events")} & {"ring.broken", "worker.failed"}
-    ledger = place.json("ledger", "verify")
+def test_run_completes_without_failures_when_workers_finish_late(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", SCRIPT)
+    sandbox.call("run", "--ring", "--job=t", "--node=n", "--nproc-per-node=4", "train.py", within=200)
+    assert not {row["event"]["kind"] for row in sandbox.json("events")} & {"ring.broken", "worker.failed"}
+    ledger = sandbox.json("ledger", "verify")
     assert (ledger["ok"], ledger["outcome"], ledger["steps"]) == (True, "completed", 20)
-    place.nothing_left()
+    sandbox.assert_no_processes()

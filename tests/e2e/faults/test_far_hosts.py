@@ -1,6 +1,6 @@
 """A job on a wide-area network, with latency, packet loss, low bandwidth, clock skew, and a broker on each host.
 
-For docs/far-apart.md, run `REKNIT_TIMES=times.jsonl pytest -m slow tests/e2e/faults/test_far_hosts.py`.
+For docs/how-to/wide-area.md, run `REKNIT_TIMES=times.jsonl pytest -m slow tests/e2e/faults/test_far_hosts.py`.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ import pytest
 from reknit.launcher.embedded_broker import binary
 from support.agents import until
 from support.clusters import CONFIG
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.runs.hosts import Host, Hosts
 from support.runs.multi_host_job import network
-from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
 from support.runs.wall_clock import WallClock
 
@@ -45,11 +45,11 @@ def hosts() -> Iterator[Hosts]:
         yield hosts
 
 
-def broker(place: Place, hosts: Hosts, host: Host) -> Command:
+def broker(sandbox: Sandbox, hosts: Hosts, host: Host) -> Command:
     variables = {f"ROUTE_{i}": f"nats-route://route:p3@{h.address}:6222" for i, h in enumerate(hosts.hosts.values(), 1)}
     variables |= {"NAME": host.name, "STORE": f"nats-{host.name}", "PASSWORD": "p1", "SYSTEM_PASSWORD": "p2"}
-    env = place.env | {f"REKNIT_NATS_{name}": value for name, value in (variables | {"ROUTE_PASSWORD": "p3"}).items()}
-    return Command(place, [*host.wrap, str(binary()), "-c", str(CONFIG)], env, subprocess.DEVNULL)
+    env = sandbox.env | {f"REKNIT_NATS_{name}": value for name, value in (variables | {"ROUTE_PASSWORD": "p3"}).items()}
+    return Command(sandbox, [*host.wrap, str(binary()), "-c", str(CONFIG)], env, subprocess.DEVNULL)
 
 
 def leader(hosts: Hosts) -> str:
@@ -62,13 +62,13 @@ def leader(hosts: Hosts) -> str:
     return ""
 
 
-def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(place: Place, hosts: Hosts) -> None:
+def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(sandbox: Sandbox, hosts: Hosts) -> None:
     for name, link in LINKS.items():
         hosts.at(hosts.add(name), "sysctl", "-w", "net.ipv4.tcp_congestion_control=reno")
-        words = [*hosts.wrap, LONG_PATH, name, place.folder / name, *link]
-        Command(place, list(map(str, words)), place.env, subprocess.DEVNULL)
-        until((place.folder / name / "ready").exists, "the link")
-    brokers = {name: broker(place, hosts, host) for name, host in hosts.hosts.items()}
+        words = [*hosts.wrap, LONG_PATH, name, sandbox.directory / name, *link]
+        Command(sandbox, list(map(str, words)), sandbox.env, subprocess.DEVNULL)
+        until((sandbox.directory / name / "ready").exists, "the link")
+    brokers = {name: broker(sandbox, hosts, host) for name, host in hosts.hosts.items()}
     until(
         lambda: all("new metadata leader" in b.shown or "Self is new" in b.shown for b in brokers.values()),
         "a cluster",
@@ -77,20 +77,20 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(place: P
     log = ("--job=t", "--nats=nats://reknit:p1@" + ",".join(host.address for host in hosts.hosts.values()))
 
     def submitted(host: Host) -> bool:
-        return place.call("status", *log, wrap=host.wrap, code=None).process.returncode == 0
+        return sandbox.call("status", *log, wrap=host.wrap, code=None).process.returncode == 0
 
-    place.script("secret", "s").chmod(0o600)
-    place.script("train.py", SCRIPT.replace("time.time()", "time.time() - float(os.environ['AHEAD'])"))
-    (place.folder / "steps").mkdir()
+    sandbox.script("secret", "s").chmod(0o600)
+    sandbox.script("train.py", SCRIPT.replace("time.time()", "time.time() - float(os.environ['AHEAD'])"))
+    (sandbox.directory / "steps").mkdir()
     for name, host in hosts.hosts.items():
-        clock = WallClock(place.folder / f"clock-{name}")
+        clock = WallClock(sandbox.directory / f"clock-{name}")
         clock.ahead(AHEAD[name])
-        env = place.env | clock.env | {"REKNIT_HOME": str(place.home / name), "AHEAD": str(AHEAD[name])}
+        env = sandbox.env | clock.env | {"REKNIT_HOME": str(sandbox.home / name), "AHEAD": str(AHEAD[name])}
         env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p2"
         flags = (f"--node={name}", "--nnodes=2:3", "--last-call=120", "--secret-file=secret")
-        place.start("run", *log, *flags, "train.py", "steps", "0.02", "100000", "-1", env=env, wrap=host.wrap)
+        sandbox.start("run", *log, *flags, "train.py", "steps", "0.02", "100000", "-1", env=env, wrap=host.wrap)
         until(lambda: submitted(hosts.hosts["a"]), "the job is submitted", 120)
-    notes, near = Notes(place.folder / "steps"), hosts.hosts["a"].wrap
+    notes, near = StepLog(sandbox.directory / "steps"), hosts.hosts["a"].wrap
 
     def step_durations(steps: int) -> list[float]:
         """Wait for more steps and return their durations on a-0, which is never killed."""
@@ -106,7 +106,7 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(place: P
         return json.loads(hosts.switch("ip", "-j", "-s", "link", "show", "ac"))[0]["stats64"]["tx"]["bytes"]
 
     try:
-        together(notes, 3)
+        wait_until_training_together(notes, 3)
         assert "bbr" in hosts.at(hosts.hosts["c"], "ss", "-ti")
         before, took = sent(), step_durations(15)
         record("far, a step", statistics.median(took), longest=max(took), bytes_from_c=(sent() - before) // len(took))
@@ -118,14 +118,14 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(place: P
             if worker:
                 os.kill(max((s.time, s.pid) for s in notes.read() if s.worker == worker)[1], signal.SIGKILL)
             record(f"far, killed: {which} {worker}, longest step", max(step_durations(25)))
-            together(notes, 3)
+            wait_until_training_together(notes, 3)
             if which:
-                brokers[name] = broker(place, hosts, hosts.hosts[name])
+                brokers[name] = broker(sandbox, hosts, hosts.hosts[name])
                 brokers[name].until("Server is ready")
-        worlds = json.loads("".join(place.call("status", "--membership", "--history", "--json", *log, wrap=near).out))
+        worlds = json.loads("".join(sandbox.call("status", "--membership", "--history", "--json", *log, wrap=near).out))
         assert [worker for world in worlds for worker in world["removed"]] == ["b-0", "b-0"]
-        place.call("stop", *log, wrap=near)
-        place.call("ledger", "verify", *log, wrap=near)
+        sandbox.call("stop", *log, wrap=near)
+        sandbox.call("ledger", "verify", *log, wrap=near)
     finally:
-        print(*(command.shown[-3000:] for command in place.commands[:3]), sep="\n---\n")
-    all_calm(notes, place.folder)
+        print(*(command.shown[-3000:] for command in sandbox.commands[:3]), sep="\n---\n")
+    assert_matches_baseline(notes, sandbox.directory)

@@ -13,9 +13,9 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
 from support.agents import until
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.runs.multi_host_job import TIMEOUT, send_signal
-from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 
 SUBJECTS = ("reknit.t.heartbeat.n-0", "live.reknit.t.world.changed")
 MESSAGES_PER_SUBJECT = 50_000
@@ -32,21 +32,21 @@ async def flood(endpoint: Endpoint) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_no_event_is_lost_when_the_broker_is_flooded(place: Place) -> None:
-    notes = Notes(place.folder)
-    place.script("train.py", SCRIPT)
+def test_no_event_is_lost_when_the_broker_is_flooded(sandbox: Sandbox) -> None:
+    notes = StepLog(sandbox.directory)
+    sandbox.script("train.py", SCRIPT)
     flags = ("--ring", "--job=t", "--node=n", "--nproc-per-node=3")
-    run = place.start("run", *flags, "train.py", ".", "0.1", "100000", "-1")
-    together(notes, 3)
+    run = sandbox.start("run", *flags, "train.py", ".", "0.1", "100000", "-1")
+    wait_until_training_together(notes, 3)
     pids = {step.worker: step.pid for step in notes.read()}
 
     def events(kind: str) -> list[dict[str, Any]]:
-        return [row["event"] for row in place.json("events") if row["event"]["kind"] == kind]
+        return [row["event"] for row in sandbox.json("events") if row["event"]["kind"] == kind]
 
-    monitor = place.pids("reknit.services.monitor")
+    monitor = sandbox.pids("reknit.services.monitor")
     send_signal(signal.SIGSTOP, *monitor)
     with ThreadPoolExecutor() as executor:
-        flooding = executor.submit(asyncio.run, flood(Home(place.home).job("t").endpoint()))
+        flooding = executor.submit(asyncio.run, flood(Home(sandbox.home).job("t").endpoint()))
         send_signal(signal.SIGKILL, pids["n-1"])
         until(lambda: any(s.slots and s.pid not in pids.values() for s in notes.read()), "a replacement", TIMEOUT, 0.1)
         flooding.result()
@@ -56,11 +56,11 @@ def test_no_event_is_lost_when_the_broker_is_flooded(place: Place) -> None:
     # A monitor that is still catching up raises no alert for a failure that is over, so the test repeats the failure.
     def monitor_reports_a_failure() -> bool:
         send_signal(signal.SIGKILL, max((s.time, s.pid) for s in notes.read() if s.worker == "n-0")[1])
-        together(notes, 3)
+        wait_until_training_together(notes, 3)
         return any((alert["alert"], alert["subject"]) == ("worker-lost", "n-0") for alert in events("monitor.alert"))
 
     assert any(monitor_reports_a_failure() for _ in range(3))
-    place.call("stop", "--job=t")
+    sandbox.call("stop", "--job=t")
     run.wait(TIMEOUT)
-    assert place.json("ledger", "verify")["ok"]
-    all_calm(notes, place.folder)
+    assert sandbox.json("ledger", "verify")["ok"]
+    assert_matches_baseline(notes, sandbox.directory)

@@ -137,7 +137,7 @@ def test_partition_stops_one_half_when_both_reach_the_broker(job: MultiHostJob) 
         assert evicted in halves
         record("partition of the ring only", job.wait_for_recovery(since, job.workers - evicted))
         world = next(world for world in job.events("world.changed", since) if world["removed"])
-        assert set(world["apart"]) == evicted
+        assert set(world["partitioned"]) == evicted
         for worker in evicted:
             job.wait_for_event(
                 "monitor.alert", since, alert="worker-lost", severity="warning", subject=worker, state="raised"

@@ -13,9 +13,9 @@ import pytest
 
 from support.agents import until
 from support.clusters import Cluster
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.runs.multi_host_job import TIMEOUT, send_signal
-from support.runs.step_notes import SCRIPT, Notes, Step, all_calm, together
+from support.runs.step_notes import SCRIPT, Step, StepLog, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
 
 pytestmark = pytest.mark.timeout(600)
@@ -25,9 +25,9 @@ pytestmark = pytest.mark.timeout(600)
 class ClusterJob:
     """A job whose nodes `a` and `b` have one worker each."""
 
-    place: Place
+    sandbox: Sandbox
     cluster: Cluster
-    notes: Notes
+    notes: StepLog
     launchers: dict[str, Command]
 
     def latest_step(self, worker: str) -> Step:
@@ -35,16 +35,16 @@ class ClusterJob:
 
     def fail(self, *pids: int, leader: bool, workers_afterwards: int) -> None:
         """Kill a broker and the given processes, wait until training continues, and restart the broker."""
-        asyncio.run(self.cluster.whole())
+        asyncio.run(self.cluster.wait_until_replicated())
         broker = (asyncio.run(self.cluster.leader()) + (0 if leader else 1)) % 3
         self.cluster.kill(broker)
         try:
             send_signal(signal.SIGKILL, *pids)
-            together(self.notes, workers_afterwards, TIMEOUT)
+            wait_until_training_together(self.notes, workers_afterwards, TIMEOUT)
             until(lambda: asyncio.run(self.cluster.leader()) != broker, "a live leader", TIMEOUT, 0.5)
             step = self.latest_step("a-0").step
             until(
-                lambda: self.place.json("status", "--job=t")["progress"]["committed"] > step,
+                lambda: self.sandbox.json("status", "--job=t")["progress"]["committed"] > step,
                 "new steps in the event log",
                 TIMEOUT,
                 1.0,
@@ -55,10 +55,10 @@ class ClusterJob:
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterJob]:
-    place = Place(tmp_path_factory.mktemp("job"))
-    place.env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p-two"
-    place.script("train.py", SCRIPT)
-    notes = Notes(place.folder)
+    sandbox = Sandbox(tmp_path_factory.mktemp("job"))
+    sandbox.env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p-two"
+    sandbox.script("train.py", SCRIPT)
+    notes = StepLog(sandbox.directory)
     with Cluster(tmp_path_factory.mktemp("brokers")) as cluster:
         asyncio.run(cluster.formed())
         nats = f"--nats=nats://reknit:p-one@{cluster.endpoint.url.replace('nats://', '')}"
@@ -66,11 +66,11 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterJob]:
         launchers = {}
         try:
             for node in "ab":  # The first launcher also runs the services.
-                launchers[node] = place.start("run", *flags, f"--node={node}", "train.py", ".", "0.05", "99999", "-1")
-                together(notes, len(launchers), TIMEOUT)
-            yield ClusterJob(place, cluster, notes, launchers)
+                launchers[node] = sandbox.start("run", *flags, f"--node={node}", "train.py", ".", "0.05", "99999", "-1")
+                wait_until_training_together(notes, len(launchers), TIMEOUT)
+            yield ClusterJob(sandbox, cluster, notes, launchers)
         finally:
-            place.clean()
+            sandbox.clean()
 
 
 def test_membership_is_unchanged_when_the_leader_dies(job: ClusterJob) -> None:
@@ -87,7 +87,7 @@ def test_worker_is_replaced_when_it_dies_with_a_follower(job: ClusterJob) -> Non
 
 
 def test_job_resumes_when_all_workers_die_with_the_leader(job: ClusterJob) -> None:
-    until(lambda: job.place.json("checkpoints", "ls", "--job=t"), "a checkpoint", TIMEOUT, 1.0)
+    until(lambda: job.sandbox.json("checkpoints", "ls", "--job=t"), "a checkpoint", TIMEOUT, 1.0)
     pids = {job.latest_step(worker).pid for worker in ("a-0", "b-0")}
     job.fail(*pids, leader=True, workers_afterwards=2)
     assert not pids & {job.latest_step(worker).pid for worker in ("a-0", "b-0")}
@@ -96,7 +96,7 @@ def test_job_resumes_when_all_workers_die_with_the_leader(job: ClusterJob) -> No
 def test_training_continues_when_a_node_dies_with_the_leader(job: ClusterJob) -> None:
     """The surviving node needs a membership change, which has to wait for the election."""
     launcher = psutil.Process(job.launchers["b"].pid)
-    asyncio.run(job.cluster.whole())
+    asyncio.run(job.cluster.wait_until_replicated())
     before, killed_at = job.latest_step("a-0"), time.time()
     job.fail(
         launcher.pid, *(child.pid for child in launcher.children(recursive=True)), leader=True, workers_afterwards=1
@@ -107,10 +107,10 @@ def test_training_continues_when_a_node_dies_with_the_leader(job: ClusterJob) ->
 
 
 def test_no_step_or_generation_is_lost_or_duplicated(job: ClusterJob) -> None:
-    asyncio.run(job.cluster.whole())
-    generations = [world["generation"] for world in job.place.json("status", "--membership", "--history", "--job=t")]
+    asyncio.run(job.cluster.wait_until_replicated())
+    generations = [world["generation"] for world in job.sandbox.json("status", "--membership", "--history", "--job=t")]
     assert generations == list(range(1, len(generations) + 1))
-    assert job.place.json("ledger", "verify", "--job=t")["ok"]
-    job.place.call("stop", "--job=t", within=TIMEOUT)
+    assert job.sandbox.json("ledger", "verify", "--job=t")["ok"]
+    job.sandbox.call("stop", "--job=t", within=TIMEOUT)
     job.launchers["a"].wait(TIMEOUT)
-    all_calm(job.notes, job.place.folder)
+    assert_matches_baseline(job.notes, job.sandbox.directory)

@@ -15,8 +15,8 @@ from reknit.events import JobSubmitted
 from reknit.services.monitor.providers import kubernetes as provider
 from reknit.services.monitor.providers.provider import Wanted
 from support.agents import until
-from support.launchers import Place
-from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.launchers import Sandbox
+from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 from support.servers.kubernetes import SPACE, Kubernetes, cluster, is_ready
 
 pytestmark = pytest.mark.timeout(600)
@@ -26,10 +26,10 @@ JOBS = "/apis/batch/v1/namespaces/reknit/jobs"
 
 
 @pytest.fixture
-def kube(place: Place) -> Iterator[Kubernetes]:
-    place.script("train.py", SCRIPT)
-    (place.folder / "steps").mkdir()
-    with cluster(place) as made:
+def kube(sandbox: Sandbox) -> Iterator[Kubernetes]:
+    sandbox.script("train.py", SCRIPT)
+    (sandbox.directory / "steps").mkdir()
+    with cluster(sandbox) as made:
         made.kubectl("create", "namespace", "reknit")
         passwords = ("--from-literal=password=p1", "--from-literal=system-password=p2")
         made.kubectl("create", "secret", "generic", "reknit-nats", *passwords)
@@ -37,33 +37,33 @@ def kube(place: Place) -> Iterator[Kubernetes]:
         yield made
 
 
-def apply(kube: Kubernetes, epochs: int, job: dict[str, Any] | None = None) -> Notes:
+def apply(kube: Kubernetes, epochs: int, job: dict[str, Any] | None = None) -> StepLog:
     """Apply the manifests as `kubectl apply -k infra` does, but with a script that logs its steps."""
     documents = list(yaml.safe_load_all(kube.kubectl("kustomize", INFRA)))
     job = job or next(d for d in documents if d["kind"] == "Job")
     args = job["spec"]["template"]["spec"]["containers"][0]["args"]
     args[-2:] = ["--last-call=120", "train.py", "steps", "0.1", str(epochs), "-1"]
     kube.kubectl("apply", "-f-", given=yaml.safe_dump_all([*(d for d in documents if d["kind"] != "Job"), job]))
-    return Notes(kube.folder / "steps")
+    return StepLog(kube.directory / "steps")
 
 
-def assert_completes(kube: Kubernetes, notes: Notes) -> None:
-    (kube.folder / "steps" / "go").touch()
+def assert_completes(kube: Kubernetes, notes: StepLog) -> None:
+    (kube.directory / "steps" / "go").touch()
     kube.kubectl("wait", "--for=condition=Complete", "job", "--all", "--timeout=240s")
-    all_calm(notes, kube.folder)
+    assert_matches_baseline(notes, kube.directory)
 
 
-def test_pods_are_scaled_evicted_within_their_budget_and_replaced(kube: Kubernetes, place: Place) -> None:
+def test_pods_are_scaled_evicted_within_their_budget_and_replaced(kube: Kubernetes, sandbox: Sandbox) -> None:
     notes = apply(kube, 100)
-    together(notes, 4)
+    wait_until_training_together(notes, 4)
     kube.kubectl("apply", "-f", INFRA / "kubernetes" / "scaling.yaml")
-    shutil.copy(kube.folder / "certs" / "apiserver.crt", kube.folder / "ca.crt")
-    (kube.folder / "namespace").write_text("reknit")
+    shutil.copy(kube.directory / "certs" / "apiserver.crt", kube.directory / "ca.crt")
+    (kube.directory / "namespace").write_text("reknit")
 
     def scale(what: str, nodes: int, account: str = "monitor") -> None:
-        (kube.folder / "token").write_text(kube.kubectl("create", "token", account))
+        (kube.directory / "token").write_text(kube.kubectl("create", "token", account))
         wanted = Wanted("digits", nodes, (), JobSubmitted(run="r", script="s"))
-        asyncio.run(provider.Kubernetes(f"{what}@{kube.server}", kube.folder).provide(wanted))
+        asyncio.run(provider.Kubernetes(f"{what}@{kube.server}", kube.directory).provide(wanted))
 
     def evict(pod: dict[str, Any]) -> int:
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod["metadata"]["name"]}}
@@ -73,23 +73,23 @@ def test_pods_are_scaled_evicted_within_their_budget_and_replaced(kube: Kubernet
         scale("job/{job}", 3, "default")
     scale("statefulset/nats", 1)
     scale("job/{job}", 3)
-    together(notes, 3)
+    wait_until_training_together(notes, 3)
     kube.kubectl("wait", "--for=jsonpath={.status.currentHealthy}=3", "pdb/digits", "--timeout=120s")
     first, second, _ = filter(is_ready, kube.pods("app=digits"))
     assert (evict(first), evict(second)) == (201, 429)
-    together(notes, 2)
-    together(notes, 3)
+    wait_until_training_together(notes, 2)
+    wait_until_training_together(notes, 3)
     assert not kube.api.get(f"{JOBS}/digits").json()["status"].get("failed"), "an eviction must not count as a failure"
     log = ("--job=digits", f"--nats=nats://reknit:p1@127.0.0.1:{kube.nats}")
-    history = place.json("status", "--membership", "--history", *log)
+    history = sandbox.json("status", "--membership", "--history", *log)
     assert [(world["planned"], len(world["members"])) for world in history[-3:]] == [(True, 3), (True, 2), (True, 3)]
     kube.kubectl("scale", "statefulset/nats", "--replicas=0")
     until(lambda: not kube.pods("app=nats"), "no broker")
-    together(notes, 3)
+    wait_until_training_together(notes, 3)
     assert all(kube.answers(f"http://{second['status']['podIP']}:8081/{path}") for path in ("livez", "readyz"))
     scale("statefulset/nats", 1)
     assert_completes(kube, notes)
-    assert place.json("ledger", "verify", *log)["ok"]
+    assert sandbox.json("ledger", "verify", *log)["ok"]
 
 
 def test_kubeflow_training_runtime_trains(kube: Kubernetes) -> None:
@@ -108,5 +108,5 @@ def test_kubeflow_training_runtime_trains(kube: Kubernetes) -> None:
     container["env"] += [{"name": "PET_NODE_RANK", "valueFrom": index}]
     container["args"] = trainer["args"]
     notes = apply(kube, 10, {"apiVersion": "batch/v1", "kind": "Job", "metadata": train_job["metadata"], "spec": spec})
-    assert together(notes, 4) == {"node-0-0", "node-0-1", "node-1-0", "node-1-1"}
+    assert wait_until_training_together(notes, 4) == {"node-0-0", "node-0-1", "node-1-0", "node-1-1"}
     assert_completes(kube, notes)

@@ -18,7 +18,7 @@ import pytest
 import yaml
 
 from support.agents import until
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.runs.tiny import TINY
 
 INFRA = Path(__file__).parents[3] / "infra"
@@ -75,12 +75,12 @@ def query(http: httpx.Client, expression: str) -> list[dict[str, Any]]:
     return reply["data"]["result"]
 
 
-def test_prometheus_scrapes_a_run(place: Place) -> None:
+def test_prometheus_scrapes_a_run(sandbox: Sandbox) -> None:
     installed("prometheus")
-    place.script("train.py", TINY)
-    run = place.start("run", "--ring", "--job=digits", "--nproc-per-node=2", "train.py", "gate", "100000")
+    sandbox.script("train.py", TINY)
+    run = sandbox.start("run", "--ring", "--job=digits", "--nproc-per-node=2", "train.py", "gate", "100000")
     monitor = until(lambda: re.search(r"http://([^/\s]+)/", run.shown), "the dashboard's address", TIMEOUT, 0.1)
-    with prometheus(place.folder, monitor[1]) as http:
+    with prometheus(sandbox.directory, monitor[1]) as http:
         until(lambda: rate(http) > 0, "a sample rate", TIMEOUT, 0.5)
         (target,) = http.get("/api/v1/targets").json()["data"]["activeTargets"]
         assert (target["health"], target["lastError"]) == ("up", "")

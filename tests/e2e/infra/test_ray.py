@@ -17,9 +17,9 @@ import psutil
 import pytest
 
 from support.agents import until
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.runs.hosts import Hosts, NoHosts
-from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -52,7 +52,7 @@ Start = Callable[..., Command]
 
 
 @pytest.fixture
-def start(place: Place) -> Iterator[Start]:
+def start(sandbox: Sandbox) -> Iterator[Start]:
     """Yield a function that starts a command on the head node, which offers no CPUs."""
     if importlib.util.find_spec("ray") is None:
         pytest.skip("needs: pip install ray")
@@ -60,23 +60,23 @@ def start(place: Place) -> Iterator[Start]:
         with Hosts() as hosts, tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as folder:
             head = hosts.add("head")
             hosts.at(head, "ip", "route", "add", "default", "dev", "eth0")  # Ray derives its address from it.
-            env = place.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": folder, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
+            env = sandbox.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": folder, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
             env["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
             env |= {"RAY_health_check_period_ms": "500", "RAY_DEDUP_LOGS": "0"}
 
             def command(*words: object) -> Command:
-                return Command(place, [*head.wrap, *map(str, words)], env, subprocess.PIPE)
+                return Command(sandbox, [*head.wrap, *map(str, words)], env, subprocess.PIPE)
 
-            place.script("train.py", SCRIPT)
-            (place.folder / "steps").mkdir()
+            sandbox.script("train.py", SCRIPT)
+            (sandbox.directory / "steps").mkdir()
             flags = ["--num-cpus=0", "--disable-usage-stats", f"--object-store-memory={MEMORY}"]
-            config = place.script("ray.yaml", json.dumps(CONFIG))
+            config = sandbox.script("ray.yaml", json.dumps(CONFIG))
             up = command(RAY, "start", "--head", "--include-dashboard=false", f"--autoscaling-config={config}", *flags)
             try:
                 assert up.wait(120) == 0, up.shown
                 yield command
             finally:
-                place.clean()
+                sandbox.clean()
                 for log in Path(folder).glob("ray/session_latest/logs/monitor.log"):  # Shown if the test fails.
                     print(log.read_text()[-3000:])
     except NoHosts as error:
@@ -88,21 +88,21 @@ def train(start: Start, epochs: int) -> Command:
     return start(sys.executable, PROGRAM, "--job=t", "--nnodes=1:2", "--", *run)
 
 
-def raylet(notes: Notes, worker: str) -> psutil.Process:
+def raylet(notes: StepLog, worker: str) -> psutil.Process:
     pid = next(s.pid for s in notes.read() if s.worker == worker)
     return next(parent for parent in psutil.Process(pid).parents() if parent.name() == "raylet")
 
 
-def test_autoscaler_replaces_drained_and_lost_nodes(start: Start, place: Place) -> None:
-    notes, driver = Notes(place.folder / "steps"), train(start, 40)
+def test_autoscaler_replaces_drained_and_lost_nodes(start: Start, sandbox: Sandbox) -> None:
+    notes, driver = StepLog(sandbox.directory / "steps"), train(start, 40)
     try:
-        drained, lost = together(notes, 2)
+        drained, lost = wait_until_training_together(notes, 2)
         (node,) = (word.partition("=")[2] for word in raylet(notes, drained).cmdline() if word.startswith("--node_id"))
         why = ["--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=test", "--deadline-remaining-seconds=120"]
         assert start(RAY, "drain-node", f"--node-id={node}", *why).wait() == 0
-        assert together(notes, 1) == {lost}
-        together(notes, 2)
-        home = f"REKNIT_HOME={place.home}/ray/t"
+        assert wait_until_training_together(notes, 1) == {lost}
+        wait_until_training_together(notes, 2)
+        home = f"REKNIT_HOME={sandbox.home}/ray/t"
         worlds = start("env", home, sys.executable, "-m", "reknit", "status", "--membership", "--history", "--json")
         assert worlds.wait() == 0, worlds.shown
         assert [w["planned"] for w in json.loads("".join(worlds.out))][-2:] == [True, True]
@@ -110,28 +110,28 @@ def test_autoscaler_replaces_drained_and_lost_nodes(start: Start, place: Place) 
         for process in (machine, *machine.children(recursive=True)):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
-        together(notes, 1)
-        assert not together(notes, 2) & {drained, lost}
-        (place.folder / "steps" / "go").touch()
+        wait_until_training_together(notes, 1)
+        assert not wait_until_training_together(notes, 2) & {drained, lost}
+        (sandbox.directory / "steps" / "go").touch()
         assert driver.wait(180) == 0
     finally:
         print(driver.shown)
-    all_calm(notes, place.folder)
+    assert_matches_baseline(notes, sandbox.directory)
 
 
-def test_job_exits_with_the_driver_and_the_same_command_resumes(start: Start, place: Place) -> None:
-    place.call("secure", "init")
-    notes = Notes(place.folder / "steps")
+def test_job_exits_with_the_driver_and_the_same_command_resumes(start: Start, sandbox: Sandbox) -> None:
+    sandbox.call("secure", "init")
+    notes = StepLog(sandbox.directory / "steps")
     for number, code in ((signal.SIGTERM, 143), (signal.SIGKILL, -9)):
         before, driver = {s.step for s in notes.read()}, train(start, 100)
         try:
-            workers = together(notes, 2)
+            workers = wait_until_training_together(notes, 2)
             assert min(s.step for s in notes.read() if s.worker in workers) == len(before)
-            assert (place.home / "ray/t/secure/keys/ray.json").exists()
+            assert (sandbox.home / "ray/t/secure/keys/ray.json").exists()
             driver.signal(number)
             assert driver.wait(120) == code
             until(
-                lambda: not any(map(place.pids, ("reknit ", "reknit.", "nats-server"))),
+                lambda: not any(map(sandbox.pids, ("reknit ", "reknit.", "nats-server"))),
                 "all processes have exited",
                 120,
             )

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from support.agents import until
-from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
 from support.servers.slurm import ADDRESS, Slurm, cluster
 
@@ -28,14 +28,14 @@ PREEMPTIONS = int(os.environ.get("REKNIT_PREEMPTIONS", "2"))
 @pytest.fixture
 def slurm() -> Iterator[Slurm]:
     with cluster() as made:
-        (made.folder / "train.py").write_text(SCRIPT)
+        (made.directory / "train.py").write_text(SCRIPT)
         yield made
 
 
-def script(slurm: Slurm, epochs: int, name: str = "steps") -> tuple[Notes, list[object]]:
-    (slurm.folder / name).mkdir()
-    (slurm.folder / name).chmod(0o777)
-    return Notes(slurm.folder / name), ["train.py", name, 0.04, epochs, -1]
+def script(slurm: Slurm, epochs: int, name: str = "steps") -> tuple[StepLog, list[object]]:
+    (slurm.directory / name).mkdir()
+    (slurm.directory / name).chmod(0o777)
+    return StepLog(slurm.directory / name), ["train.py", name, 0.04, epochs, -1]
 
 
 def events(slurm: Slurm, kind: str) -> list[dict[str, Any]]:
@@ -53,17 +53,17 @@ def test_preempted_node_leaves_gracefully_and_rejoins(slurm: Slurm, tmp_path: Pa
     notes, train = script(slurm, 100_000)
     slurm("reknit", "up", "--host", ADDRESS)
     slurm("sbatch", "-Jt", "--array=1-3", FILES / "elastic.sbatch", "--last-call=120", *train)
-    together(notes, 3)
+    wait_until_training_together(notes, 3)
     for turn in range(PREEMPTIONS):
         slurm("sbatch", "-Jurgent", "-phigh", "-o/dev/null", "--wrap=true")
-        together(notes, 2)
+        wait_until_training_together(notes, 2)
         until(lambda n=turn + 1: slurm.states("urgent") == ["COMPLETED"] * n, "the urgent job has completed", 120, 0.5)
-        together(notes, 3)
+        wait_until_training_together(notes, 3)
     assert_only_graceful_changes(slurm)
     slurm("reknit", "stop", "--job=t")
     until(lambda: not slurm("squeue", "-h"), "an empty queue", 120, 0.5)
     slurm("reknit", "ledger", "verify", "--job=t")
-    all_calm(notes, tmp_path)
+    assert_matches_baseline(notes, tmp_path)
     # Record how much longer the steps around each membership change took than a normal step on two nodes.
     firsts = sorted({s.step: s for s in sorted(notes.read(), key=lambda s: -s.time)}.values(), key=lambda s: s.step)
     took = [(b.generation, b.time - a.time) for a, b in itertools.pairwise(firsts)]
@@ -77,12 +77,12 @@ def test_node_leaves_gracefully_at_its_time_limit_and_when_cancelled(slurm: Slur
     notes, train = script(slurm, 100_000)
     slurm("reknit", "up", "--host", ADDRESS)
     job = slurm("sbatch", "--parsable", "-Jt", "--array=1-3", FILES / "elastic.sbatch", "--last-call=120", *train)
-    together(notes, 3)
+    wait_until_training_together(notes, 3)
     slurm("scontrol", "update", f"JobId={job.strip()}_3", "TimeLimit=2")
-    together(notes, 2)
+    wait_until_training_together(notes, 2)
     until(lambda: "PENDING" in slurm.states("t"), "the job is requeued", 120, 0.5)
     slurm("scancel", f"{job.strip()}_3", f"{job.strip()}_2")
-    together(notes, 1)
+    wait_until_training_together(notes, 1)
     assert_only_graceful_changes(slurm)
 
 
@@ -90,16 +90,16 @@ def test_node_leaves_gracefully_at_its_time_limit_and_when_cancelled(slurm: Slur
 def test_multi_node_job_resumes_when_it_is_requeued(slurm: Slurm, tmp_path: Path, how: str) -> None:
     notes, train = script(slurm, 20)
     job = slurm("sbatch", "--parsable", "-Jt", "-N3", FILES / "nodes.sbatch", "--last-call=120", *train).strip()
-    together(notes, 3)
+    wait_until_training_together(notes, 3)
     slurm(*(["sbatch", "-phigh", "--wrap=true"] if how == "preempted" else ["scontrol", "requeue", job]))
     until(lambda: slurm.states("t") == ["PENDING"], "the job is requeued", 120, 0.5)
     at, last = time.time(), max(s.step for s in notes.read())
-    (slurm.folder / "steps" / "go").touch()
+    (slurm.directory / "steps" / "go").touch()
     until(lambda: not slurm("squeue", "-h"), "the job has finished", 240, 0.5)
     assert slurm.states("t") == ["COMPLETED"]
     assert min(s.step for s in notes.read() if s.time > at) == last + 1
     slurm("reknit", "ledger", "verify", "--job=t")
-    all_calm(notes, tmp_path)
+    assert_matches_baseline(notes, tmp_path)
 
 
 def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm: Slurm) -> None:
@@ -107,12 +107,14 @@ def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm:
     for user in ("daemon", "bin"):
         notes[user], train = script(slurm, 100_000, user)
         sbatch = ["sbatch", "-Jt", "-pshared", "-N2", "-wn[1-2]", FILES / "nodes.sbatch", *train]
-        slurm("setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", *sbatch, HOME=f"{slurm.folder}/{user}")
+        slurm(
+            "setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", *sbatch, HOME=f"{slurm.directory}/{user}"
+        )
     for own in notes.values():
-        together(own, 2)
+        wait_until_training_together(own, 2)
     slurm("scancel", "--user=daemon")
     until(lambda: slurm.states("t") == ["CANCELLED", "RUNNING"], "one job is cancelled", 120, 0.5)
-    together(notes["bin"], 2)
+    wait_until_training_together(notes["bin"], 2)
 
 
 PROVIDE = """
@@ -145,10 +147,10 @@ def test_autoscaler_requests_a_node_from_slurm(slurm: Slurm) -> None:
     notes, train = script(slurm, 100_000)
     slurm("reknit", "up", "--host", ADDRESS, REKNIT_PROVIDER=f"slurm:-plow {FILES}/elastic.sbatch")
     flags = ["--nnodes=1:2", "--autoscale=act,efficiency=0.3", f"--threads={os.cpu_count()}"]  # One worker per node.
-    (slurm.folder / "train.py").write_text(SCRIPT.replace("torch.set_num_threads(1)", ""))
+    (slurm.directory / "train.py").write_text(SCRIPT.replace("torch.set_num_threads(1)", ""))
     slurm("sbatch", "-Jt", FILES / "elastic.sbatch", *flags, *train)
-    together(notes, 1)
-    assert together(notes, 2, 240) == {"slurm-1-0-0", "slurm-2-0-0"}
+    wait_until_training_together(notes, 1)
+    assert wait_until_training_together(notes, 2, 240) == {"slurm-1-0-0", "slurm-2-0-0"}
     assert len(events(slurm, "monitor.nodes")) == 1
     slurm("reknit", "drain", "--job=t", "slurm-2-0")  # The monitor releases a surplus node in the same way.
     until(lambda: slurm.states("t") == ["COMPLETED", "RUNNING"], "the node is released", 120, 0.5)

@@ -1,7 +1,7 @@
 """Alerts of a real job whose workers are slowed down, blocked and killed. The tests share the job.
 
 The cases are false or missing alarms that were reported for other trainers: flagos-ai/FlagScale#1267,
-intelligent-machine-learning/dlrover#1749, horovod/horovod#867, PrimeIntellect-ai/prime-rl#2142. See docs/monitor.md.
+intelligent-machine-learning/dlrover#1749, horovod/horovod#867, PrimeIntellect-ai/prime-rl#2142.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.home import Home
 from reknit.events import Alert
-from reknit.status.reducer import see
-from reknit.status.status import Status, by_weight
+from reknit.status.reducer import apply_event
+from reknit.status.status import Status, by_severity
 from support.agents import until
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.runs.probes import TIMEOUT
 
 pytestmark = pytest.mark.timeout(400)
@@ -69,15 +69,17 @@ with reknit.join() as ring:
 class Run:
     """A job with three workers, and its status according to the event log."""
 
-    def __init__(self, place: Place) -> None:
-        self.folder = place.folder
-        os.mkfifo(self.folder / "empty-pipe")
-        script = place.script("train.py", SCRIPT)
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.directory = sandbox.directory
+        os.mkfifo(self.directory / "empty-pipe")
+        script = sandbox.script("train.py", SCRIPT)
         flags = ("--nproc-per-node", "3", "--node", "n", "--checkpoint-every-seconds", str(SAVE_EVERY))
         limit = ("--stuck-after", str(STUCK_AFTER))
-        self.command = place.start("run", "--ring", "--job", "reports", *flags, *limit, str(script), str(place.folder))
+        self.command = sandbox.start(
+            "run", "--ring", "--job", "reports", *flags, *limit, str(script), str(sandbox.directory)
+        )
         self.command.until("http://", TIMEOUT)
-        endpoint = Home.at(str(place.home)).job("reports").endpoint()
+        endpoint = Home.at(str(sandbox.home)).job("reports").endpoint()
         assert endpoint is not None
         self.status = Status("reports")
         self.alerts: list[Alert] = []
@@ -87,7 +89,7 @@ class Run:
         self.wait_for_steps()
 
     def _receive(self, received: Received) -> None:
-        self.status = see(self.status, received.event, time.monotonic(), received.time, received.seq)
+        self.status = apply_event(self.status, received.event, time.monotonic(), received.time, received.seq)
         if isinstance(received.event, Alert):
             self.alerts.append(received.event)
 
@@ -107,22 +109,22 @@ class Run:
         until(lambda: len(self.pids()) == 3 and not self.active() & FAILURE_ALERTS, "a healthy job", TIMEOUT)
 
     def active(self) -> set[str]:
-        return {alert.alert for alert in by_weight(self.status.alerts)}
+        return {alert.alert for alert in by_severity(self.status.alerts)}
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
-    place = Place(tmp_path_factory.mktemp("reports"))
+    sandbox = Sandbox(tmp_path_factory.mktemp("reports"))
     try:
-        run = Run(place)
+        run = Run(sandbox)
         yield run
         run.bus.close(0.0)
     finally:
-        place.clean()
+        sandbox.clean()
 
 
 def test_straggler_is_identified_although_step_times_are_equal(run: Run) -> None:
-    slow = run.folder / "slow-n-1"
+    slow = run.directory / "slow-n-1"
     slow.touch()
     try:
         until(lambda: run.raised("straggler"), "the alert", TIMEOUT)
@@ -134,9 +136,9 @@ def test_straggler_is_identified_although_step_times_are_equal(run: Run) -> None
 
 def test_slow_save_that_blocks_heartbeats_is_not_a_failure(run: Run) -> None:
     before, world = len(run.alerts), run.status.world
-    (run.folder / "hold-n-1").touch()
-    until((run.folder / "held-n-1").exists, "a save", TIMEOUT)
-    until((run.folder / "released-n-1").exists, "the end of the save", TIMEOUT)
+    (run.directory / "hold-n-1").touch()
+    until((run.directory / "held-n-1").exists, "a save", TIMEOUT)
+    until((run.directory / "released-n-1").exists, "the end of the save", TIMEOUT)
     run.wait_for_steps()
     run.wait_until_healthy()
     assert run.status.world is world
@@ -145,8 +147,8 @@ def test_slow_save_that_blocks_heartbeats_is_not_a_failure(run: Run) -> None:
 
 def test_death_during_a_save_raises_one_alert(run: Run) -> None:
     before = len(run.alerts)
-    (run.folder / "hold-n-2").touch()
-    until((run.folder / "held-n-2").exists, "a save", TIMEOUT)
+    (run.directory / "hold-n-2").touch()
+    until((run.directory / "held-n-2").exists, "a save", TIMEOUT)
     os.kill(run.pids()["n-2"], signal.SIGKILL)
     until(lambda: run.raised("worker-lost", before), "the death", TIMEOUT)
     run.wait_until_healthy()
@@ -159,7 +161,7 @@ def test_death_during_a_save_raises_one_alert(run: Run) -> None:
 
 def test_hung_worker_is_identified_and_replaced_despite_its_heartbeats(run: Run) -> None:
     before, pids = len(run.alerts), run.pids()
-    block = run.folder / "block-n-0"
+    block = run.directory / "block-n-0"
     block.touch()
     until(lambda: run.raised("no-progress", before), "the alert", TIMEOUT)
     block.unlink()

@@ -9,8 +9,18 @@ import signal
 import pytest
 
 from support.agents import until
-from support.launchers import Place
-from support.servers.browser import By, Keys, chromium, errors, keep, look, needs_chromium, size, webdriver
+from support.launchers import Sandbox
+from support.servers.browser import (
+    By,
+    Keys,
+    chromium,
+    errors,
+    needs_chromium,
+    save_screenshot,
+    set_color_scheme,
+    size,
+    webdriver,
+)
 
 SCRIPT = """
 import time
@@ -35,7 +45,7 @@ with reknit.join() as ring:
         optimizer.step()
         if step.ends_epoch and step.epoch % 5 == 0:
             ring.evaluate(data, lambda batch: {"loss": error(model(batch[0]), batch[1])}, micro_batch=240, name="test")
-        if ring.lead and step.ends_epoch:
+        if ring.is_main_process and step.ends_epoch:
             print(f"epoch {step.epoch}: loss {step.loss:.5f}", flush=True)
 """
 BUTTON_STAYS = """
@@ -47,6 +57,19 @@ import(new URL("elements.js", document.querySelector("script[type=module]").src)
   };
   arguments[0](button("1") === button("2") && element.tBodies[0].textContent === "2");
 });
+"""
+# The visible elements that extend beyond the screen, or that cut off their content horizontally.
+OVERFLOWING = """
+const screenWidth = document.documentElement.clientWidth;
+return [...document.querySelectorAll("header *, main *")]
+  .filter(e => e.checkVisibility() && !e.closest("h1, svg, .uplot"))
+  .filter(e => e.getBoundingClientRect().right > screenWidth + 1 ||
+    (getComputedStyle(e).overflowX !== "visible" && e.scrollWidth > e.clientWidth + 1))
+  .map(e => e.outerHTML.slice(0, 100));
+"""
+# The horizontal position of each timeline marker, or null for a marker that stands for several membership changes.
+MARKER_POSITIONS = """
+return [...document.querySelectorAll("#marks button")].map(e => e.dataset.count ? null : e.offsetLeft);
 """
 
 
@@ -72,17 +95,17 @@ class Page:
 
 @needs_chromium
 @pytest.mark.timeout(400)
-def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(place: Place) -> None:
-    script = place.script("train.py", SCRIPT)
-    run = place.start("run", "--ring", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script))
+def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandbox: Sandbox) -> None:
+    script = sandbox.script("train.py", SCRIPT)
+    run = sandbox.start("run", "--ring", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script))
     run.until("http://", 120.0)
     address = re.search(r"(http://\S+)", run.shown)
     assert address is not None
-    token = (place.home / "jobs" / "seen" / "monitor.token").read_text().strip()
+    token = (sandbox.home / "jobs" / "seen" / "monitor.token").read_text().strip()
     with chromium() as driver:
         page = Page(driver)
         driver.get(f"{address[1]}?job=seen#token={token}")
-        page.shows("#figures", "samples/s")
+        page.shows("#stats", "samples/s")
         page.shows("#state", "running")
         assert token not in driver.current_url
         page.shows("#metrics", "mean_error")
@@ -96,12 +119,12 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(place
         assert driver.execute_async_script(BUTTON_STAYS), "replacing a button would lose a click on it"
 
         # A failure appears in the timeline, and a click opens its details.
-        victim = next(w for w in place.json("status", "--job", "seen")["workers"] if w["state"] == "active")
+        victim = next(w for w in sandbox.json("status", "--job", "seen")["workers"] if w["state"] == "active")
         os.kill(victim["pid"], signal.SIGKILL)
         page.click("#marks [data-kind=lost]")
         page.shows("#change", victim["worker"])
         page.shows("#change", "commit")
-        keep(driver, "page")
+        save_screenshot(driver, "page")
         driver.find_element(By.TAG_NAME, "body").send_keys(Keys.ESCAPE)
         until(lambda: not driver.find_element(By.ID, "change").is_displayed(), "the details to close")
         assert driver.execute_script("return document.activeElement.dataset.act") == "change", "focus is restored"
@@ -113,27 +136,35 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(place
         page.shows("#dialog", "checkpoint")
         page.click("#dialog button.main")
         page.shows("#checkpoints", "step")
-        look(driver, dark=True)
-        keep(driver, "page-dark")
+        set_color_scheme(driver, dark=True)
+        save_screenshot(driver, "page-dark")
+
+        # On a phone, no table is cut off, including the details of a membership change.
+        page.click("#marks [data-kind=lost]")
+        page.shows("#change", "commit")
         size(driver, 390, 844)
-        until(
-            lambda: driver.execute_script("return document.body.scrollWidth <= innerWidth"), "the page to fit a phone"
-        )
-        keep(driver, "page-phone")
+        until(lambda: driver.execute_script("return document.body.scrollWidth <= 390"), "the charts to shrink")
+        assert driver.execute_script(OVERFLOWING) == []
+        save_screenshot(driver, "page-phone")
         assert errors(driver) == []  # After the stop, failed requests are expected.
-        page.click("#actions button.grave")
+        page.click("#actions button.danger")
         page.click("#dialog button.main")
         assert run.wait(60.0) == 143, run.shown
 
-        # The job and its broker have exited. `reknit page` serves the dashboard from the event log.
-        assert "reknit page --job seen" in run.shown
-        again = place.start("page", "--job", "seen")
+        # The job and its broker have exited. `reknit dashboard` serves the dashboard from the event log.
+        assert "reknit dashboard --job seen" in run.shown
+        again = sandbox.start("dashboard", "--job", "seen")
         again.until("http://")
         size(driver, 1280, 1000)
         driver.get(again.out[0])
         page.shows("#state", "stopped")
-        assert driver.find_elements(By.CSS_SELECTOR, "#marks [data-kind=lost]")
         page.shows("#metrics", "test loss")
-        assert place.json("status", "--job", "seen")["outcome"] == "stopped"  # It does not lock the store.
+
+        # A finished run sends no updates, so the markers must be in place after the first render.
+        assert driver.find_elements(By.CSS_SELECTOR, "#marks [data-kind=lost]")
+        positions = driver.execute_script(MARKER_POSITIONS)
+        assert None not in positions
+        assert max(positions) - min(positions) > 100, "the markers are spread along the timeline"
+        assert sandbox.json("status", "--job", "seen")["outcome"] == "stopped"  # It does not lock the store.
         again.signal(signal.SIGINT)
         assert again.wait() == 0

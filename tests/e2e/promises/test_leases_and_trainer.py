@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.launchers import WITHOUT_TORCH, Place
+from support.launchers import WITHOUT_TORCH, Sandbox
 from support.promises import workload
 from support.promises.ring_job import TIMEOUT, Json
 
@@ -22,26 +22,28 @@ def of_kind(rows: list[Json], kind: str) -> list[Json]:
     return [row["event"] for row in rows if row["event"]["kind"] == kind]
 
 
-def test_lease_processes_every_item_when_a_worker_is_killed(place: Place) -> None:
-    (place.folder / "done").mkdir()
-    place.call("run", "--nproc-per-node", "2", LEASE_SCRIPT, env=place.env | WITHOUT_TORCH, within=TIMEOUT)
-    victim = int((place.folder / "killed").read_text())
-    exit_codes = {event["pid"]: event["code"] for event in of_kind(place.json("events"), "worker.exited")}
+def test_lease_processes_every_item_when_a_worker_is_killed(sandbox: Sandbox) -> None:
+    (sandbox.directory / "done").mkdir()
+    sandbox.call("run", "--nproc-per-node", "2", LEASE_SCRIPT, env=sandbox.env | WITHOUT_TORCH, within=TIMEOUT)
+    victim = int((sandbox.directory / "killed").read_text())
+    exit_codes = {event["pid"]: event["code"] for event in of_kind(sandbox.json("events"), "worker.exited")}
     assert exit_codes[victim] == -signal.SIGKILL
-    assert {int(file.stem) for file in (place.folder / "done").iterdir()} == set(range(20))
-    (lease,) = place.json("shards", "ls")
+    assert {int(file.stem) for file in (sandbox.directory / "done").iterdir()} == set(range(20))
+    (lease,) = sandbox.json("shards", "ls")
     assert (lease["shards"], lease["done"]) == (10, 10)
 
 
-def test_trainer_gives_the_weights_of_a_single_process_when_a_worker_is_killed(place: Place) -> None:
-    env = place.env | {"OMP_NUM_THREADS": "1", "HF_HOME": str(place.folder / "huggingface")}
-    subprocess.run([sys.executable, TRAINER_SCRIPT, "alone"], cwd=place.folder, env=env, check=True, timeout=TIMEOUT)
+def test_trainer_gives_the_weights_of_a_single_process_when_a_worker_is_killed(sandbox: Sandbox) -> None:
+    env = sandbox.env | {"OMP_NUM_THREADS": "1", "HF_HOME": str(sandbox.directory / "huggingface")}
+    subprocess.run(
+        [sys.executable, TRAINER_SCRIPT, "alone"], cwd=sandbox.directory, env=env, check=True, timeout=TIMEOUT
+    )
     flags = ("--nproc-per-node", "2", "--last-call", "600")
-    place.call("run", *flags, TRAINER_SCRIPT, "ring", env=env | {"KILL": "1"}, within=TIMEOUT)
+    sandbox.call("run", *flags, TRAINER_SCRIPT, "ring", env=env | {"KILL": "1"}, within=TIMEOUT)
 
-    rows = place.json("events")
-    assert (place.folder / "killed").exists()
+    rows = sandbox.json("events")
+    assert (sandbox.directory / "killed").exists()
     assert any(event["step"] == 5 and event["computed_again"] for event in of_kind(rows, "ring.recovered"))
     assert all(event["step"] == 0 for event in of_kind(rows, "checkpoint.restored"))
-    assert (place.folder / "ring.digest").read_text() == (place.folder / "alone.digest").read_text()
-    assert place.json("ledger", "verify")["ok"]
+    assert (sandbox.directory / "ring.digest").read_text() == (sandbox.directory / "alone.digest").read_text()
+    assert sandbox.json("ledger", "verify")["ok"]

@@ -27,37 +27,43 @@ def start_node(job: RingJob, node: str) -> None:
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:
     with ring_job(tmp_path_factory.mktemp("nodes")) as job:
-        job.place.call("up")
-        for node in WORKERS:
-            start_node(job, node)
+        job.sandbox.call("up")
+        # The first launcher submits the job, and its --nproc-per-node determines the maximum number of workers.
+        start_node(job, "a")
+        job.wait(lambda: job.sandbox.pids("reknit.worker.agent"), "the first agent")
+        start_node(job, "b")
         job.follow_events()
         yield job
 
 
 @pytest.mark.parametrize(
-    ("service", "event", "fields"),
+    ("service", "victim_index", "event", "fields"),
     [
-        ("membership", "world.changed", {}),
-        ("shards", "shards.planned", {}),
-        ("checkpoint", "checkpoint.committed", {}),
-        ("monitor", "monitor.alert", {"alert": WORKER_LOST_ALERT, "state": "raised"}),
+        ("membership", 0, "world.changed", {}),
+        ("shards", 2, "shards.planned", {}),
+        ("checkpoint", 0, "checkpoint.committed", {}),
+        # This worker has not failed before, so no earlier alert for it can still be active.
+        ("monitor", 1, "monitor.alert", {"alert": WORKER_LOST_ALERT, "state": "raised"}),
     ],
 )
-def test_training_continues_when_a_service_is_down(job: RingJob, service: str, event: str, fields: dict) -> None:
+def test_training_continues_when_a_service_is_down(
+    job: RingJob, service: str, victim_index: int, event: str, fields: dict
+) -> None:
     """The service is frozen first, because its supervisor would restart a killed service immediately."""
     workers = job.wait_for_ring(3)
     since = job.mark()
     # There can be several instances, because a launcher starts its own when a service is unresponsive.
-    instances = set(job.place.pids(f"reknit.services.{service}"))
+    instances = set(job.sandbox.pids(f"reknit.services.{service}"))
     assert instances
     for pid in instances:
         os.kill(pid, signal.SIGSTOP)
     job.wait_for_steps(workers)
     kill(*instances)
-    job.wait(lambda: set(job.place.pids(f"reknit.services.{service}")) - instances, f"a new {service} service")
+    job.wait(lambda: set(job.sandbox.pids(f"reknit.services.{service}")) - instances, f"a new {service} service")
 
     # The loss of a worker gives the new instance something to decide, for as long as the replacement is paused.
-    victim, *survivors = workers
+    victim = workers[victim_index]
+    survivors = [worker for worker in workers if worker != victim]
     restarted = job.mark()
     with job.fault("pause-sync", victim.name):
         kill(victim.pid)
@@ -69,19 +75,19 @@ def test_steps_and_checkpoints_continue_when_the_broker_is_down_and_a_worker_die
     victim, *survivors = job.wait_for_ring(3)
     since = job.mark()
     job.stop_following()
-    kill_control_plane(job.place)
-    job.wait(lambda: not job.place.pids("nats-server"), "the broker to exit")
+    kill_control_plane(job.sandbox)
+    job.wait(lambda: not job.sandbox.pids("nats-server"), "the broker to exit")
 
     step = job.kill_during_step(victim)
     job.wait_for_steps(survivors)
 
     def saved_steps() -> list[int]:
-        manifests = (job.place.folder / "checkpoints" / JOB).glob("step-*/manifest.json")
+        manifests = (job.sandbox.directory / "checkpoints" / JOB).glob("step-*/manifest.json")
         return [int(manifest.parent.name.split("-")[1]) for manifest in manifests]
 
     job.wait(lambda: max(saved_steps(), default=0) > step, "a checkpoint without the broker")
 
-    job.place.call("up")
+    job.sandbox.call("up")
     job.follow_events()
     assert job.wait_for_event("ring.repaired", since)["without"] == [victim.name]
     assert victim not in job.wait_for_ring(3)

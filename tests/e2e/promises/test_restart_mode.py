@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.promises import workload
 from support.promises.ring_job import TIMEOUT, Json
 
@@ -27,19 +27,19 @@ def results(directory: Path) -> list[Json]:
 
 def run_torchrun(directory: Path, script: str, ranks: int) -> list[Json]:
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}", script]
-    env = Place(directory).env | {"OMP_NUM_THREADS": "1"}
+    env = Sandbox(directory).env | {"OMP_NUM_THREADS": "1"}
     subprocess.run(command, cwd=directory, env=env, check=True, timeout=TIMEOUT)
     assert len(results(directory)) == ranks
     return results(directory)
 
 
-def run_with_kill(place: Place, script: str, ranks: int, kill_at: int) -> list[Json]:
-    env = place.env | {"OMP_NUM_THREADS": "1", "KILL_AT": str(kill_at)}
-    place.call("run", "--standalone", f"--nproc-per-node={ranks}", script, env=env, within=TIMEOUT)
-    events = [row["event"] for row in place.json("events", "--area", "worker")]
+def run_with_kill(sandbox: Sandbox, script: str, ranks: int, kill_at: int) -> list[Json]:
+    env = sandbox.env | {"OMP_NUM_THREADS": "1", "KILL_AT": str(kill_at)}
+    sandbox.call("run", "--standalone", f"--nproc-per-node={ranks}", script, env=env, within=TIMEOUT)
+    events = [row["event"] for row in sandbox.json("events", "--area", "worker")]
     assert -signal.SIGKILL in [event["code"] for event in events if event["kind"] == "worker.exited"]
-    place.nothing_left()
-    return results(place.folder)
+    sandbox.assert_no_processes()
+    return results(sandbox.directory)
 
 
 @pytest.fixture(scope="module")
@@ -48,38 +48,38 @@ def ddp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> list[Json]:
 
 
 def test_unchanged_script_restarts_from_its_own_checkpoint_when_a_rank_is_killed(
-    place: Place, ddp_under_torchrun: list[Json]
+    sandbox: Sandbox, ddp_under_torchrun: list[Json]
 ) -> None:
     """An epoch has 10 steps. The kill is in the second of three epochs, so the second attempt trains for two."""
-    actual = run_with_kill(place, DDP_SCRIPT, 2, kill_at=15)
+    actual = run_with_kill(sandbox, DDP_SCRIPT, 2, kill_at=15)
     assert actual == [expected | {"restarts": 1, "steps": 20} for expected in ddp_under_torchrun]
 
 
 def test_multi_node_torchrun_command_gives_the_results_of_torchrun(
-    place: Place, ddp_under_torchrun: list[Json]
+    sandbox: Sandbox, ddp_under_torchrun: list[Json]
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     flags = ("--nnodes=2", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}")
 
     def start_node(rank: int, secret: str) -> Command:
-        env = place.env | {"OMP_NUM_THREADS": "1", "REKNIT_HOME": f"{place.home}-{rank}", "REKNIT_SECRET": secret}
-        return place.start("run", *flags, f"--node-rank={rank}", DDP_SCRIPT, env=env)
+        env = sandbox.env | {"OMP_NUM_THREADS": "1", "REKNIT_HOME": f"{sandbox.home}-{rank}", "REKNIT_SECRET": secret}
+        return sandbox.start("run", *flags, f"--node-rank={rank}", DDP_SCRIPT, env=env)
 
     first = start_node(0, "the shared secret")
     intruder = start_node(1, "a different secret")
     assert intruder.wait(TIMEOUT) == 77, intruder.shown
     for node in (start_node(1, "the shared secret"), first):
         assert node.wait(TIMEOUT) == 0, node.shown
-    assert results(place.folder) == ddp_under_torchrun
+    assert results(sandbox.directory) == ddp_under_torchrun
 
 
 def test_state_gives_bitwise_identical_weights_when_a_rank_is_killed(
-    place: Place, tmp_path_factory: pytest.TempPathFactory
+    sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """With three ranks, the order of the additions matters. The kill is in the second of three epochs of 7 steps."""
     expected = run_torchrun(tmp_path_factory.mktemp("torchrun"), STATE_SCRIPT, 3)
-    actual = run_with_kill(place, STATE_SCRIPT, 3, kill_at=11)
+    actual = run_with_kill(sandbox, STATE_SCRIPT, 3, kill_at=11)
     assert [rank["digest"] for rank in actual] == [rank["digest"] for rank in expected]
     assert [rank["restarts"] for rank in actual] == [1, 1, 1]
     assert all(rank["steps"] < expected[0]["steps"] for rank in actual), "the ranks did not resume from a snapshot"

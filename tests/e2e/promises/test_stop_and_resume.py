@@ -91,7 +91,7 @@ def test_stop_saves_the_last_step_and_the_same_command_resumes(job: RingJob) -> 
     assert checkpoint["step"] == max(record["step"] for record in job.steps(pid=workers[0].pid)) + 1
     assert job.json("status")["state"] == "stopped"
     job.assert_ledger_verifies()
-    job.place.nothing_left()
+    job.sandbox.assert_no_processes()
     since = job.mark()
     ensure_running(job)
     assert_resumed_from(job, checkpoint, since, workers)
@@ -114,7 +114,7 @@ def test_same_command_resumes_when_the_launcher_is_killed(job: RingJob) -> None:
     job.stop_following()
     kill(job.launchers["n"].pid)
     job.launchers["n"].wait()
-    job.wait(lambda: not job.place.processes(), "all processes to end with the launcher")
+    job.wait(lambda: not job.sandbox.processes(), "all processes to end with the launcher")
     since = job.mark()
     ensure_running(job)
     assert_resumed_from(job, checkpoint, since, workers)
@@ -125,13 +125,13 @@ def test_same_command_resumes_when_the_launcher_is_killed(job: RingJob) -> None:
 def test_export_writes_the_weights_of_the_plain_loop(job: RingJob) -> None:
     checkpoint = latest_checkpoint(job)
     job.call("checkpoints", "export", "--to", "model.safetensors")
-    weights = load_file(job.place.folder / "model.safetensors")
+    weights = load_file(job.sandbox.directory / "model.safetensors")
     assert digest(weights) == job.reference.digest_after(checkpoint["step"] - 1)
 
 
 def test_load_returns_the_weights_of_the_plain_loop(job: RingJob, monkeypatch: pytest.MonkeyPatch) -> None:
     checkpoint = latest_checkpoint(job)
-    monkeypatch.setenv("REKNIT_HOME", str(job.place.home))
+    monkeypatch.setenv("REKNIT_HOME", str(job.sandbox.home))
     assert digest(reknit.load("latest")["model"]) == job.reference.digest_after(checkpoint["step"] - 1)
 
 

@@ -84,9 +84,9 @@ def small_disk(directory: Path) -> tuple[str, ...]:
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory, webhook: Webhook, otlp: Collector) -> Iterator[RingJob]:
     with ring_job(tmp_path_factory.mktemp("workers")) as job:
-        disk = job.place.folder / "disk"
+        disk = job.sandbox.directory / "disk"
         disk.mkdir()
-        env = job.place.env | {"REKNIT_ALERT_WEBHOOK": webhook.url, "OTEL_EXPORTER_OTLP_ENDPOINT": otlp.url}
+        env = job.sandbox.env | {"REKNIT_ALERT_WEBHOOK": webhook.url, "OTEL_EXPORTER_OTLP_ENDPOINT": otlp.url}
         checkpoints = ("--checkpoint-dir", str(disk), "--checkpoint-every-steps", "10")
         flags = ("--ring", "--nproc-per-node", "3", "--allow-chaos", *checkpoints)
         job.start_node("n", *flags, env=env, wrap=small_disk(disk))
@@ -169,7 +169,7 @@ def test_events_shows_a_failure_as_json(job: RingJob, killed: Kill) -> None:
 
 @pytest.mark.usefixtures("killed")
 def test_dashboard_and_metrics_respond(job: RingJob) -> None:
-    (url,) = job.call("page").out
+    (url,) = job.call("dashboard").out
     with urllib.request.urlopen(url, timeout=TIMEOUT) as response:
         assert response.headers.get_content_type() == "text/html"
     with urllib.request.urlopen(urljoin(url, "/metrics"), timeout=TIMEOUT) as response:
@@ -254,8 +254,8 @@ def test_flipped_bit_is_detected_and_the_worker_resyncs(job: RingJob) -> None:
 
 def test_training_continues_with_an_alert_when_the_disk_is_full(job: RingJob) -> None:
     workers = job.wait_for_ring(3)
-    disk = Path(f"/proc/{job.launchers['n'].pid}/root{job.place.folder}/disk")
-    if disk.stat().st_dev == job.place.folder.stat().st_dev:
+    disk = Path(f"/proc/{job.launchers['n'].pid}/root{job.sandbox.directory}/disk")
+    if disk.stat().st_dev == job.sandbox.directory.stat().st_dev:
         pytest.skip("mount namespaces are not available")
     since = job.mark()
 

@@ -22,7 +22,7 @@ from support.launcher_comparison import (
     start,
     torchrun,
 )
-from support.launchers import REKNIT, Place
+from support.launchers import REKNIT, Sandbox
 from support.saved_files import saved_files
 
 pytestmark = pytest.mark.timeout(2 * TIMEOUT)
@@ -61,17 +61,17 @@ def test_script_matches_torchrun(
     assert saved_files(actual.out) == saved_files(expected.out)
 
 
-def test_script_resumes_from_own_checkpoint_when_rank_is_killed(place: Place) -> None:
+def test_script_resumes_from_own_checkpoint_when_rank_is_killed(sandbox: Sandbox) -> None:
     """The reference has the same failure, because DDP sums in a different order in the first step after a restart."""
     script = "distributed_checkpoint"
     # With a shared store, torchrun's restarted ranks can read the gloo addresses of the previous attempt and hang.
     reference = torchrun(3, "--max-restarts=1")
-    expected = run(place, reference, script, "expected", KILL_AT="60", TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
-    actual = run(place, reknit_run(3), script, "actual", KILL_AT="60")
+    expected = run(sandbox, reference, script, "expected", KILL_AT="60", TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
+    actual = run(sandbox, reknit_run(3), script, "actual", KILL_AT="60")
     assert actual.shown.count("RESUMED from actual/epoch-0") == 3, actual.shown
     assert result_line(actual.out) == result_line(expected.out)
-    assert saved_files(place.folder / "actual") == saved_files(place.folder / "expected")
-    place.nothing_left()
+    assert saved_files(sandbox.directory / "actual") == saved_files(sandbox.directory / "expected")
+    sandbox.assert_no_processes()
 
 
 def free_port() -> str:
@@ -79,36 +79,36 @@ def free_port() -> str:
         return str(server.getsockname()[1])
 
 
-def test_parent_code_runs_once_when_script_spawns_its_ranks(place: Place) -> None:
-    expected = run(place, [sys.executable], "multiprocessing_spawn", "expected", PORT=free_port())
-    actual = run(place, [*REKNIT, "run"], "multiprocessing_spawn", "actual", PORT=free_port())
+def test_parent_code_runs_once_when_script_spawns_its_ranks(sandbox: Sandbox) -> None:
+    expected = run(sandbox, [sys.executable], "multiprocessing_spawn", "expected", PORT=free_port())
+    actual = run(sandbox, [*REKNIT, "run"], "multiprocessing_spawn", "actual", PORT=free_port())
     assert actual.shown.count("PARENT done") == 1
     assert result_line(actual.out) == result_line(expected.out)
-    place.nothing_left()
+    sandbox.assert_no_processes()
 
 
-def test_last_lines_name_damaged_data_file(place: Place) -> None:
+def test_last_lines_name_damaged_data_file(sandbox: Sandbox) -> None:
     """The only rank also hosts its own store on the requested port."""
     launcher = [*REKNIT, "run", "--max-restarts=0", "--master-port", free_port()]
-    command = run(place, launcher, "file_per_sample", "actual", code=1, DAMAGED="1")
+    command = run(sandbox, launcher, "file_per_sample", "actual", code=1, DAMAGED="1")
     assert "actual/rows/0700.npy" in "\n".join(command.err[-5:]), command.shown
-    place.nothing_left()
+    sandbox.assert_no_processes()
 
 
-def test_all_ranks_save_and_exit_when_launcher_receives_sigusr1(place: Place) -> None:
+def test_all_ranks_save_and_exit_when_launcher_receives_sigusr1(sandbox: Sandbox) -> None:
     """No rank continues beyond step 30 until it has received the signal."""
     reference = torchrun(2, "--signals-to-handle=SIGTERM,SIGUSR1")
     for launcher, out in ((reference, "expected"), (reknit_run(2), "actual")):
-        command = start(place, launcher, "save_on_signal", out, WAIT_AT="30")
+        command = start(sandbox, launcher, "save_on_signal", out, WAIT_AT="30")
         command.until("WAITING for SIGUSR1", TIMEOUT)
         command.signal(signal.SIGUSR1)
         command.wait(TIMEOUT)
         assert "SAVED step=30" in command.shown
     assert command.process.returncode == 0, command.shown  # Unlike reknit, torchrun reports the signal as a failure.
-    saved = saved_files(place.folder / "actual")
+    saved = saved_files(sandbox.directory / "actual")
     assert saved["warned.pt"]
-    assert saved == saved_files(place.folder / "expected")
-    place.nothing_left()
+    assert saved == saved_files(sandbox.directory / "expected")
+    sandbox.assert_no_processes()
 
 
 class Terminal:
@@ -139,25 +139,25 @@ def terminal() -> Iterator[Terminal]:
     os.close(terminal.slave)
 
 
-def debug(place: Place, terminal: Terminal, debugger_command: str) -> int:
+def debug(sandbox: Sandbox, terminal: Terminal, debugger_command: str) -> int:
     """Run to the breakpoint, enter a command at the debugger's prompt, and return the exit code of the launcher."""
-    process = start(place, terminal.attach(reknit_run(2)), "distributed_breakpoint", "actual", BREAK_AT="30").process
+    process = start(sandbox, terminal.attach(reknit_run(2)), "distributed_breakpoint", "actual", BREAK_AT="30").process
     until(lambda: "(Pdb)" in terminal.read() or process.poll() is not None, "the debugger's prompt", TIMEOUT)
     os.write(terminal.master, f"{debugger_command}\n".encode())
     # The terminal must be read continuously, or a full buffer blocks the job.
     until(lambda: terminal.read().count("(Pdb)") > 1 or process.poll() is not None, "the end of the job", TIMEOUT)
     assert terminal.read().count("(Pdb)") == 1, terminal.read()
-    place.nothing_left()
+    sandbox.assert_no_processes()
     return process.returncode
 
 
 def test_breakpoint_continues_to_torchrun_result(
-    place: Place, terminal: Terminal, under_torchrun: dict[str, Outcome]
+    sandbox: Sandbox, terminal: Terminal, under_torchrun: dict[str, Outcome]
 ) -> None:
-    assert debug(place, terminal, "c") == 0, terminal.read()
+    assert debug(sandbox, terminal, "c") == 0, terminal.read()
     assert under_torchrun["distributed_breakpoint"].result in terminal.read()
 
 
-def test_breakpoint_ends_job_when_user_quits(place: Place, terminal: Terminal) -> None:
-    assert debug(place, terminal, "q") == 1, terminal.read()
+def test_breakpoint_ends_job_when_user_quits(sandbox: Sandbox, terminal: Terminal) -> None:
+    assert debug(sandbox, terminal, "q") == 1, terminal.read()
     assert "RESULT" not in terminal.read()

@@ -9,14 +9,14 @@ import pytest
 
 from support.agents import until
 from support.job_events import JobEvents
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.restart_jobs import JOB, TIMEOUT, RestartJob
 
 pytestmark = pytest.mark.timeout(600)
 
 
-def test_each_kind_of_failure_is_attributed_to_its_rank(place: Place) -> None:
-    job = RestartJob(place)
+def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> None:
+    job = RestartJob(sandbox)
     node = job.start_node("--nproc-per-node", "3", "--stuck-after", "8")
     ranks = job.ranks(0, 3)
     status = until(lambda: (found := job.status())["mode"] == "restart" and found, "restart mode", TIMEOUT)
@@ -59,12 +59,12 @@ def test_each_kind_of_failure_is_attributed_to_its_rank(place: Place) -> None:
 
     job.finish(node)
     assert job.status()["world"]["restarts"] == 5
-    assert "worker.died" in place.call("debug", "trace", "--job", JOB).shown
+    assert "worker.died" in sandbox.call("debug", "trace", "--job", JOB).shown
 
 
-def test_ranks_keep_running_during_hang_and_control_plane_failure(place: Place) -> None:
+def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandbox) -> None:
     """By default a hang only raises an alert. The restarted control plane then handles the failure of a rank."""
-    job = RestartJob(place)
+    job = RestartJob(sandbox)
     node = job.start_node("--nproc-per-node", "2", "--hang-alert-after", "1")
     job.ranks(0, 2)
     job.command(0, "long_evaluation()")
@@ -75,11 +75,11 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(place: Place) 
     (alert,) = until(lambda: [a for a in alerts() if "in long_evaluation" in a["details"]], "the alert", TIMEOUT, 1.0)
     assert "rank 0" in alert["reason"]
     assert "all_reduce" in alert["reason"]
-    place.open("evaluated")
+    sandbox.open("evaluated")
     until(lambda: not alerts(), "the alert is cleared", TIMEOUT, 1.0)
     assert job.status()["world"]["restarts"] == 0
 
-    for pid in place.pids("nats-server") + place.pids("membership"):
+    for pid in sandbox.pids("nats-server") + sandbox.pids("membership"):
         os.kill(pid, signal.SIGKILL)
     job.command(1, "raise ValueError('bad batch')")
     job.ranks(1, 2)
@@ -87,16 +87,18 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(place: Place) 
     assert job.status()["failure"]["rank"] == 1
 
 
-def test_repeated_failure_ends_job_and_is_named_last(place: Place) -> None:
-    place.script("train.py", "import os\nprint('attempt', os.environ['TORCHELASTIC_RESTART_COUNT'])\nopen('data.bin')")
-    run = place.call("run", "train.py", code=1)
+def test_repeated_failure_ends_job_and_is_named_last(sandbox: Sandbox) -> None:
+    sandbox.script(
+        "train.py", "import os\nprint('attempt', os.environ['TORCHELASTIC_RESTART_COUNT'])\nopen('data.bin')"
+    )
+    run = sandbox.call("run", "train.py", code=1)
     assert run.out == ["attempt 0", "attempt 1"]
     assert "FileNotFoundError" in run.err[-1]
     assert "data.bin" in run.err[-1]
 
 
-def test_finished_ranks_start_again_when_another_rank_fails(place: Place) -> None:
-    place.script(
+def test_finished_ranks_start_again_when_another_rank_fails(sandbox: Sandbox) -> None:
+    sandbox.script(
         "train.py",
         """
 import os, pathlib, sys, time
@@ -107,13 +109,13 @@ while rank == "1" and not pathlib.Path(f"ran-{attempt}-0").exists():
 sys.exit(3 if (rank, attempt) == ("1", "0") else 0)
 """,
     )
-    place.call("run", "--job", JOB, "--nproc-per-node", "2", "train.py", within=TIMEOUT)
-    assert sorted(file.name for file in place.folder.glob("ran-*")) == ["ran-0-0", "ran-0-1", "ran-1-0", "ran-1-1"]
-    assert [failure["rank"] for failure in JobEvents(place, JOB).of("worker.failed")] == [1]
+    sandbox.call("run", "--job", JOB, "--nproc-per-node", "2", "train.py", within=TIMEOUT)
+    assert sorted(file.name for file in sandbox.directory.glob("ran-*")) == ["ran-0-0", "ran-0-1", "ran-1-0", "ran-1-1"]
+    assert [failure["rank"] for failure in JobEvents(sandbox, JOB).of("worker.failed")] == [1]
 
 
-def test_restart_does_not_preload_torch_when_script_configures_it_first(place: Place) -> None:
-    place.script(
+def test_restart_does_not_preload_torch_when_script_configures_it_first(sandbox: Sandbox) -> None:
+    sandbox.script(
         "train.py",
         """
 import os, pathlib, time
@@ -127,8 +129,8 @@ while os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     time.sleep(0.02)
 """,
     )
-    run = place.start("run", "train.py", env=place.env | {"OMP_NUM_THREADS": "1"})
+    run = sandbox.start("run", "train.py", env=sandbox.env | {"OMP_NUM_THREADS": "1"})
     run.until("OMP_NUM_THREADS", TIMEOUT)  # The launcher names the variable that prevents preloading.
-    place.open("fail")
+    sandbox.open("fail")
     assert run.wait(TIMEOUT) == 0
     assert run.out[0] == run.out[1] == f"threads {min(2, os.cpu_count())}"

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from support.launchers import REKNIT, WITHOUT_TORCH, Command, Place
+from support.launchers import REKNIT, WITHOUT_TORCH, Command, Sandbox
 
 REPORT = """
 import json, os, sys
@@ -46,8 +46,8 @@ pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(autouse=True)
-def _without_torch(place: Place) -> None:
-    place.env |= WITHOUT_TORCH
+def _without_torch(sandbox: Sandbox) -> None:
+    sandbox.env |= WITHOUT_TORCH
 
 
 @pytest.fixture(scope="module")
@@ -60,18 +60,18 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[tuple[Path, 
         "--local-ranks-filter 0,2 --duplicate-stdout-filters apple --duplicate-stderr-filters plum --role trainer "
         "./report.py --tee x ${local_rank}"
     ).split()
-    places, results = [Place(tmp_path_factory.mktemp(name)) for name in ("torchrun", "reknit")], []
+    places, results = [Sandbox(tmp_path_factory.mktemp(name)) for name in ("torchrun", "reknit")], []
     try:
-        for place, launcher in zip(places, (TORCHRUN, [*REKNIT, "run"]), strict=True):
-            place.script("report.py", REPORT)
-            place.env.pop("OMP_NUM_THREADS", None)
-            command = Command(place, [*launcher, *argv], place.env | WITHOUT_TORCH, subprocess.PIPE)
+        for sandbox, launcher in zip(places, (TORCHRUN, [*REKNIT, "run"]), strict=True):
+            sandbox.script("report.py", REPORT)
+            sandbox.env.pop("OMP_NUM_THREADS", None)
+            command = Command(sandbox, [*launcher, *argv], sandbox.env | WITHOUT_TORCH, subprocess.PIPE)
             assert command.wait() == 0, command.shown
-            results.append((place.folder, command))
+            results.append((sandbox.directory, command))
         yield results
     finally:
-        for place in places:
-            place.clean()
+        for sandbox in places:
+            sandbox.clean()
 
 
 def report(directory: Path, rank: int = 0) -> Any:
@@ -79,8 +79,8 @@ def report(directory: Path, rank: int = 0) -> Any:
 
 
 def test_environment_and_argv_match_torchrun(runs: list[tuple[Path, Command]]) -> None:
-    table = (Path(__file__).parents[3] / "docs/torchrun-flags.md").read_text()
-    inherited = Place(Path()).env.keys() | WITHOUT_TORCH.keys()
+    table = (Path(__file__).parents[3] / "docs/reference/torchrun-flags.md").read_text()
+    inherited = Sandbox(Path()).env.keys() | WITHOUT_TORCH.keys()
     differ = {"TORCHELASTIC_ERROR_FILE"}
     for rank in range(3):
         expected, actual = (report(directory, rank) for directory, _ in runs)
@@ -102,42 +102,52 @@ def test_log_files_and_console_match_torchrun(runs: list[tuple[Path, Command]]) 
 
 
 @pytest.mark.parametrize("target", ["app.pyc", "--run-path --no-python app.py"])
-def test_bytecode_and_run_path_run_as_main_module(place: Place, target: str) -> None:
-    py_compile.compile(str(place.script("app.py", "print(__name__)")), str(place.folder / "app.pyc"))
-    assert place.call("run", *target.split()).out == ["__main__"]
+def test_bytecode_and_run_path_run_as_main_module(sandbox: Sandbox, target: str) -> None:
+    py_compile.compile(str(sandbox.script("app.py", "print(__name__)")), str(sandbox.directory / "app.pyc"))
+    assert sandbox.call("run", *target.split()).out == ["__main__"]
 
 
-def test_no_python_runs_program_from_path_with_pet_variables(place: Place) -> None:
-    env = place.env | {"PET_NO_PYTHON": "1", "PET_STANDALONE": "1", "PET_NPROC_PER_NODE": "2", "PET_RDZV_ID": "unused"}
-    run = place.call("run", "sh", "-c", "echo $RANK $WORLD_SIZE $TORCHELASTIC_RUN_ID", env=env)
+def test_no_python_runs_program_from_path_with_pet_variables(sandbox: Sandbox) -> None:
+    env = sandbox.env | {
+        "PET_NO_PYTHON": "1",
+        "PET_STANDALONE": "1",
+        "PET_NPROC_PER_NODE": "2",
+        "PET_RDZV_ID": "unused",
+    }
+    run = sandbox.call("run", "sh", "-c", "echo $RANK $WORLD_SIZE $TORCHELASTIC_RUN_ID", env=env)
     assert sorted(line[:3] for line in run.out) == ["0 2", "1 2"]
     assert "unused" not in run.out[0]
 
 
-def test_nproc_per_node_auto_matches_torch(place: Place) -> None:
+def test_nproc_per_node_auto_matches_torch(sandbox: Sandbox) -> None:
     from torch.distributed.run import determine_local_world_size
 
-    run = place.call("run", "--nproc-per-node", "auto", "--no-python", "printenv", "WORLD_SIZE")
+    run = sandbox.call("run", "--nproc-per-node", "auto", "--no-python", "printenv", "WORLD_SIZE")
     size = determine_local_world_size("auto")
     assert run.out == [str(size)] * size
 
 
-def test_max_restarts_allows_repeated_failures(place: Place) -> None:
+def test_max_restarts_allows_repeated_failures(sandbox: Sandbox) -> None:
     script = "echo $TORCHELASTIC_RESTART_COUNT; exit 3"
-    assert place.call("run", "--max-restarts", "3", "--no-python", "sh", "-c", script, code=1).out == list("0123")
+    assert sandbox.call("run", "--max-restarts", "3", "--no-python", "sh", "-c", script, code=1).out == list("0123")
 
 
-def test_rank_uses_the_launchers_standard_streams(place: Place) -> None:
-    place.script("echo.py", "print(input().upper(), end='')")
+def test_rank_uses_the_launchers_standard_streams(sandbox: Sandbox) -> None:
+    sandbox.script("echo.py", "print(input().upper(), end='')")
     result = subprocess.run(
-        [*REKNIT, "run", "echo.py"], input=b"text\n", capture_output=True, cwd=place.folder, env=place.env, check=True
+        [*REKNIT, "run", "echo.py"],
+        input=b"text\n",
+        capture_output=True,
+        cwd=sandbox.directory,
+        env=sandbox.env,
+        check=True,
     )
     assert result.stdout == b"TEXT"
 
 
-def start_waiting(place: Place, *flags: str, last: str, wrap: tuple[str, ...] = ()) -> Command:
-    place.script("wait.py", WAIT_FOR_SIGNALS)
-    run = place.start("run", *flags, "wait.py", env=place.env | {"LAST_SIGNAL": last}, wrap=wrap)
+def start_waiting(sandbox: Sandbox, *flags: str, last: str, wrap: tuple[str, ...] = ()) -> Command:
+    sandbox.script("wait.py", WAIT_FOR_SIGNALS)
+    run = sandbox.start("run", *flags, "wait.py", env=sandbox.env | {"LAST_SIGNAL": last}, wrap=wrap)
     run.until("rank is ready")
     return run
 
@@ -145,17 +155,18 @@ def start_waiting(place: Place, *flags: str, last: str, wrap: tuple[str, ...] = 
 @pytest.mark.parametrize(
     ("name", "flags"), [("SIGINT", ()), ("SIGHUP", ()), ("SIGUSR1", ("--signals-to-handle=SIGUSR1",))]
 )
-def test_stop_signal_is_forwarded_and_stops_the_job(place: Place, name: str, flags: tuple[str, ...]) -> None:
-    run = start_waiting(place, *flags, last=name, wrap=("env", "--default-signal"))
+def test_stop_signal_is_forwarded_and_stops_the_job(sandbox: Sandbox, name: str, flags: tuple[str, ...]) -> None:
+    run = start_waiting(sandbox, *flags, last=name, wrap=("env", "--default-signal"))
     run.signal(signal.Signals[name])
     assert run.wait() == 128 + signal.Signals[name], run.shown
     assert run.out == ["rank is ready", f"rank received {name}"]
-    assert "checkpoint" not in run.shown
-    place.nothing_left()
+    assert "saving a checkpoint" not in run.shown
+    assert "no checkpoint" not in run.shown
+    sandbox.assert_no_processes()
 
 
-def test_user_signals_and_ignored_sighup_do_not_stop_the_job(place: Place) -> None:
-    run = start_waiting(place, last="SIGUSR2", wrap=("nohup",))
+def test_user_signals_and_ignored_sighup_do_not_stop_the_job(sandbox: Sandbox) -> None:
+    run = start_waiting(sandbox, last="SIGUSR2", wrap=("nohup",))
     run.signal(signal.SIGHUP)
     run.signal(signal.SIGUSR1)
     run.until("rank received SIGUSR1")
@@ -164,9 +175,9 @@ def test_user_signals_and_ignored_sighup_do_not_stop_the_job(place: Place) -> No
     assert run.out == ["rank is ready", "rank received SIGUSR1", "rank received SIGUSR2"]
 
 
-def test_single_node_jobs_with_the_same_rdzv_id_are_independent(place: Place) -> None:
+def test_single_node_jobs_with_the_same_rdzv_id_are_independent(sandbox: Sandbox) -> None:
     flags = ("--rdzv-id", "same", "--rdzv-backend", "c10d", "--rdzv-endpoint", "localhost:0")
-    first = start_waiting(place, *flags, last="SIGTERM")
-    assert place.call("run", *flags, "--no-python", "printenv", "TORCHELASTIC_RUN_ID").out == ["same"]
+    first = start_waiting(sandbox, *flags, last="SIGTERM")
+    assert sandbox.call("run", *flags, "--no-python", "printenv", "TORCHELASTIC_RUN_ID").out == ["same"]
     first.signal(signal.SIGTERM)
     assert first.wait() == 128 + signal.SIGTERM

@@ -8,7 +8,7 @@ import zipapp
 
 import pytest
 
-from support.launchers import Place
+from support.launchers import Sandbox
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -46,24 +46,24 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("command", [("probe.py",), ("-m", "probe"), ("package.pyz",)])
-def test_script_sees_what_python_gives_it(place: Place, command: tuple[str, ...]) -> None:
-    place.script("probe.py", PROBE)
-    (place.folder / "package").mkdir()
-    place.script("package/__main__.py", PROBE)
-    zipapp.create_archive(place.folder / "package")
+def test_script_sees_what_python_gives_it(sandbox: Sandbox, command: tuple[str, ...]) -> None:
+    sandbox.script("probe.py", PROBE)
+    (sandbox.directory / "package").mkdir()
+    sandbox.script("package/__main__.py", PROBE)
+    zipapp.create_archive(sandbox.directory / "package")
     arguments = (*command, "--lr", "0.1")
     expected = subprocess.run(
-        [sys.executable, "-u", *arguments], cwd=place.folder, input="", capture_output=True, text=True, check=True
+        [sys.executable, "-u", *arguments], cwd=sandbox.directory, input="", capture_output=True, text=True, check=True
     )
-    (place.folder / "text").unlink()
-    assert place.call("run", *arguments).out == expected.stdout.splitlines()
-    assert (place.folder / "text").read_text() == "flushed at exit"
+    (sandbox.directory / "text").unlink()
+    assert sandbox.call("run", *arguments).out == expected.stdout.splitlines()
+    assert (sandbox.directory / "text").read_text() == "flushed at exit"
 
 
-def test_output_is_complete_when_the_reader_is_slow(place: Place) -> None:
-    place.script("train.py", "for line in range(200_000):\n    print(f'{line:099}')\nopen('printed', 'w').close()")
+def test_output_is_complete_when_the_reader_is_slow(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", "for line in range(200_000):\n    print(f'{line:099}')\nopen('printed', 'w').close()")
     slow_reader = f"{sys.executable} -m reknit.cli run train.py 2>/dev/null | (sleep 8; wc -c)"
     counted = subprocess.run(
-        ["sh", "-c", slow_reader], cwd=place.folder, env=place.env, capture_output=True, check=True
+        ["sh", "-c", slow_reader], cwd=sandbox.directory, env=sandbox.env, capture_output=True, check=True
     )
     assert int(counted.stdout) == 200_000 * 100

@@ -7,21 +7,21 @@ import signal
 import pytest
 
 from support.job_events import JobEvents
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.restart_jobs import JOB, TIMEOUT, RestartJob, wait_for_worker_process
 
 pytestmark = pytest.mark.timeout(600)
 
 
-def test_fixed_size_job_waits_for_replacement_node_and_spare_preloads(place: Place) -> None:
-    job = RestartJob(place)
+def test_fixed_size_job_waits_for_replacement_node_and_spare_preloads(sandbox: Sandbox) -> None:
+    job = RestartJob(sandbox)
 
     def start(name: str) -> Command:
         return job.start_node("--nnodes", "2", "--node", name, "--last-call", "0", env={"NODE": name})
 
     first = start("a")
-    wait_for_worker_process(place, JOB, "a-0")
-    events = JobEvents(place, JOB, follow=True)
+    wait_for_worker_process(sandbox, JOB, "a-0")
+    events = JobEvents(sandbox, JOB, follow=True)
     events.wait_for("node.ready", node="a")
     second = start("b")
     assert [rank["environment"]["NODE"] for rank in job.ranks(0, 2)] == ["a", "b"]
@@ -36,23 +36,23 @@ def test_fixed_size_job_waits_for_replacement_node_and_spare_preloads(place: Pla
     job.wait_for_preloading(nodes=3)
     # The spare's first process was forked before the imports were loaded, and is replaced once.
     events.wait_for("node.ready", count=2, node="d")
-    place.call("drain", "c", "--job", JOB)
+    sandbox.call("drain", "c", "--job", JOB)
     ranks = job.ranks(1, 2)
     assert [(rank["environment"]["NODE"], rank["preloaded"]) for rank in ranks] == [("a", True), ("d", True)]
     assert third.wait(TIMEOUT) == 0
     job.finish(first, spare)
-    assert not list(place.folder.glob("started-*-1-*")), "the job ran with a single rank"
+    assert not list(sandbox.directory.glob("started-*-1-*")), "the job ran with a single rank"
 
 
-def test_size_follows_joining_nodes_scale_and_drain(place: Place) -> None:
-    job = RestartJob(place)
+def test_size_follows_joining_nodes_scale_and_drain(sandbox: Sandbox) -> None:
+    job = RestartJob(sandbox)
     first = job.start_node("--nnodes", "1:2", "--node", "a", "--last-call", "0")
     job.ranks(0, 1)
     second = job.start_node("--nnodes", "1:2", "--node", "b")
     job.ranks(0, 2)
-    place.call("scale", "3", "--job", JOB)
+    sandbox.call("scale", "3", "--job", JOB)
     assert [rank["environment"]["LOCAL_RANK"] for rank in job.ranks(0, 3)] == ["0", "1", "0"]
-    place.call("drain", "a-0", "--job", JOB)
+    sandbox.call("drain", "a-0", "--job", JOB)
     assert [rank["environment"]["LOCAL_RANK"] for rank in job.ranks(0, 2)] == ["0", "0"]
     job.finish(first, second)
     assert job.status()["failure"] is None

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from support.agents import until
-from support.launchers import WITHOUT_TORCH, Command, Place
+from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.hosts import Host, Hosts, NoHosts
 
 DDP = """
@@ -48,19 +48,21 @@ def port() -> int:
         return int(probe.getsockname()[1])
 
 
-def on_host(place: Place, host: Host, flags: str, secret: str = SECRET) -> Command:
-    if not (place.folder / "ddp.py").exists():
-        place.script("ddp.py", DDP)
-    env = {"REKNIT_HOME": f"{place.home}-{host.name}", "GLOO_SOCKET_IFNAME": "eth0", "CANARY": SECRET[::-1]}
-    return place.start("run", *flags.split(), "ddp.py", env=place.env | env | {"REKNIT_SECRET": secret}, wrap=host.wrap)
+def on_host(sandbox: Sandbox, host: Host, flags: str, secret: str = SECRET) -> Command:
+    if not (sandbox.directory / "ddp.py").exists():
+        sandbox.script("ddp.py", DDP)
+    env = {"REKNIT_HOME": f"{sandbox.home}-{host.name}", "GLOO_SOCKET_IFNAME": "eth0", "CANARY": SECRET[::-1]}
+    return sandbox.start(
+        "run", *flags.split(), "ddp.py", env=sandbox.env | env | {"REKNIT_SECRET": secret}, wrap=host.wrap
+    )
 
 
-def on_loopback(place: Place, port: int, gate: str, *flags: str, home: str = "") -> Command:
-    if not (place.folder / "gated.py").exists():
-        place.script("gated.py", GATED)
-    env = place.env | WITHOUT_TORCH | {"REKNIT_HOME": f"{place.home}{home}"}
+def on_loopback(sandbox: Sandbox, port: int, gate: str, *flags: str, home: str = "") -> Command:
+    if not (sandbox.directory / "gated.py").exists():
+        sandbox.script("gated.py", GATED)
+    env = sandbox.env | WITHOUT_TORCH | {"REKNIT_HOME": f"{sandbox.home}{home}"}
     rendezvous = ("--nnodes=2", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{port}")
-    return place.start("run", *rendezvous, *flags, "gated.py", gate, env=env)
+    return sandbox.start("run", *rendezvous, *flags, "gated.py", gate, env=env)
 
 
 def outputs(*nodes: Command) -> list[list[str]]:
@@ -68,36 +70,36 @@ def outputs(*nodes: Command) -> list[list[str]]:
     return [sorted(node.out) for node in nodes]
 
 
-def test_rdzv_endpoint_runs_ddp_on_two_hosts(place: Place, hosts: list[Host]) -> None:
+def test_rdzv_endpoint_runs_ddp_on_two_hosts(sandbox: Sandbox, hosts: list[Host]) -> None:
     """The node that does not host the broker starts first."""
     flags = f"--nnodes 2 --rdzv-backend c10d --rdzv-endpoint {hosts[0].address}"
-    second = on_host(place, hosts[1], flags)
+    second = on_host(sandbox, hosts[1], flags)
     second.until(f"{hosts[0].address}:29400")
-    assert sorted(outputs(on_host(place, hosts[0], flags), second)) == [["0 2 1.5 False"], ["1 2 1.5 False"]]
-    place.nothing_left()
+    assert sorted(outputs(on_host(sandbox, hosts[0], flags), second)) == [["0 2 1.5 False"], ["1 2 1.5 False"]]
+    sandbox.assert_no_processes()
 
 
-def test_rdzv_endpoint_is_rejected_without_secret(place: Place, hosts: list[Host]) -> None:
+def test_rdzv_endpoint_is_rejected_without_secret(sandbox: Sandbox, hosts: list[Host]) -> None:
     for host in hosts:
-        node = on_host(place, host, f"--nnodes 2 --rdzv-backend c10d --rdzv-endpoint {hosts[0].address}", secret="")
+        node = on_host(sandbox, host, f"--nnodes 2 --rdzv-backend c10d --rdzv-endpoint {hosts[0].address}", secret="")
         assert node.wait() == 2
         assert "REKNIT_SECRET" in node.shown
 
 
-def test_static_rendezvous_orders_nodes_and_rejects_wrong_secret(place: Place, hosts: list[Host]) -> None:
+def test_static_rendezvous_orders_nodes_and_rejects_wrong_secret(sandbox: Sandbox, hosts: list[Host]) -> None:
     flags = f"--nnodes 2 --master_addr {hosts[1].address} --master_port 1234 --node_rank"
-    first = on_host(place, hosts[1], f"{flags} 0")
-    wrong = on_host(place, hosts[0], f"{flags} 1", secret="wrong")
+    first = on_host(sandbox, hosts[1], f"{flags} 0")
+    wrong = on_host(sandbox, hosts[0], f"{flags} 1", secret="wrong")
     assert wrong.wait() == 77
-    assert outputs(first, on_host(place, hosts[0], f"{flags} 1")) == [["0 2 1.5 False"], ["1 2 1.5 False"]]
+    assert outputs(first, on_host(sandbox, hosts[0], f"{flags} 1")) == [["0 2 1.5 False"], ["1 2 1.5 False"]]
 
 
-def test_static_rendezvous_allows_different_arguments_and_sizes(place: Place, port: int) -> None:
+def test_static_rendezvous_allows_different_arguments_and_sizes(sandbox: Sandbox, port: int) -> None:
     """Node 0 has no --node-rank, as torchrun allows, and the nodes have different state directories."""
-    place.open("x")
-    place.open("y")
-    second = on_loopback(place, port, "y", "--rdzv-backend=static", "--node-rank=1", "--nproc-per-node=2", home="-0")
-    first = on_loopback(place, port, "x", "--rdzv-backend=static", home="-1")
+    sandbox.open("x")
+    sandbox.open("y")
+    second = on_loopback(sandbox, port, "y", "--rdzv-backend=static", "--node-rank=1", "--nproc-per-node=2", home="-0")
+    first = on_loopback(sandbox, port, "x", "--rdzv-backend=static", home="-1")
     assert outputs(first, second) == [["rank 0 of 3 x"], ["rank 1 of 3 y", "rank 2 of 3 y"]]
 
 
@@ -107,71 +109,71 @@ def test_static_rendezvous_allows_different_arguments_and_sizes(place: Place, po
     ids=["stopped-shared-home", "killed-separate-homes"],
 )
 def test_command_starts_new_run_after_interruption_and_completion(
-    place: Place, port: int, homes: tuple[str, str], number: int, later_runs: int
+    sandbox: Sandbox, port: int, homes: tuple[str, str], number: int, later_runs: int
 ) -> None:
-    nodes = [on_loopback(place, port, "never", home=home) for home in homes]
+    nodes = [on_loopback(sandbox, port, "never", home=home) for home in homes]
     for node in nodes:
         node.until("of 2 never")
     for node in nodes:
         node.signal(number)
     for node in nodes:
         node.wait()
-    place.open("open")
+    sandbox.open("open")
     for _ in range(later_runs):
-        nodes = [on_loopback(place, port, "open", home=home) for home in homes]
+        nodes = [on_loopback(sandbox, port, "open", home=home) for home in homes]
         assert sorted(outputs(*nodes)) == [["rank 0 of 2 open"], ["rank 1 of 2 open"]]
 
 
-def test_returning_host_joins_the_run_in_which_another_node_waits(place: Place, port: int) -> None:
-    host = on_loopback(place, port, "gate", "--rdzv-conf=is_host=1", home="-a")
-    other = on_loopback(place, port, "gate", "--rdzv-conf=is_host=0", home="-b")
+def test_returning_host_joins_the_run_in_which_another_node_waits(sandbox: Sandbox, port: int) -> None:
+    host = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=1", home="-a")
+    other = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0", home="-b")
     host.until("of 2 gate")
     other.until("of 2 gate")
     host.signal(signal.SIGTERM)
     assert host.wait() == 128 + signal.SIGTERM
-    host = on_loopback(place, port, "gate", "--rdzv-conf=is_host=1", home="-a")
+    host = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=1", home="-a")
     host.until("of 2 gate")
-    place.open("gate")
+    sandbox.open("gate")
     assert list(map(len, outputs(host, other))) == [1, 2]
 
 
-def test_node_beyond_maximum_replaces_a_node_that_leaves(place: Place, port: int) -> None:
-    host, leaving = (on_loopback(place, port, "gate", f"--rdzv-conf=is_host={value}") for value in (1, 0))
+def test_node_beyond_maximum_replaces_a_node_that_leaves(sandbox: Sandbox, port: int) -> None:
+    host, leaving = (on_loopback(sandbox, port, "gate", f"--rdzv-conf=is_host={value}") for value in (1, 0))
     leaving.until("of 2 gate")
-    spare = on_loopback(place, port, "gate", "--node=spare")
-    until(lambda: place.pids("/spare-0"), "the spare's idle process", 60, 0.2)
+    spare = on_loopback(sandbox, port, "gate", "--node=spare")
+    until(lambda: sandbox.pids("/spare-0"), "the spare's idle process", 60, 0.2)
     leaving.signal(signal.SIGTERM)
     until(lambda: spare.out, "the spare runs a rank", 60)
-    place.open("gate")
+    sandbox.open("gate")
     assert len(outputs(host, spare)[1]) == 1
 
 
-def test_node_gives_up_when_broker_is_absent_for_join_timeout(place: Place, port: int) -> None:
-    node = on_loopback(place, port, "gate", "--rdzv-conf=is_host=0,join_timeout=0.1")
+def test_node_gives_up_when_broker_is_absent_for_join_timeout(sandbox: Sandbox, port: int) -> None:
+    node = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0,join_timeout=0.1")
     assert node.wait() == 75
     assert f":{port}" in node.shown
 
 
-def test_node_fails_when_host_does_not_return(place: Place, port: int) -> None:
-    host = on_loopback(place, port, "gate", "--rdzv-conf=is_host=1", "--node=host")
-    until(lambda: place.pids("/host-0"), "the host's idle process", 60, 0.2)
-    other = on_loopback(place, port, "gate", "--rdzv-conf=is_host=0,join_timeout=2", home="-b")
+def test_node_fails_when_host_does_not_return(sandbox: Sandbox, port: int) -> None:
+    host = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=1", "--node=host")
+    until(lambda: sandbox.pids("/host-0"), "the host's idle process", 60, 0.2)
+    other = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0,join_timeout=2", home="-b")
     other.until("of 2 gate")
     host.signal(signal.SIGKILL)
     assert other.wait(120) == 1, other.shown
     assert f":{port}" in "\n".join(other.err[-5:]), other.shown
 
 
-def test_occupied_port_is_reported(place: Place, port: int) -> None:
+def test_occupied_port_is_reported(sandbox: Sandbox, port: int) -> None:
     with socket.create_server(("127.0.0.1", port)):
-        node = on_loopback(place, port, "gate")
+        node = on_loopback(sandbox, port, "gate")
         assert node.wait() == 2
     assert "--rdzv-endpoint" in node.shown
 
 
-def test_ring_mode_fails_when_arguments_differ(place: Place, port: int) -> None:
-    place.script("gated.py", "import reknit, signal\nfor _ in reknit.lease('work', range(4)):\n    signal.pause()\n")
-    nodes = [on_loopback(place, port, argument) for argument in ("x", "y")]
+def test_ring_mode_fails_when_arguments_differ(sandbox: Sandbox, port: int) -> None:
+    sandbox.script("gated.py", "import reknit, signal\nfor _ in reknit.lease('work', range(4)):\n    signal.pause()\n")
+    nodes = [on_loopback(sandbox, port, argument) for argument in ("x", "y")]
     for node in nodes:
         assert node.wait(120) == 1, node.shown
         assert "same command" in node.shown

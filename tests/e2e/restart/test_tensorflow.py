@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from support.launchers import Place
+from support.launchers import Sandbox
 
 SCRIPT = Path(__file__).parents[2] / "support" / "torchrun_scripts" / "tensorflow_mirrored.py"
 PYTHON = os.environ.get("TENSORFLOW_PYTHON", "")
@@ -24,18 +24,20 @@ pytestmark = [
 ]
 
 
-def train(place: Place, job: str, **variables: str) -> list[dict[str, Any]]:
+def train(sandbox: Sandbox, job: str, **variables: str) -> list[dict[str, Any]]:
     """Train with two ranks and return the result of each rank."""
-    env = place.env | {"PYTHON_EXEC": PYTHON, "CHECKPOINT": f"{job}.json"} | variables
-    run = place.call("run", "--job", job, "--nproc-per-node", "2", "--tf-config", str(SCRIPT), env=env, within=TIMEOUT)
+    env = sandbox.env | {"PYTHON_EXEC": PYTHON, "CHECKPOINT": f"{job}.json"} | variables
+    run = sandbox.call(
+        "run", "--job", job, "--nproc-per-node", "2", "--tf-config", str(SCRIPT), env=env, within=TIMEOUT
+    )
     return [json.loads(line.removeprefix("RESULT ")) for line in run.out if line.startswith("RESULT ")]
 
 
-def test_mirrored_strategy_has_same_result_when_rank_is_killed(place: Place) -> None:
-    baseline = train(place, "baseline")
+def test_mirrored_strategy_has_same_result_when_rank_is_killed(sandbox: Sandbox) -> None:
+    baseline = train(sandbox, "baseline")
     expected = {"first_step": 0, "replicas": 2, "weights": baseline[0]["weights"]}
     assert baseline == [expected] * 2
     assert all(expected["weights"])
 
-    assert train(place, "killed", KILL_AT="25") == [expected | {"first_step": 20}] * 2
-    place.nothing_left()
+    assert train(sandbox, "killed", KILL_AT="25") == [expected | {"first_step": 20}] * 2
+    sandbox.assert_no_processes()

@@ -19,7 +19,7 @@ from support.launcher_comparison import (
     run_with_kill,
     torchrun,
 )
-from support.launchers import Place
+from support.launchers import Sandbox
 
 pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 
@@ -59,39 +59,41 @@ def test_collectives_return_documented_results(under_reknit: dict[str, Outcome])
     assert under_reknit["horovod_collectives"].result == "RESULT passed"
 
 
-def test_elastic_mnist_example_trains_and_is_reported_as_differing_when_rank_is_killed(place: Place) -> None:
+def test_elastic_mnist_example_trains_and_is_reported_as_differing_when_rank_is_killed(sandbox: Sandbox) -> None:
     """The example resumes an epoch at its first batch, so the warning is correct."""
-    shown = run(place, reknit_run(2), "horovod_mnist_elastic", "actual", KILL_AT="18").shown
-    assert_trained(place.folder / "actual", shown)
+    shown = run(sandbox, reknit_run(2), "horovod_mnist_elastic", "actual", KILL_AT="18").shown
+    assert_trained(sandbox.directory / "actual", shown)
     assert "differs" in shown, shown
 
 
 def test_elastic_mnist_example_resumes_exactly_with_documented_changes(
-    place: Place, under_torchrun: dict[str, Outcome]
+    sandbox: Sandbox, under_torchrun: dict[str, Outcome]
 ) -> None:
     script = "horovod_mnist_elastic"
-    shown = run_with_kill(place, script, under_torchrun[script], kill_at=18, EXACT="1").shown
+    shown = run_with_kill(sandbox, script, under_torchrun[script], kill_at=18, EXACT="1").shown
     assert "verified" in shown, shown
 
 
-def test_elastic_script_matches_torchrun_when_rank_is_killed(place: Place, under_torchrun: dict[str, Outcome]) -> None:
+def test_elastic_script_matches_torchrun_when_rank_is_killed(
+    sandbox: Sandbox, under_torchrun: dict[str, Outcome]
+) -> None:
     """The kill is in the second call of the elastic function, so the restarted ranks must skip the first call."""
-    shown = run_with_kill(place, "horovod_elastic", under_torchrun["horovod_elastic"], kill_at=10).shown
+    shown = run_with_kill(sandbox, "horovod_elastic", under_torchrun["horovod_elastic"], kill_at=10).shown
     assert shown.count("epoch=0 batch=0") == 2, shown
     assert shown.count("epoch=1 batch=3") == 2, shown
     assert "RESET" not in shown
 
 
-def test_elastic_script_calls_reset_callbacks_when_world_size_changes(place: Place) -> None:
+def test_elastic_script_calls_reset_callbacks_when_world_size_changes(sandbox: Sandbox) -> None:
     """Two ranks fail, and one rank resumes from their checkpoint. It needs two steps for each of their steps."""
     flags = ["--job", "digits", "--checkpoint-dir", "checkpoints", "--checkpoint-every-steps=1", "--max-restarts=0"]
-    run(place, reknit_run(2, *flags), "horovod_elastic", "actual", code=1, KILL_AT="10")
-    manifests = (place.folder / "checkpoints" / "digits").glob("step-*/manifest.json")
+    run(sandbox, reknit_run(2, *flags), "horovod_elastic", "actual", code=1, KILL_AT="10")
+    manifests = (sandbox.directory / "checkpoints" / "digits").glob("step-*/manifest.json")
     step = max(int(manifest.parent.name.split("-")[1]) for manifest in manifests)
-    resumed = run(place, reknit_run(1, *flags), "horovod_elastic", "actual")
+    resumed = run(sandbox, reknit_run(1, *flags), "horovod_elastic", "actual")
     assert resumed.shown.count("RESET size=1") == 1, resumed.shown
     assert result_line(resumed.out).startswith(f"RESULT steps={36 - step} lr=0.02 "), resumed.shown
 
 
-def test_elastic_script_runs_without_launcher(place: Place) -> None:
-    assert "RESULT steps=36 " in run(place, [sys.executable], "horovod_elastic", "actual").shown
+def test_elastic_script_runs_without_launcher(sandbox: Sandbox) -> None:
+    assert "RESULT steps=36 " in run(sandbox, [sys.executable], "horovod_elastic", "actual").shown

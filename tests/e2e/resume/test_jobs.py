@@ -15,7 +15,7 @@ import reknit
 from support.agents import until
 from support.job_events import JobEvents
 from support.launcher_comparison import SCRIPTS, TIMEOUT, Outcome, result_line, run, run_in_sequence, torchrun
-from support.launchers import REKNIT, Command, Place
+from support.launchers import REKNIT, Command, Sandbox
 from support.restart_jobs import wait_for_worker_process
 
 pytestmark = pytest.mark.timeout(900)
@@ -35,9 +35,9 @@ def fsdp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
     return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)["state_training"]
 
 
-def start(place: Place, *flags: str, **options: str) -> Command:
-    env = place.env | {"OMP_NUM_THREADS": "1"} | options
-    return place.start("run", "--job", JOB, *flags, str(SCRIPTS / "state_training.py"), env=env)
+def start(sandbox: Sandbox, *flags: str, **options: str) -> Command:
+    env = sandbox.env | {"OMP_NUM_THREADS": "1"} | options
+    return sandbox.start("run", "--job", JOB, *flags, str(SCRIPTS / "state_training.py"), env=env)
 
 
 def result(*nodes: Command) -> str:
@@ -46,39 +46,41 @@ def result(*nodes: Command) -> str:
     return result_line(line for node in nodes for line in node.out)
 
 
-def steps(place: Place, rank: int = 0) -> list[dict]:
-    file = place.folder / f"steps-{rank}.jsonl"
+def steps(sandbox: Sandbox, rank: int = 0) -> list[dict]:
+    file = sandbox.directory / f"steps-{rank}.jsonl"
     return [json.loads(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
 
 
-def wait_for_step(place: Place, step: int, size: int) -> None:
+def wait_for_step(sandbox: Sandbox, step: int, size: int) -> None:
     def reached() -> bool:
-        assert any(command.process.poll() is None for command in place.commands), place.commands[-1].shown
-        return sum(record["size"] == size for record in steps(place)) >= step
+        assert any(command.process.poll() is None for command in sandbox.commands), sandbox.commands[-1].shown
+        return sum(record["size"] == size for record in steps(sandbox)) >= step
 
     until(reached, f"{step} steps with {size} ranks", TIMEOUT, 0.1)
 
 
-def assert_checkpoint_has_final_weights(place: Place, step: int) -> None:
-    checkpoint = max((place.home / "jobs" / JOB / "checkpoints" / JOB).glob("step-*"))
-    loaded, weights = reknit.load(checkpoint), torch.load(place.folder / "weights.pt")
+def assert_checkpoint_has_final_weights(sandbox: Sandbox, step: int) -> None:
+    checkpoint = max((sandbox.home / "jobs" / JOB / "checkpoints" / JOB).glob("step-*"))
+    loaded, weights = reknit.load(checkpoint), torch.load(sandbox.directory / "weights.pt")
     assert loaded["step"] == step
     expected = {name.removeprefix("module."): tensor for name, tensor in weights.items()}
     torch.testing.assert_close(loaded["model"], expected, rtol=0, atol=0)
 
 
-def test_ddp_result_is_bitwise_identical_after_kills(place: Place, ddp_under_torchrun: dict[str, Outcome]) -> None:
+def test_ddp_result_is_bitwise_identical_after_kills(sandbox: Sandbox, ddp_under_torchrun: dict[str, Outcome]) -> None:
     # The kills fall in the middle of an accumulation, after the end of an epoch, and in the last step.
-    node = start(place, "--nproc-per-node=3", FAULTS="1:5:kill,0:9:kill,2:24:kill", SNAPSHOT_EVERY="1", ACCUMULATE="3")
+    node = start(
+        sandbox, "--nproc-per-node=3", FAULTS="1:5:kill,0:9:kill,2:24:kill", SNAPSHOT_EVERY="1", ACCUMULATE="3"
+    )
     assert result(node) == ddp_under_torchrun["state_training"].result
     assert "verified" in node.shown
     assert "differs" not in node.shown
-    assert len(steps(place)) <= 24 + 3 * 2
-    assert len((place.folder / "loaded-0").read_text().split()) <= 4 * (24 + 3 * 3), "skipped batches were loaded"
-    assert_checkpoint_has_final_weights(place, 24)
-    place.call("checkpoints", "verify", "--job", JOB, within=TIMEOUT)
-    place.call("checkpoints", "export", "--job", JOB, "--to", "model.safetensors", within=TIMEOUT)
-    place.nothing_left()
+    assert len(steps(sandbox)) <= 24 + 3 * 2
+    assert len((sandbox.directory / "loaded-0").read_text().split()) <= 4 * (24 + 3 * 3), "skipped batches were loaded"
+    assert_checkpoint_has_final_weights(sandbox, 24)
+    sandbox.call("checkpoints", "verify", "--job", JOB, within=TIMEOUT)
+    sandbox.call("checkpoints", "export", "--job", JOB, "--to", "model.safetensors", within=TIMEOUT)
+    sandbox.assert_no_processes()
 
 
 def test_ordered_reduction_matches_stock_ddp_and_rejects_second_hook(ddp_under_torchrun: dict[str, Outcome]) -> None:
@@ -86,60 +88,60 @@ def test_ordered_reduction_matches_stock_ddp_and_rejects_second_hook(ddp_under_t
     assert ddp_under_torchrun["ordered_reduction"].result == "RESULT passed"
 
 
-def test_each_kind_of_loader_resumes_exactly(place: Place) -> None:
-    expected = run(place, [sys.executable], "state_loaders", "")
-    actual = run(place, [*REKNIT, "run", "--job", JOB], "state_loaders", "", KILL="1")
+def test_each_kind_of_loader_resumes_exactly(sandbox: Sandbox) -> None:
+    expected = run(sandbox, [sys.executable], "state_loaders", "")
+    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_loaders", "", KILL="1")
     assert actual.out == expected.out != []
-    assert place.json("status", "--job", JOB)["world"]["restarts"] == 2 * len(expected.out)
+    assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 2 * len(expected.out)
     assert "warning" not in actual.shown
 
 
-def test_undeclared_counter_and_inexact_loader_are_reported(place: Place) -> None:
-    shown = run(place, [*REKNIT, "run"], "state_undeclared", "").shown
+def test_undeclared_counter_and_inexact_loader_are_reported(sandbox: Sandbox) -> None:
+    shown = run(sandbox, [*REKNIT, "run"], "state_undeclared", "").shown
     assert "persistent_workers=True" in shown
     assert "differs" in shown
     assert "verified" not in shown
 
 
-def test_code_between_loops_computes_same_values_after_restart(place: Place) -> None:
-    expected = run(place, [sys.executable], "state_phases", "")
-    actual = run(place, [*REKNIT, "run", "--job", JOB], "state_phases", "", KILL_AT="16,22,29")
+def test_code_between_loops_computes_same_values_after_restart(sandbox: Sandbox) -> None:
+    expected = run(sandbox, [sys.executable], "state_phases", "")
+    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_phases", "", KILL_AT="16,22,29")
     assert result_line(actual.out) == result_line(expected.out)
-    assert place.json("status", "--job", JOB)["world"]["restarts"] == 3
+    assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 3
 
 
-def test_fsdp_resumes_from_other_node_when_node_is_lost(place: Place, fsdp_under_torchrun: Outcome) -> None:
+def test_fsdp_resumes_from_other_node_when_node_is_lost(sandbox: Sandbox, fsdp_under_torchrun: Outcome) -> None:
     """The snapshots of steps 4 and 8 hold gradients that are being accumulated."""
 
     def node(name: str) -> Command:
-        return start(place, "--nnodes=2", "--node", name, FAULTS="1:11:pause", SNAPSHOT_EVERY="4", **FSDP)
+        return start(sandbox, "--nnodes=2", "--node", name, FAULTS="1:11:pause", SNAPSHOT_EVERY="4", **FSDP)
 
     first = node("a")
-    wait_for_worker_process(place, JOB, "a-0")
-    JobEvents(place, JOB, follow=True).wait_for("node.ready", node="a")
+    wait_for_worker_process(sandbox, JOB, "a-0")
+    JobEvents(sandbox, JOB, follow=True).wait_for("node.ready", node="a")
     second = node("b")
-    until((place.folder / "pause-11").exists, "step 11", TIMEOUT)
+    until((sandbox.directory / "pause-11").exists, "step 11", TIMEOUT)
     second.signal(signal.SIGKILL)
     assert result(first, node("c")) == fsdp_under_torchrun.result
-    assert [record["step"] for record in steps(place)].count(1) == 1, "training started again from the beginning"
-    assert_checkpoint_has_final_weights(place, 96)
-    place.nothing_left()
+    assert [record["step"] for record in steps(sandbox)].count(1) == 1, "training started again from the beginning"
+    assert_checkpoint_has_final_weights(sandbox, 96)
+    sandbox.assert_no_processes()
 
 
-def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(place: Place) -> None:
+def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(sandbox: Sandbox) -> None:
     """The script has both a sharded model and a replicated critic."""
     samples = 2400
     # Batch normalization would reject a last batch of one sample.
     options = {"FSDP": "1", "SAMPLES": str(samples), "EPOCHS": "1", "SLOW_UNTIL_SIZE": "4", "NORM": "LayerNorm"}
-    node = start(place, "--nproc-per-node=3", "--node=a", **options)
-    wait_for_step(place, 3, size=3)
-    place.call("drain", "a-2", "--job", JOB, within=TIMEOUT)
-    wait_for_step(place, 3, size=2)
-    place.call("scale", "4", "--job", JOB, within=TIMEOUT)
+    node = start(sandbox, "--nproc-per-node=3", "--node=a", **options)
+    wait_for_step(sandbox, 3, size=3)
+    sandbox.call("drain", "a-2", "--job", JOB, within=TIMEOUT)
+    wait_for_step(sandbox, 3, size=2)
+    sandbox.call("scale", "4", "--job", JOB, within=TIMEOUT)
     result(node)
 
-    assert [record["step"] for record in steps(place)] == list(range(1, len(steps(place)) + 1))
-    used = collections.Counter(sample for rank in range(4) for one in steps(place, rank) for sample in one["samples"])
+    assert [record["step"] for record in steps(sandbox)] == list(range(1, len(steps(sandbox)) + 1))
+    used = collections.Counter(sample for rank in range(4) for one in steps(sandbox, rank) for sample in one["samples"])
     assert used == dict.fromkeys(range(samples), 1)  # The remainder is always a multiple of 4, so there is no padding.
     assert collections.Counter(line.strip() for line in node.out if "RESIZED" in line) == {
         "RESIZED 3 2": 2,
@@ -148,30 +150,30 @@ def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(place:
 
 
 def test_same_command_resumes_after_ctrl_c_and_after_stop_without_broker(
-    place: Place, fsdp_under_torchrun: Outcome
+    sandbox: Sandbox, fsdp_under_torchrun: Outcome
 ) -> None:
-    flags = "--nproc-per-node=2", "--checkpoint-dir", str(place.folder / "checkpoints")
-    node = start(place, *flags, SLOW_UNTIL_SIZE="3", **FSDP)
-    wait_for_step(place, 2, size=2)
+    flags = "--nproc-per-node=2", "--checkpoint-dir", str(sandbox.directory / "checkpoints")
+    node = start(sandbox, *flags, SLOW_UNTIL_SIZE="3", **FSDP)
+    wait_for_step(sandbox, 2, size=2)
     node.signal(signal.SIGINT)
     assert node.wait(TIMEOUT) == 128 + signal.SIGINT, node.shown
     assert node.shown.count("KeyboardInterrupt") == 2, node.shown
     assert "Traceback" not in node.shown
-    assert f"--job {JOB}" in node.shown, "the summary does not say how to resume"
+    assert f"--job {JOB}" in node.shown, "the summary does not explain how to resume"
 
-    node = start(place, *flags, SLOW_UNTIL_SIZE="3", **FSDP)
-    wait_for_step(place, len(steps(place)) + 2, size=2)
+    node = start(sandbox, *flags, SLOW_UNTIL_SIZE="3", **FSDP)
+    wait_for_step(sandbox, len(steps(sandbox)) + 2, size=2)
     os.kill(node.pid, signal.SIGSTOP)  # The launcher would restart the broker.
-    for pid in place.pids("nats-server"):
+    for pid in sandbox.pids("nats-server"):
         os.kill(pid, signal.SIGKILL)
-    for pid in place.pids("reknit.worker.agent"):
+    for pid in sandbox.pids("reknit.worker.agent"):
         os.kill(pid, signal.SIGTERM)
-    until(lambda: not place.pids("reknit worker"), "the ranks stop", TIMEOUT, 0.2)
+    until(lambda: not sandbox.pids("reknit worker"), "the ranks stop", TIMEOUT, 0.2)
     node.signal(signal.SIGKILL)
     node.wait(TIMEOUT)
-    place.nothing_left(TIMEOUT)
-    assert len(steps(place)) < 96
+    sandbox.assert_no_processes(TIMEOUT)
+    assert len(steps(sandbox)) < 96
 
-    node = start(place, *flags, REKNIT_HOME=str(place.home / "new machine"), **FSDP)
+    node = start(sandbox, *flags, REKNIT_HOME=str(sandbox.home / "new machine"), **FSDP)
     assert result(node) == fsdp_under_torchrun.result
-    assert [record["step"] for record in steps(place)] == list(range(1, 97))
+    assert [record["step"] for record in steps(sandbox)] == list(range(1, 97))

@@ -1,11 +1,11 @@
-"""The recipes of docs/framework-recipes.md resume to the result of torchrun without failures."""
+"""The recipes of docs/how-to/frameworks.md resume to the result of torchrun without failures."""
 
 from __future__ import annotations
 
 import pytest
 
 from support.launcher_comparison import TIMEOUT, Outcome, run_in_sequence, run_with_kill, torchrun
-from support.launchers import Place
+from support.launchers import Sandbox
 
 pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 
@@ -22,18 +22,22 @@ def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcom
 
 
 def test_accelerate_resumes_from_memory_during_gradient_accumulation(
-    place: Place, under_torchrun: dict[str, Outcome]
+    sandbox: Sandbox, under_torchrun: dict[str, Outcome]
 ) -> None:
     """The latest snapshot is in the second epoch, after the first of three accumulated batches."""
-    actual = run_with_kill(place, "recipe_accelerate", under_torchrun["recipe_accelerate"], kill_at=13)
+    actual = run_with_kill(sandbox, "recipe_accelerate", under_torchrun["recipe_accelerate"], kill_at=13)
     assert "step 12" in actual.shown, actual.shown
 
 
-def test_transformers_trainer_resumes_when_killed_during_save(place: Place, under_torchrun: dict[str, Outcome]) -> None:
-    actual = run_with_kill(place, "recipe_trainer", under_torchrun["recipe_trainer"], kill_at=15)
+def test_transformers_trainer_resumes_when_killed_during_save(
+    sandbox: Sandbox, under_torchrun: dict[str, Outcome]
+) -> None:
+    actual = run_with_kill(sandbox, "recipe_trainer", under_torchrun["recipe_trainer"], kill_at=15)
     assert actual.shown.count("RESUMED from actual-checkpoints/checkpoint-10") == 2, actual.shown
 
 
-def test_lightning_trainer_resumes_when_killed_during_save(place: Place, under_torchrun: dict[str, Outcome]) -> None:
-    actual = run_with_kill(place, "recipe_lightning", under_torchrun["recipe_lightning"], kill_at=24)
+def test_lightning_trainer_resumes_when_killed_during_save(
+    sandbox: Sandbox, under_torchrun: dict[str, Outcome]
+) -> None:
+    actual = run_with_kill(sandbox, "recipe_lightning", under_torchrun["recipe_lightning"], kill_at=24)
     assert "RESUMED at step 16" in actual.shown, actual.shown

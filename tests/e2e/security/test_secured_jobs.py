@@ -1,4 +1,4 @@
-"""Jobs in a secured cluster, as described in docs/security.md."""
+"""Jobs in a secured cluster, as described in docs/how-to/secure-cluster.md."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from reknit.worker.links.peer_authentication import Hello, Refused
 from reknit.worker.restart import snapshot_transfer
 from support.agents import until
 from support.keys import permission_violations
-from support.launchers import WITHOUT_TORCH, Command, Place
-from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.launchers import WITHOUT_TORCH, Command, Sandbox
+from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 from support.servers.browser import chromium
 
 pytestmark = pytest.mark.timeout(600)
 TIMEOUT = 150.0  # Only reached if a test fails.
 
-MARK_MAIN_PROCESS = '        if ring.lead:\n            (folder / f"main-{ring.id}").touch()\n'
+MARK_MAIN_PROCESS = '        if ring.is_main_process:\n            (folder / f"main-{ring.id}").touch()\n'
 STATE_SCRIPT = """
 import pathlib, threading
 import torch, torch.distributed as dist
@@ -58,30 +58,30 @@ dist.destroy_process_group()
 """
 
 
-def copy_keys(place: Place, *args: str) -> None:
+def copy_keys(sandbox: Sandbox, *args: str) -> None:
     """Run `reknit secure`, and copy the key files that it prints to the working directory."""
-    for file in place.call("secure", *args).out:
-        shutil.copy(file, place.folder)
+    for file in sandbox.call("secure", *args).out:
+        shutil.copy(file, sandbox.directory)
 
 
-def machine(place: Place, name: str) -> dict[str, str]:
+def machine(sandbox: Sandbox, name: str) -> dict[str, str]:
     """Return the environment of a machine that has its own state directory."""
-    return place.env | {"REKNIT_HOME": f"{place.home}-{name}"}
+    return sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-{name}"}
 
 
-def test_job_survives_a_key_rotation_and_a_subsequent_worker_failure(place: Place) -> None:
-    notes = Notes(place.folder)
-    place.script("train.py", SCRIPT)
-    place.call("secure", "init")
-    place.call("up")
+def test_job_survives_a_key_rotation_and_a_subsequent_worker_failure(sandbox: Sandbox) -> None:
+    notes = StepLog(sandbox.directory)
+    sandbox.script("train.py", SCRIPT)
+    sandbox.call("secure", "init")
+    sandbox.call("up")
     for args in (["lab"], ["rented", "--job=t"], ["reader", "--role=reader", "--job=t"], ["lost"]):
-        copy_keys(place, "node", *args)
+        copy_keys(sandbox, "node", *args)
     command = (
         "--ring",
         "--job=t",
         "--nnodes=1:2",
         "--last-call=120",
-        "--no-lanes",
+        "--no-shared-memory",
         "train.py",
         ".",
         "0.1",
@@ -89,69 +89,69 @@ def test_job_survives_a_key_rotation_and_a_subsequent_worker_failure(place: Plac
         "-1",
     )
     launchers = [
-        place.start("run", f"--nats={key}.json", f"--node={node}", *command, env=machine(place, node))
+        sandbox.start("run", f"--nats={key}.json", f"--node={node}", *command, env=machine(sandbox, node))
         for node, key in (("a", "lab"), ("b", "rented"))
     ]
-    together(notes, 2)
+    wait_until_training_together(notes, 2)
     pids = {step.worker: step.pid for step in notes.read()}
-    history = place.json("status", "--membership", "--history", "--nats=lost.json")
+    history = sandbox.json("status", "--membership", "--history", "--nats=lost.json")
 
-    copy_keys(place, "rotate", "--revoke", "lost")
-    copy_keys(place, "rotate", "--finish")
-    place.call("status", "--nats=lost.json", code=77)
+    copy_keys(sandbox, "rotate", "--revoke", "lost")
+    copy_keys(sandbox, "rotate", "--finish")
+    sandbox.call("status", "--nats=lost.json", code=77)
     for query in ("status --nodes", "status --services", "events", "alerts", "shards ls", "checkpoints ls"):
-        place.call(*query.split(), "--nats=reader.json", env=machine(place, "reader"))
-    assert place.json("status", "--membership", "--history", "--nats=lab.json") == history
+        sandbox.call(*query.split(), "--nats=reader.json", env=machine(sandbox, "reader"))
+    assert sandbox.json("status", "--membership", "--history", "--nats=lab.json") == history
 
     os.kill(pids["b-0"], signal.SIGKILL)
     until(lambda: any(s.slots and s.pid not in pids.values() for s in notes.read()), "a replacement", TIMEOUT, 0.1)
     assert {step.pid for step in notes.read() if step.worker == "a-0"} == {pids["a-0"]}
-    assert permission_violations(place.home) == []
-    place.call("stop", "--nats=reader.json", code=77)
-    place.call("stop", "--job=t", "--nats=lab.json")
+    assert permission_violations(sandbox.home) == []
+    sandbox.call("stop", "--nats=reader.json", code=77)
+    sandbox.call("stop", "--job=t", "--nats=lab.json")
     for launcher in launchers:
         launcher.wait(TIMEOUT)
-    all_calm(notes, place.folder)
+    assert_matches_baseline(notes, sandbox.directory)
 
 
-def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(place: Place) -> None:
+def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(sandbox: Sandbox) -> None:
     """The agent's notices to the survivors need the keys, and the broker must accept the survivors' reports."""
-    notes = Notes(place.folder)
-    place.script("train.py", SCRIPT + MARK_MAIN_PROCESS)
-    place.call("secure", "init")
+    notes = StepLog(sandbox.directory)
+    sandbox.script("train.py", SCRIPT + MARK_MAIN_PROCESS)
+    sandbox.call("secure", "init")
     flags = ("--ring", "--job=t", "--node=n", "--nproc-per-node=3", "--last-call=120")
-    run = place.start("run", *flags, "train.py", ".", "0.1", "30", "-1")
-    together(notes, 3)
-    (broker,) = place.pids("nats-server")
+    run = sandbox.start("run", *flags, "train.py", ".", "0.1", "30", "-1")
+    wait_until_training_together(notes, 3)
+    (broker,) = sandbox.pids("nats-server")
     os.kill(broker, signal.SIGSTOP)
     os.kill(next(step.pid for step in notes.read() if step.worker == "n-0"), signal.SIGKILL)
-    assert together(notes, 2) == {"n-1", "n-2"}
-    assert sorted(file.name for file in place.folder.glob("main-*")) == ["main-n-0", "main-n-1"]
-    place.open("go")
+    assert wait_until_training_together(notes, 2) == {"n-1", "n-2"}
+    assert sorted(file.name for file in sandbox.directory.glob("main-*")) == ["main-n-0", "main-n-1"]
+    sandbox.open("go")
     until(lambda: max(step.step for step in notes.read()) == 239, "the last step", TIMEOUT, 0.1)
     os.kill(broker, signal.SIGCONT)
     assert run.wait(TIMEOUT) == 0, run.shown
-    assert permission_violations(place.home) == []
-    events = [row["event"] for row in place.json("events")]
+    assert permission_violations(sandbox.home) == []
+    events = [row["event"] for row in sandbox.json("events")]
     assert [event["without"] for event in events if event["kind"] == "ring.repaired"] == [["n-0"]]
-    assert place.json("ledger", "verify")["steps"] == 240
-    assert [checkpoint["step"] for checkpoint in place.json("checkpoints", "ls")] == [240]
+    assert sandbox.json("ledger", "verify")["steps"] == 240
+    assert [checkpoint["step"] for checkpoint in sandbox.json("checkpoints", "ls")] == [240]
 
 
-def test_restart_mode_needs_trust_network_only_on_several_nodes(place: Place) -> None:
-    place.env |= WITHOUT_TORCH
-    place.script("s.py", "")
-    place.call("secure", "init")
+def test_restart_mode_needs_trust_network_only_on_several_nodes(sandbox: Sandbox) -> None:
+    sandbox.env |= WITHOUT_TORCH
+    sandbox.script("s.py", "")
+    sandbox.call("secure", "init")
     several_nodes = ("--nnodes=1:2", "--last-call=0", "--no-python", "true")
     for flags in (several_nodes, ("--no-encrypt-links", *several_nodes), ("--transport=nccl", "s.py")):
-        assert "--trust-network" in place.call("run", *flags, code=2).shown
-    assert "--nats" in place.call("run", "--nnodes=2", "--rdzv-endpoint=localhost", "s.py", code=2).shown
-    place.call("run", "--no-python", "true")
+        assert "--trust-network" in sandbox.call("run", *flags, code=2).shown
+    assert "--nats" in sandbox.call("run", "--nnodes=2", "--rdzv-endpoint=localhost", "s.py", code=2).shown
+    sandbox.call("run", "--no-python", "true")
 
 
-def assert_requires_tls(place: Place, agent: int) -> None:
+def assert_requires_tls(sandbox: Sandbox, agent: int) -> None:
     """Check that the agent rejects a snapshot request without TLS on every port, even with the job's secret."""
-    key = read_key(str(key_path(place.home / "secure")))
+    key = read_key(str(key_path(sandbox.home / "secure")))
     addresses = [one.laddr for one in psutil.Process(agent).net_connections("tcp") if one.status == psutil.CONN_LISTEN]
     assert addresses
     hello = Hello("t", snapshot_transfer.PURPOSE, 0, "b", 0, "a")
@@ -161,45 +161,45 @@ def assert_requires_tls(place: Place, agent: int) -> None:
 
 
 @pytest.fixture(scope="module")
-def state_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+def state_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
     """A completed job with `reknit.State` on two nodes, of which one was lost after step 13 and replaced."""
-    place = Place(tmp_path_factory.mktemp("state"))
-    place.env["OMP_NUM_THREADS"] = "1"
-    place.script("train.py", STATE_SCRIPT)
-    pause = place.script("pause", "")
+    sandbox = Sandbox(tmp_path_factory.mktemp("state"))
+    sandbox.env["OMP_NUM_THREADS"] = "1"
+    sandbox.script("train.py", STATE_SCRIPT)
+    pause = sandbox.script("pause", "")
 
     def start(node: str) -> Command:
-        return place.start("run", "--job=t", "--nnodes=2", "--trust-network", f"--node={node}", "train.py")
+        return sandbox.start("run", "--job=t", "--nnodes=2", "--trust-network", f"--node={node}", "train.py")
 
     try:
-        place.call("secure", "init")
+        sandbox.call("secure", "init")
         first = start("a")
-        (agent, *_) = until(lambda: place.pids("reknit.worker.agent"), "the first agent", TIMEOUT, 0.1)
+        (agent, *_) = until(lambda: sandbox.pids("reknit.worker.agent"), "the first agent", TIMEOUT, 0.1)
         second = start("b")
         until(lambda: not pause.exists(), "step 13", TIMEOUT, 0.1)
-        assert_requires_tls(place, agent)
+        assert_requires_tls(sandbox, agent)
         second.signal(signal.SIGKILL)
         for launcher in (start("c"), first):
             assert launcher.wait(TIMEOUT) == 0, launcher.shown
-        yield place
+        yield sandbox
     finally:
-        place.clean()
+        sandbox.clean()
 
 
-def test_state_resumes_from_a_snapshot_that_was_replicated_over_tls(state_job: Place, tmp_path: Path) -> None:
+def test_state_resumes_from_a_snapshot_that_was_replicated_over_tls(state_job: Sandbox, tmp_path: Path) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    subprocess.run([*torchrun, state_job.folder / "train.py"], cwd=tmp_path, env=state_job.env, check=True)
+    subprocess.run([*torchrun, state_job.directory / "train.py"], cwd=tmp_path, env=state_job.env, check=True)
     for rank in range(2):
-        identical = (state_job.folder / f"result-{rank}").read_text() == (tmp_path / f"result-{rank}").read_text()
+        identical = (state_job.directory / f"result-{rank}").read_text() == (tmp_path / f"result-{rank}").read_text()
         assert identical, f"rank {rank} differs from torchrun"
     # The job had no checkpoint, so without the replica it would have started again at step 0.
-    steps = (state_job.folder / "steps-1").read_text().split()
+    steps = (state_job.directory / "steps-1").read_text().split()
     assert (steps.count("0"), steps.count("13")) == (1, 2)
     assert permission_violations(state_job.home) == []
 
 
-def test_dashboard_asks_for_the_token(state_job: Place) -> None:
-    dashboard = state_job.start("page")
+def test_dashboard_asks_for_the_token(state_job: Sandbox) -> None:
+    dashboard = state_job.start("dashboard")
     dashboard.until("http://")
     token = Path(until(lambda: re.search(r"/\S+token", dashboard.shown), "the token file")[0]).read_text()
     with chromium() as browser:

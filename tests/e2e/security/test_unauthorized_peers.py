@@ -29,8 +29,8 @@ from reknit.worker.links.peer_authentication import Hello, Refused
 from support.agents import until
 from support.buses import joined
 from support.keys import JOB, Keys, Tap, permission_violations
-from support.launchers import Command, Place
-from support.runs.step_notes import SCRIPT, Notes, together
+from support.launchers import Command, Sandbox
+from support.runs.step_notes import SCRIPT, StepLog, wait_until_training_together
 
 pytestmark = pytest.mark.timeout(300)
 TIMEOUT = 120.0  # Only reached if a test fails.
@@ -67,13 +67,13 @@ def wait_for_text(file: Path, text: str, occurrences: int = 1) -> None:
 
 @dataclasses.dataclass
 class SecuredJob:
-    place: Place
+    sandbox: Sandbox
     keys: Keys
     launcher: Command
 
     def __post_init__(self) -> None:
-        folder, key = Home(self.place.home).job(JOB), read_key(self.keys["control"])
-        self.directory = self.place.home / "jobs" / JOB
+        folder, key = Home(self.sandbox.home).job(JOB), read_key(self.keys["control"])
+        self.directory = self.sandbox.home / "jobs" / JOB
         self.broker_url, self.broker_log = folder.endpoint().url, folder.store / "nats.log"
         self.secret = key.for_job(key.secret, JOB)
         members = [event for event in self.events() if isinstance(event, WorldChanged)][-1].members
@@ -95,16 +95,16 @@ class SecuredJob:
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredJob]:
-    place = Place(tmp_path_factory.mktemp("job"))
-    keys = Keys(place.home)
-    place.script("train.py", SCRIPT)
-    flags = (f"--job={JOB}", "--node=n", "--nproc-per-node=2", f"--checkpoint-dir={place.home / 'shared'}")
+    sandbox = Sandbox(tmp_path_factory.mktemp("job"))
+    keys = Keys(sandbox.home)
+    sandbox.script("train.py", SCRIPT)
+    flags = (f"--job={JOB}", "--node=n", "--nproc-per-node=2", f"--checkpoint-dir={sandbox.home / 'shared'}")
     try:
-        launcher = place.start("run", *flags, "train.py", ".", "0.05", "100000", "-1")
-        together(Notes(place.folder), 2)
-        yield SecuredJob(place, keys, launcher)
+        launcher = sandbox.start("run", *flags, "train.py", ".", "0.05", "100000", "-1")
+        wait_until_training_together(StepLog(sandbox.directory), 2)
+        yield SecuredJob(sandbox, keys, launcher)
     finally:
-        place.clean()
+        sandbox.clean()
 
 
 @pytest.mark.parametrize("name", ["", "expired", "neighbour", "foreign", "revoked"], ids=lambda name: name or "none")
@@ -164,24 +164,24 @@ def test_rejected_peers_do_not_disturb_the_ring(job: SecuredJob) -> None:
 
 
 def test_job_leaks_no_secret(job: SecuredJob) -> None:
-    place = job.place
+    sandbox = job.sandbox
     with job.dashboard() as (client, token):
         cookie = client.get("/login", headers={"authorization": f"Bearer {token}"}).headers["set-cookie"]
         dashboard = cookie + "".join(client.get(path).raise_for_status().text for path in DASHBOARD_PATHS)
-    events, processes, violations = job.events(), place.processes(), permission_violations(place.home)
+    events, processes, violations = job.events(), sandbox.processes(), permission_violations(sandbox.home)
     environments = b"".join(Path(f"/proc/{pid}/environ").read_bytes() for pid in processes)
-    place.call("stop", f"--job={JOB}")
+    sandbox.call("stop", f"--job={JOB}")
     assert job.launcher.wait(TIMEOUT) == 143, job.launcher.shown
-    assert permission_violations(place.home) == violations
+    assert permission_violations(sandbox.home) == violations
 
-    assert [path for path in place.home.rglob("*") if path.stat().st_mode & 0o077] == []
-    files = [path for top in (job.directory, place.home / "shared") for path in top.rglob("*") if path.is_file()]
+    assert [path for path in sandbox.home.rglob("*") if path.stat().st_mode & 0o077] == []
+    files = [path for top in (job.directory, sandbox.home / "shared") for path in top.rglob("*") if path.is_file()]
     assert {".log", ".jsonl", ".safetensors", ".blk"} <= {file.suffix for file in files}
     contents = {str(file): file.read_bytes() for file in files if file.name != "monitor.token"}
     visible = {"output": job.launcher.shown, "events": events, "command lines": processes, "dashboard": dashboard}
     contents |= {name: str(value).encode() for name, value in visible.items()}
 
-    key, authority = read_key(job.keys["control"]), json.loads((job.keys.folder / "authority.json").read_text())
+    key, authority = read_key(job.keys["control"]), json.loads((job.keys.directory / "authority.json").read_text())
     (credentials,) = key.credentials
     private_key_line, signing_keys = credentials.identity.splitlines()[-3], credentials.signing.values()
     texts = (

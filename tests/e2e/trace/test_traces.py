@@ -11,7 +11,7 @@ from itertools import groupby
 import pytest
 
 from support.agents import until
-from support.launchers import WITHOUT_TORCH, Command, Place
+from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.probes import GATED_RING, TIMEOUT, members
 from support.servers.collector import Collector, Span, collector, moved
 
@@ -39,7 +39,7 @@ with reknit.join() as ring:
 
 @dataclasses.dataclass
 class TracedJob:
-    place: Place
+    sandbox: Sandbox
     collector: Collector
     victim: str
     death: list[Span]
@@ -49,22 +49,24 @@ class TracedJob:
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TracedJob]:
     """Three workers train, one is killed and replaced, and the job is interrupted."""
-    place = Place(tmp_path_factory.mktemp("traced"))
-    script = str(place.script("train.py", SCRIPT))
+    sandbox = Sandbox(tmp_path_factory.mktemp("traced"))
+    script = str(sandbox.script("train.py", SCRIPT))
     with collector() as traces:
-        env = place.env | {"OTEL_EXPORTER_OTLP_ENDPOINT": traces.url, "OTEL_EXPORTER_OTLP_COMPRESSION": "gzip"}
+        env = sandbox.env | {"OTEL_EXPORTER_OTLP_ENDPOINT": traces.url, "OTEL_EXPORTER_OTLP_COMPRESSION": "gzip"}
         try:
-            run = place.start("run", "--ring", "--job", "t", "--nproc-per-node", "3", "--node", "n", script, env=env)
+            run = sandbox.start("run", "--ring", "--job", "t", "--nproc-per-node", "3", "--node", "n", script, env=env)
             wait_for_trace(traces, run, "node.started", first_commits=3)
-            victim = kill_last_worker(place)
+            victim = kill_last_worker(sandbox)
             wait_for_trace(traces, run, "worker.died", first_commits=2)
             wait_for_trace(traces, run, "worker.started", first_commits=3)
             until(lambda: complete_steps(traces), "a traced step", TIMEOUT, every=0.2)
             run.signal(signal.SIGINT)
             assert run.wait(TIMEOUT) == 130, run.shown
-            yield TracedJob(place, traces, victim, trace_of(traces, "worker.died"), trace_of(traces, "worker.started"))
+            yield TracedJob(
+                sandbox, traces, victim, trace_of(traces, "worker.died"), trace_of(traces, "worker.started")
+            )
         finally:
-            place.clean()
+            sandbox.clean()
 
 
 def test_death_is_one_trace_that_ends_with_the_survivors_first_commit(job: TracedJob) -> None:
@@ -74,7 +76,7 @@ def test_death_is_one_trace_that_ends_with_the_survivors_first_commit(job: Trace
     assert "SIGKILL" in exited.error
     assert exited.attributes["reknit.worker"] == job.victim
     survivors = {"n-0", "n-1", "n-2"} - {job.victim}
-    for name in ("ring.link", "ring.roll_call", "ring.first_commit"):
+    for name in ("ring.link", "ring.handshake", "ring.first_commit"):
         assert {s.instance for s in job.death if s.name == name} == survivors, describe(job.death)
     commit = next(s for s in job.death if s.name == "ring.first_commit")
     recomputed = [s for s in job.death if s.name == "step.recompute"]
@@ -83,7 +85,7 @@ def test_death_is_one_trace_that_ends_with_the_survivors_first_commit(job: Trace
 
 
 def test_join_is_one_trace_from_process_start_to_first_commit(job: TracedJob) -> None:
-    phases = ["worker.start", "worker.prepare", "worker.learn", "worker.catch_up", "ring.link", "ring.roll_call"]
+    phases = ["worker.start", "worker.prepare", "worker.sync", "worker.catch_up", "ring.link", "ring.handshake"]
     assert [s.name for s in job.join if s.instance == job.victim] == [*phases, "ring.first_commit"], describe(job.join)
     assert not [s for s in job.join if s.error], describe(job.join)
 
@@ -124,25 +126,25 @@ def test_spans_identify_their_job_and_process(job: TracedJob) -> None:
 
 def test_debug_trace_shows_the_exported_incidents(job: TracedJob) -> None:
     """By default the command omits steps and successful checkpoints."""
-    shown = job.place.json("debug", "trace", "--job", "t", "-n", "9")
+    shown = job.sandbox.json("debug", "trace", "--job", "t", "-n", "9")
     roots = [s for s in job.collector.spans if not s.parent and s.name not in ("checkpoint.asked", "step")]
     assert {(spans[0]["trace"], spans[0]["name"]) for spans in shown} == {(s.trace, s.name) for s in roots}
 
 
-def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(place: Place) -> None:
+def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(sandbox: Sandbox) -> None:
     """Jaeger moves a span from another host into its parent's interval, which would distort the recovery."""
-    place.script("train.py", SCRIPT)
+    sandbox.script("train.py", SCRIPT)
     with collector() as traces:
         runs = []
         for node in "ab":
-            env = place.env | {
+            env = sandbox.env | {
                 "OTEL_EXPORTER_OTLP_ENDPOINT": traces.url,
                 "OTEL_RESOURCE_ATTRIBUTES": f"host.id=host-{node},ip=10.0.0.{ord(node)}",
             }
             size = ("--nnodes", "2", "--nproc-per-node", "2")
-            runs.append(place.start("run", "--ring", "--job", "t", *size, "--node", node, "train.py", env=env))
+            runs.append(sandbox.start("run", "--ring", "--job", "t", *size, "--node", node, "train.py", env=env))
         wait_for_trace(traces, runs[0], "node.started", first_commits=4)
-        kill_last_worker(place)
+        kill_last_worker(sandbox)
         wait_for_trace(traces, runs[0], "worker.died", first_commits=3)
         wait_for_trace(traces, runs[0], "worker.started", first_commits=4)
         for run in runs:
@@ -155,16 +157,16 @@ def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(place: Place) -> 
             assert not moved(spans, lambda s: s.old_host), describe(spans)
 
 
-def test_job_completes_and_warns_once_when_the_collector_port_is_wrong(place: Place) -> None:
-    env = place.env | WITHOUT_TORCH | {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4317"}
-    place.open("gate")
-    run = place.call("run", "--ring", "--job", "t", str(place.script("s.py", GATED_RING)), env=env, within=TIMEOUT)
+def test_job_completes_and_warns_once_when_the_collector_port_is_wrong(sandbox: Sandbox) -> None:
+    env = sandbox.env | WITHOUT_TORCH | {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4317"}
+    sandbox.open("gate")
+    run = sandbox.call("run", "--ring", "--job", "t", str(sandbox.script("s.py", GATED_RING)), env=env, within=TIMEOUT)
     assert "Traceback" not in run.shown
     assert sum("4317" in line and "4318" in line for line in run.err) == 1
 
 
-def kill_last_worker(place: Place) -> str:
-    *_, victim = members(place, "t").values()
+def kill_last_worker(sandbox: Sandbox) -> str:
+    *_, victim = members(sandbox, "t").values()
     os.kill(victim["pid"], signal.SIGKILL)
     return victim["worker"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.job_events import JobEvents
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
 pytestmark = pytest.mark.timeout(600)
@@ -56,19 +56,19 @@ with reknit.join() as ring:
 
 @pytest.fixture(scope="module")
 def baseline(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    place = Place(tmp_path_factory.mktemp("baseline"))
-    return run_alone(place, place.script("train.py", SCRIPT), "none")
+    sandbox = Sandbox(tmp_path_factory.mktemp("baseline"))
+    return run_alone(sandbox, sandbox.script("train.py", SCRIPT), "none")
 
 
-def test_worker_is_evicted_when_it_hangs_in_evaluation(place: Place, baseline: set[str]) -> None:
-    node = start_ring(place, 2, "--stuck-after", "5", place.script("train.py", SCRIPT), "middle")
+def test_worker_is_evicted_when_it_hangs_in_evaluation(sandbox: Sandbox, baseline: set[str]) -> None:
+    node = start_ring(sandbox, 2, "--stuck-after", "5", sandbox.script("train.py", SCRIPT), "middle")
     assert finish(node) == baseline
-    assert JobEvents(place, JOB).of("world.changed", removed=["n-1"], status="running"), node.shown
-    place.nothing_left()
+    assert JobEvents(sandbox, JOB).of("world.changed", removed=["n-1"], status="running"), node.shown
+    sandbox.assert_no_processes()
 
 
-def test_job_fails_with_stack_when_worker_hangs_after_last_step(place: Place, baseline: set[str]) -> None:
-    node = start_ring(place, 2, "--stuck-after", "5", place.script("train.py", SCRIPT), "last")
+def test_job_fails_with_stack_when_worker_hangs_after_last_step(sandbox: Sandbox, baseline: set[str]) -> None:
+    node = start_ring(sandbox, 2, "--stuck-after", "5", sandbox.script("train.py", SCRIPT), "last")
     assert finish(node, code=1) == baseline
     assert "time.sleep(10000)" in node.shown
-    place.nothing_left()
+    sandbox.assert_no_processes()

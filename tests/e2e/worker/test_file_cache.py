@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from support.agents import until
-from support.launchers import Place
-from support.runs.jobs import PATIENCE, Job
-from support.runs.step_notes import SCRIPT, STEPS_AN_EPOCH
+from support.launchers import Sandbox
+from support.runs.jobs import TIMEOUT, Job
+from support.runs.step_notes import SCRIPT, STEPS_PER_EPOCH
 from support.servers.file_source import Source
 
 DATA = "data = TensorDataset(torch.randn(499, 16), torch.randint(0, 4, (499,)))"
@@ -32,7 +32,7 @@ data = Remote()
 
 
 @pytest.mark.timeout(600)
-def test_files_of_lost_node_are_read_from_other_nodes(place: Place, tmp_path: Path) -> None:
+def test_files_of_lost_node_are_read_from_other_nodes(sandbox: Sandbox, tmp_path: Path) -> None:
     folder = tmp_path / "samples"
     folder.mkdir()
     torch.manual_seed(0)
@@ -42,19 +42,19 @@ def test_files_of_lost_node_are_read_from_other_nodes(place: Place, tmp_path: Pa
     source = Source(folder)
     try:
         assert DATA in SCRIPT
-        job = Job(place, "remote", script=SCRIPT.replace(DATA, DATA + REMOTE))
+        job = Job(sandbox, "remote", script=SCRIPT.replace(DATA, DATA + REMOTE))
         job.up()
         for name in "abc":
             env = {"SOURCE": source.url, "REKNIT_DATA_DIR": str(tmp_path / f"disk-{name}")}
             job.node(name, "--ring", "--nnodes", "2:3", "--last-call", "60", env=env)
-        job.until_trains({"a-0", "b-0", "c-0"})
+        job.wait_until_training({"a-0", "b-0", "c-0"})
         job.go()
-        until(lambda: max(s.step for s in job.steps()) > 2 * STEPS_AN_EPOCH, "two epochs", PATIENCE)
+        until(lambda: max(s.step for s in job.steps()) > 2 * STEPS_PER_EPOCH, "two epochs", TIMEOUT)
         assert len(source.reads) == 499
         read = source.total
         job.kill_node("c")
         killed_at = max(s.step for s in job.steps())
-        until(lambda: max(s.step for s in job.steps()) > killed_at + 3 * STEPS_AN_EPOCH, "three more epochs", PATIENCE)
+        until(lambda: max(s.step for s in job.steps()) > killed_at + 3 * STEPS_PER_EPOCH, "three more epochs", TIMEOUT)
         assert source.total == read, "files were read from the source again"
         job.stop()
         job.check()

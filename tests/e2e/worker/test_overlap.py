@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.job_events import JobEvents
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
 pytestmark = pytest.mark.timeout(600)
@@ -52,11 +52,11 @@ with reknit.join() as ring:
 """
 
 
-def test_overlap_matches_plain_run_when_worker_dies_in_backward_and_script_changes_gradient(place: Place) -> None:
-    script = place.script("train.py", SCRIPT)
-    node = start_ring(place, 3, "--overlap", script)
-    assert finish(node) == run_alone(place, script)
-    assert JobEvents(place, JOB).of("worker.exited", worker="n-1", code=-9)
+def test_overlap_matches_plain_run_when_worker_dies_in_backward_and_script_changes_gradient(sandbox: Sandbox) -> None:
+    script = sandbox.script("train.py", SCRIPT)
+    node = start_ring(sandbox, 3, "--overlap", script)
+    assert finish(node) == run_alone(sandbox, script)
+    assert JobEvents(sandbox, JOB).of("worker.exited", worker="n-1", code=-9)
     # Only a worker that had copied the gradient during backward can notice the change.
     assert "model.12.weight" in node.shown
-    assert place.json("ledger", "verify", "--job", JOB)["ok"]
+    assert sandbox.json("ledger", "verify", "--job", JOB)["ok"]

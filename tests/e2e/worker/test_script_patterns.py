@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.job_events import JobEvents
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
 pytestmark = pytest.mark.timeout(600)
@@ -119,28 +119,28 @@ with reknit.join() as ring:
 """
 
 
-def test_classifier_matches_plain_run_when_worker_dies_and_script_is_edited(place: Place) -> None:
+def test_classifier_matches_plain_run_when_worker_dies_and_script_is_edited(sandbox: Sandbox) -> None:
     """The replacement runs the sources as they were when the run started."""
-    place.script("loss_scale.py", "value = 1.0")
-    script = place.script("train.py", PREAMBLE + CLASSIFIER)
-    expected = run_alone(place, script)
-    assert finish(start_ring(place, 3, script)) == expected
-    assert len(list((place.folder / "runs").iterdir())) == 2, "each run should have one directory"
-    events = JobEvents(place, JOB)
+    sandbox.script("loss_scale.py", "value = 1.0")
+    script = sandbox.script("train.py", PREAMBLE + CLASSIFIER)
+    expected = run_alone(sandbox, script)
+    assert finish(start_ring(sandbox, 3, script)) == expected
+    assert len(list((sandbox.directory / "runs").iterdir())) == 2, "each run should have one directory"
+    events = JobEvents(sandbox, JOB)
     assert events.of("worker.caught_up", worker="n-2")
     for kind in ("worker.failed", "worker.diverged", "world.refused", "job.inexact"):
         assert not events.of(kind)
-    place.nothing_left()
+    sandbox.assert_no_processes()
 
 
-def test_compiled_gan_matches_plain_run(place: Place) -> None:
-    script = place.script("train.py", PREAMBLE + COMPILED_GAN)
-    assert finish(start_ring(place, 2, script)) == run_alone(place, script)
+def test_compiled_gan_matches_plain_run(sandbox: Sandbox) -> None:
+    script = sandbox.script("train.py", PREAMBLE + COMPILED_GAN)
+    assert finish(start_ring(sandbox, 2, script)) == run_alone(sandbox, script)
 
 
-def test_run_name_and_unseeded_draws_are_equal_on_all_workers_and_after_resume(place: Place) -> None:
-    script = place.script("train.py", PREAMBLE + UNSEEDED)
-    printed = finish(start_ring(place, 2, "--checkpoint-every-steps", "5", script, "2"))
-    printed |= finish(start_ring(place, 2, "--resume", "latest", script, "3"))
+def test_run_name_and_unseeded_draws_are_equal_on_all_workers_and_after_resume(sandbox: Sandbox) -> None:
+    script = sandbox.script("train.py", PREAMBLE + UNSEEDED)
+    printed = finish(start_ring(sandbox, 2, "--checkpoint-every-steps", "5", script, "2"))
+    printed |= finish(start_ring(sandbox, 2, "--resume", "latest", script, "3"))
     assert sum(line.startswith("start") for line in printed) == 1, printed
     assert sum(line.startswith("step") for line in printed) == 18, sorted(printed)

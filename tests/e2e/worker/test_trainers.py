@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from support.job_events import JobEvents
-from support.launchers import WITHOUT_TORCH, Place
+from support.launchers import WITHOUT_TORCH, Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
 pytestmark = pytest.mark.timeout(600)
@@ -21,30 +21,30 @@ SCRIPTS = Path(__file__).parents[2] / "support" / "frameworks"
     ("library", "checkpoint"), [("transformers", "checkpoint-8/trainer_state.json"), ("lightning", "epoch=1.ckpt")]
 )
 def test_trainer_matches_plain_run_when_main_process_dies_during_save(
-    place: Place, library: str, checkpoint: str
+    sandbox: Sandbox, library: str, checkpoint: str
 ) -> None:
     """The next main process writes the checkpoint, and the replacement receives the state of the callbacks."""
     script = SCRIPTS / f"{library}_script.py"
-    run_alone(place, script, "expected")
+    run_alone(sandbox, script, "expected")
     # With --ring, the script uses the library's own Trainer. Two workers with two batches each equal one with four.
     text = script.read_text().replace(f"from reknit.{library} import", f"from {library} import")
-    unchanged = place.script("train.py", re.sub(r"(accumulation_steps|grad_batches)=4", r"\1=2", text))
-    finish(start_ring(place, 2, unchanged, "actual", DIE_DURING_SAVE="1"))
+    unchanged = sandbox.script("train.py", re.sub(r"(accumulation_steps|grad_batches)=4", r"\1=2", text))
+    finish(start_ring(sandbox, 2, unchanged, "actual", DIE_DURING_SAVE="1"))
 
-    assert (place.folder / "died").exists()
-    assert (place.folder / "actual" / checkpoint).exists()
-    assert JobEvents(place, JOB).of("worker.caught_up")
-    assert place.json("ledger", "verify", "--job", JOB)["ok"]
-    actual, expected = (torch.load(place.folder / name / "end") for name in ("actual", "expected"))
+    assert (sandbox.directory / "died").exists()
+    assert (sandbox.directory / "actual" / checkpoint).exists()
+    assert JobEvents(sandbox, JOB).of("worker.caught_up")
+    assert sandbox.json("ledger", "verify", "--job", JOB)["ok"]
+    actual, expected = (torch.load(sandbox.directory / name / "end") for name in ("actual", "expected"))
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
-def test_keras_is_rejected_when_ring_is_given(place: Place) -> None:
-    place.script("keras.py", "class Model:\n    def fit(self): pass\n    def train_on_batch(self): pass")
-    node = start_ring(place, 1, place.script("train.py", "import keras\nkeras.Model().fit()"), **WITHOUT_TORCH)
+def test_keras_is_rejected_when_ring_is_given(sandbox: Sandbox) -> None:
+    sandbox.script("keras.py", "class Model:\n    def fit(self): pass\n    def train_on_batch(self): pass")
+    node = start_ring(sandbox, 1, sandbox.script("train.py", "import keras\nkeras.Model().fit()"), **WITHOUT_TORCH)
     finish(node, code=1)
     assert "keras.Model.fit" in node.shown
-    assert JobEvents(place, JOB).of("worker.failed", error_type="UnsupportedInRingMode")
+    assert JobEvents(sandbox, JOB).of("worker.failed", error_type="UnsupportedInRingMode")
 
 
 LATE_IMPORT = """
@@ -68,9 +68,9 @@ lightning.Trainer(accelerator="cpu", barebones=True).fit(lightning.LightningModu
 """
 
 
-def test_import_selects_ring_mode_when_lightning_is_already_imported(place: Place) -> None:
+def test_import_selects_ring_mode_when_lightning_is_already_imported(sandbox: Sandbox) -> None:
     """The import also resets Lightning's cached rank, and the plain Trainer is rejected afterwards."""
-    run = place.call("run", str(place.script("train.py", LATE_IMPORT)), code=1, within=200)
+    run = sandbox.call("run", str(sandbox.script("train.py", LATE_IMPORT)), code=1, within=200)
     assert "reknit.lightning" in run.out[0]
     assert "cached rank: 0" in run.shown
     assert "UnsupportedInRingMode" in run.shown

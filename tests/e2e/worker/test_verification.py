@@ -6,7 +6,7 @@ import pytest
 
 from support.agents import until
 from support.job_events import JobEvents
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.ring_jobs import JOB, TIMEOUT, finish, run_alone, start_ring
 
 pytestmark = pytest.mark.timeout(600)
@@ -61,28 +61,30 @@ FLIP_BIT = ("debug", "chaos", "flip-bit", "--job", JOB)
 
 @pytest.fixture(scope="module")
 def baseline(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    place = Place(tmp_path_factory.mktemp("baseline"))
-    place.open("gate")
-    return run_alone(place, place.script("train.py", SCRIPT))
+    sandbox = Sandbox(tmp_path_factory.mktemp("baseline"))
+    sandbox.open("gate")
+    return run_alone(sandbox, sandbox.script("train.py", SCRIPT))
 
 
 @pytest.fixture(autouse=True)
-def _script(place: Place) -> None:
-    place.script("train.py", SCRIPT)
+def _script(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", SCRIPT)
 
 
-def follow_training(place: Place, node: Command) -> JobEvents:
-    until(lambda: (place.folder / "training").exists() or node.process.poll() is not None, "the first step", TIMEOUT)
+def follow_training(sandbox: Sandbox, node: Command) -> JobEvents:
+    until(
+        lambda: (sandbox.directory / "training").exists() or node.process.poll() is not None, "the first step", TIMEOUT
+    )
     assert node.process.poll() is None, node.shown
-    return JobEvents(place, JOB, follow=True)
+    return JobEvents(sandbox, JOB, follow=True)
 
 
-def test_workers_with_different_data_or_arithmetic_are_evicted(place: Place, baseline: set[str]) -> None:
+def test_workers_with_different_data_or_arithmetic_are_evicted(sandbox: Sandbox, baseline: set[str]) -> None:
     """The faults show at registration, in step 0 and in step 1."""
-    place.open("gate")
+    sandbox.open("gate")
     faults = '{"n-1": "swapped", "n-2": "arithmetic", "n-3": "reordered"}'
-    assert finish(start_ring(place, 5, "train.py", FAULTS=faults)) == baseline
-    events = JobEvents(place, JOB)
+    assert finish(start_ring(sandbox, 5, "train.py", FAULTS=faults)) == baseline
+    events = JobEvents(sandbox, JOB)
     assert sorted(event["worker"] for event in events.of("world.refused")) == ["n-1", "n-2", "n-3"]
     assert "7, 400" in events.of("world.refused", worker="n-1")[0]["reason"]
     assert {(event["worker"], event["what"]) for event in events.of("worker.diverged")} == {
@@ -91,25 +93,25 @@ def test_workers_with_different_data_or_arithmetic_are_evicted(place: Place, bas
     }
 
 
-def test_unseeded_generator_is_named_and_no_worker_is_evicted(place: Place) -> None:
-    place.open("gate")
-    finish(start_ring(place, 2, "train.py", FAULTS='{"n-0": "unseeded", "n-1": "unseeded"}'))
-    inexact = place.json("status", "--job", JOB)["inexact"]
+def test_unseeded_generator_is_named_and_no_worker_is_evicted(sandbox: Sandbox) -> None:
+    sandbox.open("gate")
+    finish(start_ring(sandbox, 2, "train.py", FAULTS='{"n-0": "unseeded", "n-1": "unseeded"}'))
+    inexact = sandbox.json("status", "--job", JOB)["inexact"]
     assert inexact.keys() == {""}, "a worker was blamed"
     assert "system_generator" in inexact[""]
-    assert not JobEvents(place, JOB).of("world.refused")
+    assert not JobEvents(sandbox, JOB).of("world.refused")
 
 
-def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(place: Place, baseline: set[str]) -> None:
-    node = start_ring(place, 3, "--allow-chaos", "--checkpoint-every-steps", "5", "train.py")
-    events = follow_training(place, node)
-    assert "n-0" in place.call(*FLIP_BIT, "--worker", "n-7", code=2).shown
-    assert "weights" in place.call(*FLIP_BIT, "--worker", "n-0", "--target", "weight", code=2).shown
+def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(sandbox: Sandbox, baseline: set[str]) -> None:
+    node = start_ring(sandbox, 3, "--allow-chaos", "--checkpoint-every-steps", "5", "train.py")
+    events = follow_training(sandbox, node)
+    assert "n-0" in sandbox.call(*FLIP_BIT, "--worker", "n-7", code=2).shown
+    assert "weights" in sandbox.call(*FLIP_BIT, "--worker", "n-0", "--target", "weight", code=2).shown
 
     for worker, target in (("n-0", "moments"), ("n-1", "result")):
         events.wait_for("shards.committed", len(events.of("shards.committed")) + 2)
         caught_up = len(events.of("worker.caught_up", worker=worker))
-        place.call(*FLIP_BIT, "--worker", worker, "--target", target, "--bit", EXPONENT)
+        sandbox.call(*FLIP_BIT, "--worker", worker, "--target", target, "--bit", EXPONENT)
         events.wait_for("worker.diverged", worker=worker, node="n")
         events.wait_for("worker.caught_up", caught_up + 1, worker=worker)
         events.wait_for("monitor.alert", alert="worker-diverged", subject=worker)
@@ -118,39 +120,39 @@ def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(place: Place, 
     assert not events.of("worker.failed")
 
     # Two workers have no majority, so both fail and the run returns to its latest checkpoint.
-    place.call("drain", "n-2", "--job", JOB)
+    sandbox.call("drain", "n-2", "--job", JOB)
     events.wait_for("worker.exited", worker="n-2")
     events.wait_for("checkpoint.committed", len(events.of("checkpoint.committed")) + 1)
-    place.call(*FLIP_BIT, "--worker", "n-0", "--target", "moments", "--bit", EXPONENT)
+    sandbox.call(*FLIP_BIT, "--worker", "n-0", "--target", "moments", "--bit", EXPONENT)
     events.wait_for("worker.failed", 2)
     assert events.wait_for("checkpoint.restored")["checkpoint"]
-    place.open("gate")
+    sandbox.open("gate")
     assert finish(node) == baseline
     assert len(events.of("worker.diverged")) == 2
-    assert place.json("ledger", "verify", "--job", JOB)["ok"]
+    assert sandbox.json("ledger", "verify", "--job", JOB)["ok"]
 
 
-def test_node_with_different_thread_count_is_rejected(place: Place, baseline: set[str]) -> None:
-    first = start_ring(place, 1, "--nnodes=1:2", "--last-call=0", "--threads=1", "train.py", node="a")
-    follow_training(place, first)
-    assert "--allow-chaos" in place.call(*FLIP_BIT, "--worker", "a-0", code=2).shown
-    second = start_ring(place, 1, "--nnodes=1:2", "--last-call=0", "--threads=2", "train.py", node="b")
+def test_node_with_different_thread_count_is_rejected(sandbox: Sandbox, baseline: set[str]) -> None:
+    first = start_ring(sandbox, 1, "--nnodes=1:2", "--last-call=0", "--threads=1", "train.py", node="a")
+    follow_training(sandbox, first)
+    assert "--allow-chaos" in sandbox.call(*FLIP_BIT, "--worker", "a-0", code=2).shown
+    second = start_ring(sandbox, 1, "--nnodes=1:2", "--last-call=0", "--threads=2", "train.py", node="b")
     assert second.wait(TIMEOUT) != 0, second.shown
     assert "numerics.threads" in second.shown
-    place.open("gate")
+    sandbox.open("gate")
     assert finish(first) == baseline
-    assert place.json("status", "--job", JOB)["inexact"] == {}
+    assert sandbox.json("status", "--job", JOB)["inexact"] == {}
 
 
-def test_node_with_different_thread_count_is_admitted_when_numerics_are_relaxed(place: Place) -> None:
+def test_node_with_different_thread_count_is_admitted_when_numerics_are_relaxed(sandbox: Sandbox) -> None:
     flags = ("--nnodes=1:2", "--last-call=0", "--numerics=relaxed")
-    first = start_ring(place, 1, *flags, "--threads=1", "train.py", node="a")
-    events = follow_training(place, first)
-    second = start_ring(place, 1, *flags, "--threads=2", "train.py", node="b")
+    first = start_ring(sandbox, 1, *flags, "--threads=1", "train.py", node="a")
+    events = follow_training(sandbox, first)
+    second = start_ring(sandbox, 1, *flags, "--threads=2", "train.py", node="b")
     assert "numerics.threads" in events.wait_for("job.inexact", worker="b-0")["difference"]
     events.wait_for("monitor.alert", alert="run-nondeterministic")
     events.wait_for("world.changed", added=["b-0"])
-    assert place.json("status", "--job", JOB)["inexact"].keys() == {"b-0"}
-    place.open("gate")
+    assert sandbox.json("status", "--job", JOB)["inexact"].keys() == {"b-0"}
+    sandbox.open("gate")
     finish(first)
     finish(second)

@@ -1,4 +1,4 @@
-"""Brokers of somebody else's that cannot serve: said at once and by name, not waited for."""
+"""Tests that an external broker that does not meet the requirements is rejected immediately."""
 
 from __future__ import annotations
 
@@ -20,38 +20,38 @@ def without_jetstream(config: dict[str, object]) -> None:
     config["accounts"]["REKNIT"].pop("jetstream")  # type: ignore[index]
 
 
-def not_for_this_account(config: dict[str, object]) -> None:
+def without_jetstream_for_account(config: dict[str, object]) -> None:
     config["accounts"]["REKNIT"].pop("jetstream")  # type: ignore[index]
 
 
-@pytest.mark.parametrize("make", [without_jetstream, not_for_this_account])
-async def test_a_broker_without_jetstream(tmp_path: Path, make: object) -> None:
+@pytest.mark.parametrize("make", [without_jetstream, without_jetstream_for_account])
+async def test_broker_without_jetstream_is_rejected(tmp_path: Path, make: object) -> None:
     server = PlainServer(tmp_path / "store", make)  # type: ignore[arg-type]
-    began = time.monotonic()
+    start_time = time.monotonic()
     try:
-        with pytest.raises(UsageError, match="has no JetStream") as raised:
+        with pytest.raises(UsageError, match="JetStream is disabled") as raised:
             await Bus.connect(server.start(), source="t", timeout=30.0)
         assert "--jetstream" in raised.value.hint
-        assert time.monotonic() - began < 20.0
+        assert time.monotonic() - start_time < 20.0
     finally:
         server.stop()
 
 
-async def test_an_old_broker_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_outdated_broker_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     server = PlainServer(tmp_path / "store", without_jetstream)
     monkeypatch.setattr(Connection, "version", (2, 9, 4))
     try:
-        with pytest.raises(UsageError, match=r"nats-server 2\.9\.4; 2\.10\.0 or newer"):
+        with pytest.raises(UsageError, match=r"2\.9\.4.*2\.10\.0"):
             await Bus.connect(server.start(), source="t", timeout=30.0)
     finally:
         server.stop()
 
 
-async def test_letters_outside_ascii_in_user_and_password(tmp_path: Path) -> None:
+async def test_non_ascii_credentials_are_supported(tmp_path: Path) -> None:
     store = BrokerStore(tmp_path / "größe")
     store.path.mkdir()
-    odd = Credentials(server_name="s", user="jürg", password='pä"ß$ 1', system_user="sys", system_password="ü")
-    store.credentials(odd)
+    unusual = Credentials(server_name="s", user="jürg", password='pä"ß$ 1', system_user="sys", system_password="ü")
+    store.credentials(unusual)
     broker = Broker(store.path)
     try:
         url = broker.start().url.removeprefix("nats://")

@@ -1,4 +1,4 @@
-"""Typed events over the bus, against a real server."""
+"""Tests for publishing and receiving typed events through a real NATS server."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     Alert,
-    AnyPulse,
+    AnyHeartbeat,
     JobScaled,
     Member,
     NodeHeartbeat,
@@ -32,24 +32,24 @@ def world(generation: int, reason: str = "") -> WorldChanged:
     return WorldChanged(generation=generation, run="r", status="running", reason=reason)
 
 
-async def test_an_event_arrives_with_all_that_belongs_to_it(endpoint: Endpoint) -> None:
+async def test_event_is_received_with_its_metadata(endpoint: Endpoint) -> None:
     async with joined(endpoint, "w1") as bus, joined(endpoint) as other:
-        heard: list[Received] = []
-        await other.follow(heard.append, job="j")
+        received: list[Received] = []
+        await other.follow(received.append, job="j")
         event = WorkerStarted(worker="w", incarnation=1, node="n", pid=5)
         seq = await bus.publish("j", event, id="started/w/1", trace=TRACE)
-        await until(lambda: heard, "the event")
-        (got,) = heard
+        await until(lambda: received, "the event")
+        (got,) = received
         assert (got.event, got.job, got.seq, got.id) == (event, "j", seq, "started/w/1")
         assert (got.source, got.trace) == ("w1", TRACE)
         assert got.time > 1.7e9
-        assert await other.backlog() == heard
+        assert await other.backlog() == received
 
 
-async def test_headers_are_cloud_events(endpoint: Endpoint) -> None:
+async def test_headers_follow_cloudevents_spec(endpoint: Endpoint) -> None:
     async with joined(endpoint, "w1") as bus:
         await bus.publish("j", numbered(1), id="x", trace=TRACE)
-        stored = await bus._journal.last("reknit.j.job.scaled")
+        stored = await bus._event_log.last("reknit.j.job.scaled")
         assert stored is not None
         head = stored.headers
         assert (head["ce-id"], head["ce-source"], head["ce-type"]) == ("x", "w1", "job.scaled")
@@ -59,24 +59,24 @@ async def test_headers_are_cloud_events(endpoint: Endpoint) -> None:
         assert head["traceparent"] == TRACE
 
 
-async def test_a_large_event_is_stored_small_and_arrives_whole(endpoint: Endpoint) -> None:
+async def test_large_event_is_compressed_and_round_trips(endpoint: Endpoint) -> None:
     members = tuple(
         Member(worker=f"n{i}-0", incarnation=1, node=f"n{i}", pid=i, address=f"10.0.0.{i}:1") for i in range(250)
     )
     event = WorldChanged(generation=1, run="r", status="running", members=members)
     async with joined(endpoint) as bus:
-        heard: list[Received] = []
-        await bus.follow(heard.append, job="j")
+        received: list[Received] = []
+        await bus.follow(received.append, job="j")
         await bus.publish("j", event)
-        await until(lambda: heard, "the event")
-        assert [heard[0].event] == [r.event for r in await bus.backlog()] == [event]
-        stored = await bus._journal.last("reknit.j.world.changed")
+        await until(lambda: received, "the event")
+        assert [received[0].event] == [r.event for r in await bus.backlog()] == [event]
+        stored = await bus._event_log.last("reknit.j.world.changed")
         assert stored is not None
         assert len(stored.data) < len(msgpack_codec.encode(event)) / 4
         assert stored.headers["content-encoding"] == "deflate"
 
 
-async def test_one_id_is_stored_once_but_only_within_its_kind_and_job(endpoint: Endpoint) -> None:
+async def test_events_are_deduplicated_by_id_per_job_and_type(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus, joined(endpoint) as other:
         first = await bus.publish("j", numbered(1), id="same")
         assert await bus.publish("j", numbered(1), id="same") == first
@@ -85,7 +85,7 @@ async def test_one_id_is_stored_once_but_only_within_its_kind_and_job(endpoint: 
         assert await bus.publish("j", world(1), id="same") == first + 2
 
 
-async def test_of_twenty_that_propose_a_world_one_wins(endpoint: Endpoint) -> None:
+async def test_exactly_one_concurrent_compare_and_set_succeeds(endpoint: Endpoint) -> None:
     buses = [await Bus.connect(endpoint, source=f"m{n}") for n in range(20)]
     try:
         for generation in range(1, 4):
@@ -103,38 +103,40 @@ async def test_of_twenty_that_propose_a_world_one_wins(endpoint: Endpoint) -> No
             last = await buses[5].last("j", WorldChanged)
             assert last is not None
             assert last.event == world(generation, won[0])
-        heard: list[Received] = []
-        await buses[0].follow(heard.append, areas=["world"])
-        assert [r.event.generation for r in heard if isinstance(r.event, WorldChanged)] == [1, 2, 3]
+        received: list[Received] = []
+        await buses[0].follow(received.append, areas=["world"])
+        assert [r.event.generation for r in received if isinstance(r.event, WorldChanged)] == [1, 2, 3]
     finally:
         for bus in buses:
             await bus.close()
 
 
-async def test_a_live_follower_never_hears_a_refused_world(endpoint: Endpoint) -> None:
+async def test_follower_does_not_receive_rejected_event(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
-        heard: list[Received] = []
-        await bus.follow(heard.append)
+        received: list[Received] = []
+        await bus.follow(received.append)
         await bus.publish("j", world(1), expect_last=0)
         with pytest.raises(StaleWorld):
             await bus.publish("j", world(1, "late"), expect_last=0)
         await bus.publish("j", numbered(9))
-        await until(lambda: len(heard) >= 2, "two events")
-        assert [r.seq for r in heard] == [1, 2]
+        await until(lambda: len(received) >= 2, "two events")
+        assert [r.seq for r in received] == [1, 2]
 
 
-async def test_no_world_yet(endpoint: Endpoint) -> None:
+async def test_empty_event_log_has_no_last_event(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
         assert await bus.last("j", WorldChanged) is None
         assert await bus.backlog(job="j") == []
 
 
-async def test_too_large_an_event_is_refused_by_name_and_does_not_block_the_outbox(endpoint: Endpoint) -> None:
+async def test_oversized_event_is_rejected_without_blocking_outbox(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
-        noise = random.Random(0)  # which deflating makes no smaller than half
+        noise = random.Random(0)  # Random hex digits compress to no less than half their size.
         text = noise.randbytes(9 << 20).hex()
         big = Alert(alert="a", subject="s", state="raised", severity="info", reason=text)
-        with pytest.raises(ReknitError, match=r"bytes on reknit\.j\.monitor\.alert is larger than 8388608"):
+        with pytest.raises(
+            ReknitError, match=r"bytes on reknit\.j\.monitor\.alert exceeds the broker's limit of 8388608"
+        ):
             await bus.publish("j", big)
         bus.post("j", big)
         bus.post("j", numbered(1))
@@ -147,7 +149,7 @@ async def test_too_large_an_event_is_refused_by_name_and_does_not_block_the_outb
 
 
 @pytest.mark.parametrize("job", ["", "a.b", "a b", "*", ">", "ä", "x" * 65, "-a"])
-async def test_a_job_name_that_is_no_subject_token(endpoint: Endpoint, job: str) -> None:
+async def test_invalid_job_name_is_rejected(endpoint: Endpoint, job: str) -> None:
     async with joined(endpoint) as bus:
         with pytest.raises(UsageError, match="not a valid name"):
             await bus.publish(job, numbered(1))
@@ -158,138 +160,145 @@ async def test_a_job_name_that_is_no_subject_token(endpoint: Endpoint, job: str)
                 await bus.follow(lambda _: None, job=job)
 
 
-async def test_areas_that_do_not_exist(endpoint: Endpoint) -> None:
+async def test_invalid_areas_are_rejected(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
         for areas in (["wrold"], ["heartbeat"], []):
             with pytest.raises(UsageError):
                 await bus.follow(lambda _: None, areas=areas)
 
 
-async def test_unreadable_bytes_do_not_stop_a_follower(endpoint: Endpoint, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_follower_skips_undecodable_messages(endpoint: Endpoint, capsys: pytest.CaptureFixture[str]) -> None:
     async with joined(endpoint) as bus:
-        heard: list[Received] = []
-        await bus.follow(heard.append)
-        alien = msgpack_codec.encode(world(1))
-        bad = [b"", b"\xc1", b"\x93\x01\x02", b"\xff" * 100, msgpack_codec.pack({"kind": "job.unheard-of"}), alien]
+        received: list[Received] = []
+        await bus.follow(received.append)
+        foreign_event = msgpack_codec.encode(world(1))
+        bad = [
+            b"",
+            b"\xc1",
+            b"\x93\x01\x02",
+            b"\xff" * 100,
+            msgpack_codec.pack({"kind": "job.unheard-of"}),
+            foreign_event,
+        ]
         for data in bad:
             await bus._connection.request("reknit.j.job.scaled", data)
         await bus._connection.request("reknit.j.job.scaled.too.long", msgpack_codec.encode(numbered(1)))
         await bus.publish("j", numbered(1))
-        await until(lambda: heard, "the good one")
-        assert numbers(heard) == [1]
+        await until(lambda: received, "the valid event")
+        assert numbers(received) == [1]
         assert bus.unreadable == {"reknit.j.job.scaled": len(bad), "reknit.j.job.scaled.too.long": 1}
         assert "subject=reknit.j.job.scaled " in capsys.readouterr().err
         assert numbers(await bus.backlog()) == [1]
 
 
-async def test_a_callback_that_raises_hears_the_next_event(endpoint: Endpoint) -> None:
+async def test_follower_continues_after_callback_raises(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
-        heard: list[Received] = []
+        delivered: list[Received] = []
 
         def fail(received: Received) -> None:
-            heard.append(received)
+            delivered.append(received)
             raise ValueError(received.seq)
 
         await bus.publish("j", numbered(1))
         await bus.follow(fail)
         await bus.publish("j", numbered(2))
-        await until(lambda: numbers(heard) == [1, 2], "both")
+        await until(lambda: numbers(delivered) == [1, 2], "both")
 
 
-async def test_heartbeats(endpoint: Endpoint) -> None:
+async def test_heartbeats_are_delivered_but_not_stored(endpoint: Endpoint) -> None:
     async with joined(endpoint, "w") as bus, joined(endpoint) as other:
-        heard: list[tuple[str, AnyPulse]] = []
-        await other.pulses(lambda job, pulse: heard.append((job, pulse)))
-        only: list[tuple[str, AnyPulse]] = []
-        await other.pulses(lambda job, pulse: only.append((job, pulse)), job="k")
+        received: list[tuple[str, AnyHeartbeat]] = []
+        await other.subscribe_heartbeats(lambda job, heartbeat: received.append((job, heartbeat)))
+        only: list[tuple[str, AnyHeartbeat]] = []
+        await other.subscribe_heartbeats(lambda job, heartbeat: only.append((job, heartbeat)), job="k")
         worker = WorkerHeartbeat(worker="w1", incarnation=1, generation=2, step=3, committed=3, loss=float("nan"))
         node = NodeHeartbeat(node="n1", workers={"w1": "S"})
         await bus._connection.publish("reknit.j.heartbeat.w1", b"junk")
-        await bus.beat("j", worker)
-        await bus.beat("k", node)
-        await until(lambda: len(heard) == 2 and only, "both")
-        assert [job for job, _ in heard] == ["j", "k"]
-        assert isinstance(heard[0][1], WorkerHeartbeat)
-        assert heard[0][1].loss != heard[0][1].loss
-        assert heard[1] == ("k", node) == only[0]
+        await bus.send_heartbeat("j", worker)
+        await bus.send_heartbeat("k", node)
+        await until(lambda: len(received) == 2 and only, "both")
+        assert [job for job, _ in received] == ["j", "k"]
+        assert isinstance(received[0][1], WorkerHeartbeat)
+        assert received[0][1].loss != received[0][1].loss
+        assert received[1] == ("k", node) == only[0]
         assert other.unreadable == {"reknit.j.heartbeat.w1": 1}
         assert await other.backlog() == []
 
 
-async def test_questions_and_answers(endpoint: Endpoint) -> None:
+async def test_request_reply(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus, joined(endpoint) as other:
 
-        async def answer(question: bytes) -> bytes:
-            if question == b"bad":
-                raise ValueError("I do not know")
-            await asyncio.sleep(0.05 if question == b"slow" else 0)
-            return question.upper()
+        async def handler(request: bytes) -> bytes:
+            if request == b"bad":
+                raise ValueError("bad request")
+            await asyncio.sleep(0.05 if request == b"slow" else 0)
+            return request.upper()
 
-        with pytest.raises(ControlPlaneUnreachable, match="'monitor' does not answer") as raised:
+        with pytest.raises(ControlPlaneUnreachable, match="'monitor' is not responding") as raised:
             await other.request("monitor", "ping", timeout=0.2)
         assert "reknit service monitor" in raised.value.hint
-        await bus.serve("monitor", "ping", answer)
+        await bus.serve("monitor", "ping", handler)
         slow = asyncio.create_task(other.request("monitor", "ping", b"slow"))
         assert await other.request("monitor", "ping", b"fast") == b"FAST"
-        assert not slow.done()  # a slow answer does not hold up others
+        assert not slow.done()  # A slow handler does not block other requests.
         assert await slow == b"SLOW"
-        with pytest.raises(ControlPlaneUnreachable, match="failed to answer 'ping': ValueError: I do not know"):
+        with pytest.raises(ControlPlaneUnreachable, match=r"'ping'.*ValueError: bad request"):
             await other.request("monitor", "ping", b"bad")
 
 
-async def test_a_question_before_the_service_is_there_waits_for_it(endpoint: Endpoint) -> None:
+async def test_request_waits_for_service_to_start(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus, joined(endpoint) as other:
 
-        async def answer(question: bytes) -> bytes:
+        async def handler(request: bytes) -> bytes:
             return b"here"
 
-        asking = asyncio.create_task(other.request("shards", "ping", timeout=20.0))
+        request_task = asyncio.create_task(other.request("shards", "ping", timeout=20.0))
         await asyncio.sleep(0.2)
-        assert not asking.done()
-        await bus.serve("shards", "ping", answer)
-        assert await asking == b"here"
+        assert not request_task.done()
+        await bus.serve("shards", "ping", handler)
+        assert await request_task == b"here"
 
 
-async def test_of_two_services_one_answers(endpoint: Endpoint) -> None:
-    async with joined(endpoint) as one, joined(endpoint) as two, joined(endpoint) as asker:
-        answered: list[int] = []
+async def test_each_request_is_handled_by_one_of_two_instances(endpoint: Endpoint) -> None:
+    async with joined(endpoint) as one, joined(endpoint) as two, joined(endpoint) as client:
+        handled_by: list[int] = []
 
         def counting(number: int):  # type: ignore[no-untyped-def]
-            async def answer(_: bytes) -> bytes:
-                answered.append(number)
+            async def handler(_: bytes) -> bytes:
+                handled_by.append(number)
                 return b""
 
-            return answer
+            return handler
 
         await one.serve("x", "ping", counting(1))
         await two.serve("x", "ping", counting(2))
         for _ in range(20):
-            await asker.request("x", "ping")
-        assert len(answered) == 20
-        assert set(answered) == {1, 2}
+            await client.request("x", "ping")
+        assert len(handled_by) == 20
+        assert set(handled_by) == {1, 2}
 
 
-async def test_the_end_of_a_connection_is_told_also_after_a_restart_of_the_broker(broker: Broker) -> None:
+async def test_disconnects_are_reported_after_broker_restart(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
-        ends: list[tuple[int, str]] = []
-        assert await bus.disconnects(lambda client, name: ends.append((client, name)))
-        gone = await Bus.connect(broker.endpoint, source="w7")
-        told = (gone.client_id, "w7")
-        await gone.close()
-        await until(lambda: told in ends, "the notice")
-        assert bus._news._system is not None
-        back: list[int] = []
-        bus._news._system.on_back.append(lambda: back.append(1))
+        disconnects: list[tuple[int, str]] = []
+        assert await bus.disconnects(lambda client, name: disconnects.append((client, name)))
+        other = await Bus.connect(broker.endpoint, source="w7")
+        expected = (other.client_id, "w7")
+        await other.close()
+        await until(lambda: expected in disconnects, "the disconnect advisory")
+        assert bus._advisories._system is not None
+        reconnects: list[int] = []
+        bus._advisories._system.on_reconnect.append(lambda: reconnects.append(1))
         broker.kill()
         broker.start()
-        await until(lambda: back, "the system connection")
-        gone = await Bus.connect(broker.endpoint, source="w8")
-        await gone.close()
-        await until(lambda: "w8" in [name for _, name in ends], "the notice after the restart")
+        await until(lambda: reconnects, "the system connection")
+        other = await Bus.connect(broker.endpoint, source="w8")
+        await other.close()
+        await until(lambda: "w8" in [name for _, name in disconnects], "the disconnect advisory after the restart")
 
 
-async def test_a_broker_without_a_system_account(tmp_path: Path) -> None:
-    """Somebody else's NATS: only a URL and credentials; everything works but disconnect notices."""
+async def test_broker_without_system_account_is_supported(tmp_path: Path) -> None:
+    """With only a URL and credentials for an external broker, everything works except disconnect advisories."""
 
     def plain(config: dict) -> None:  # type: ignore[type-arg]
         user = config.pop("accounts")["REKNIT"]["users"][0]
@@ -311,7 +320,7 @@ async def test_a_broker_without_a_system_account(tmp_path: Path) -> None:
         broker.stop()
 
 
-async def test_a_full_outbox_refuses_and_counts(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_outbox_drops_and_counts_events(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbox, "CAPACITY", 10)
     async with joined(broker.endpoint) as bus:
         broker.kill()
@@ -325,41 +334,41 @@ async def test_a_full_outbox_refuses_and_counts(broker: Broker, monkeypatch: pyt
         assert numbers(await bus.backlog()) == list(range(10))
 
 
-async def test_closing_leaves_nothing_running(endpoint: Endpoint) -> None:
+async def test_close_cancels_all_tasks(endpoint: Endpoint) -> None:
     bus = await Bus.connect(endpoint, source="t")
     await bus.follow(lambda _: None)
     await bus.disconnects(lambda *_: None)
 
-    async def answer(question: bytes) -> bytes:
+    async def handler(request: bytes) -> bytes:
         await asyncio.sleep(100)
-        return question
+        return request
 
-    await bus.serve("x", "y", answer)
-    asking = asyncio.create_task(bus.request("x", "y", timeout=100))
-    await until(lambda: bus._answers.tasks._running, "the question")
+    await bus.serve("x", "y", handler)
+    request_task = asyncio.create_task(bus.request("x", "y", timeout=100))
+    await until(lambda: bus._request_server.tasks._running, "the request to be handled")
     await bus.close()
     with pytest.raises(ControlPlaneUnreachable):
-        await asking
+        await request_task
     with pytest.raises(ControlPlaneUnreachable):
         await bus.publish("j", JobScaled(workers=1), deadline=5.0)
     await bus.close()
-    await until(lambda: len(asyncio.all_tasks()) == 1, "the end of all tasks")
+    await until(lambda: len(asyncio.all_tasks()) == 1, "all tasks to finish")
 
 
-async def test_reading_waits_for_a_broker_that_comes_back(broker: Broker) -> None:
+async def test_reads_wait_for_broker_restart(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         await bus.publish("j", world(1))
         broker.kill()
         with pytest.raises(ControlPlaneUnreachable):
             await bus.backlog(deadline=0.2)
         reading = asyncio.create_task(bus.backlog(deadline=30.0))
-        looking = asyncio.create_task(bus.last("j", WorldChanged, deadline=30.0))
+        lookup = asyncio.create_task(bus.last("j", WorldChanged, deadline=30.0))
         await asyncio.sleep(0.1)
         broker.start()
-        assert (await reading)[0] == await looking
+        assert (await reading)[0] == await lookup
 
 
-async def test_an_unreadable_message_on_the_world_log_blocks_nothing(endpoint: Endpoint) -> None:
+async def test_compare_and_set_ignores_undecodable_messages(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
         first = await bus.publish("j", world(1), expect_last=0)
         for _ in range(3):
@@ -369,6 +378,6 @@ async def test_an_unreadable_message_on_the_world_log_blocks_nothing(endpoint: E
         with pytest.raises(StaleWorld):
             await bus.publish("j", world(2), expect_last=first)
         await bus._connection.request("reknit.j.world.changed", b"\xc1")
-        with pytest.raises(StaleWorld):  # somebody's world lies between: that one wins, whatever came after it
+        with pytest.raises(StaleWorld):  # A valid event was stored since `first`, so this still conflicts.
             await bus.publish("j", world(2), expect_last=first)
         await bus.publish("j", world(3), expect_last=second)

@@ -1,4 +1,4 @@
-"""The bus from synchronous code."""
+"""Tests for `BusThread`, the synchronous interface to the bus."""
 
 from __future__ import annotations
 
@@ -30,46 +30,46 @@ def threads() -> list[str]:
     return [thread.name for thread in threading.enumerate() if thread.name == "bus"]
 
 
-def test_everything_from_synchronous_code_and_no_thread_left(endpoint: Endpoint) -> None:
+def test_synchronous_api_works_and_close_stops_thread(endpoint: Endpoint) -> None:
     bus = BusThread(endpoint, "sync")
     bus.start()
-    heard: list[Received] = []
+    received: list[Received] = []
     assert bus.publish("j", numbered(0)) == 1
-    bus.follow(heard.append, job="j")
-    assert numbers(heard) == [0]
+    bus.follow(received.append, job="j")
+    assert numbers(received) == [0]
     for n in range(1, 50):
         bus.post("j", numbered(n))
     assert bus.call(lambda b: b.flush(20.0), timeout=20.0)
-    wait_until(lambda: len(heard) == 50, "all")
-    assert numbers(heard) == list(range(50))
+    wait_until(lambda: len(received) == 50, "all")
+    assert numbers(received) == list(range(50))
     assert bus.connected
     assert bus.client_id > 0
     assert len(bus.call(lambda b: b.backlog(job="j"))) == 50
-    pulses: list[object] = []
-    bus.call(lambda b: b.pulses(lambda job, pulse: pulses.append((job, pulse))))
-    pulse = NodeHeartbeat(node="n")
-    bus.beat("j", pulse)
-    wait_until(lambda: pulses == [("j", pulse)], "the heartbeat")
+    heartbeats: list[object] = []
+    bus.call(lambda b: b.subscribe_heartbeats(lambda job, heartbeat: heartbeats.append((job, heartbeat))))
+    heartbeat = NodeHeartbeat(node="n")
+    bus.send_heartbeat("j", heartbeat)
+    wait_until(lambda: heartbeats == [("j", heartbeat)], "the heartbeat")
     assert threads() == ["bus"]
     assert bus.close(5.0)
     assert threads() == []
     assert bus.close(5.0)
-    bus.post("j", numbered(1))  # after the end: nothing happens
-    bus.beat("j", pulse)
+    bus.post("j", numbered(1))  # Posting after close is a no-op.
+    bus.send_heartbeat("j", heartbeat)
     with pytest.raises(ControlPlaneUnreachable):
         bus.publish("j", numbered(1))
 
 
-def test_errors_come_to_the_caller(bus: BusThread) -> None:
+def test_errors_propagate_to_caller(bus: BusThread) -> None:
     world = WorldChanged(generation=1, run="r", status="running")
     bus.publish("j", world, expect_last=0)
     with pytest.raises(StaleWorld):
         bus.publish("j", world, expect_last=0)
-    with pytest.raises(ReknitError, match="started already"):
+    with pytest.raises(ReknitError, match="already been started"):
         bus.start()
 
 
-def test_a_failed_start_leaves_no_thread(endpoint: Endpoint) -> None:
+def test_failed_start_leaves_no_thread(endpoint: Endpoint) -> None:
     wrong = Endpoint(url=endpoint.url, user="reknit", password="wrong")
     with pytest.raises(Unauthorized):
         BusThread(wrong, "t").start()
@@ -78,7 +78,7 @@ def test_a_failed_start_leaves_no_thread(endpoint: Endpoint) -> None:
     assert threads() == []
 
 
-def test_posts_of_several_threads_are_all_stored_each_in_its_order(bus: BusThread) -> None:
+def test_concurrent_posts_preserve_per_thread_order(bus: BusThread) -> None:
     def post(first: int) -> None:
         for n in range(first, first + 50):
             bus.post("j", numbered(n))
@@ -94,7 +94,7 @@ def test_posts_of_several_threads_are_all_stored_each_in_its_order(bus: BusThrea
         assert [n for n in stored if n // 100 == k] == list(range(100 * k, 100 * k + 50))
 
 
-def test_waiting_from_a_callback_is_refused_instead_of_hanging(bus: BusThread) -> None:
+def test_blocking_call_from_callback_raises_instead_of_deadlocking(bus: BusThread) -> None:
     errors: list[Exception] = []
 
     def wait_inside(_received: Received) -> None:
@@ -105,11 +105,11 @@ def test_waiting_from_a_callback_is_refused_instead_of_hanging(bus: BusThread) -
 
     bus.follow(wait_inside)
     bus.publish("j", numbered(1))
-    wait_until(lambda: errors, "the refusal")
-    assert "cannot wait for itself" in str(errors[0])
+    wait_until(lambda: errors, "the error")
+    assert "cannot be called from the bus thread" in str(errors[0])
 
 
-def test_a_repeated_call_survives_its_own_errors_and_stops(bus: BusThread) -> None:
+def test_periodic_call_survives_exceptions_and_can_be_stopped(bus: BusThread) -> None:
     calls: list[float] = []
 
     def call() -> None:
@@ -126,7 +126,7 @@ def test_a_repeated_call_survives_its_own_errors_and_stops(bus: BusThread) -> No
     assert len(calls) == count
 
 
-def test_a_busy_main_thread_does_not_stop_heartbeats(bus: BusThread) -> None:
+def test_busy_main_thread_does_not_block_periodic_calls(bus: BusThread) -> None:
     calls: list[float] = []
     bus.every(0.02, lambda: calls.append(1.0))
     end = time.monotonic() + 0.5
@@ -135,18 +135,18 @@ def test_a_busy_main_thread_does_not_stop_heartbeats(bus: BusThread) -> None:
     assert len(calls) >= 5
 
 
-def test_closing_while_the_broker_is_away_takes_bounded_time_and_says_so(broker: Broker) -> None:
+def test_close_times_out_and_returns_false_during_broker_outage(broker: Broker) -> None:
     bus = BusThread(broker.endpoint, "t")
     bus.start()
     broker.kill()
     bus.post("j", numbered(1))
-    began = time.monotonic()
+    start_time = time.monotonic()
     assert not bus.close(0.3)
-    assert time.monotonic() - began < 8.0
+    assert time.monotonic() - start_time < 8.0
     assert threads() == []
 
 
-def test_an_outage_is_survived(broker: Broker) -> None:
+def test_posted_events_are_delivered_after_broker_outage(broker: Broker) -> None:
     bus = BusThread(broker.endpoint, "t")
     bus.start()
     try:
@@ -160,17 +160,17 @@ def test_an_outage_is_survived(broker: Broker) -> None:
         bus.close(1.0)
 
 
-def test_a_call_that_never_ends_is_given_up(bus: BusThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_call_times_out(bus: BusThread, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reknit.bus.bus_thread._MARGIN", 0.1)
 
     async def forever(_bus: object) -> None:
         await asyncio.sleep(1000)
 
-    with pytest.raises(ControlPlaneUnreachable, match="did not answer"):
+    with pytest.raises(ControlPlaneUnreachable, match="did not respond"):
         bus.call(forever, timeout=0.1)
 
 
-_FORGETFUL = """
+_SCRIPT_WITHOUT_CLOSE = """
 import sys
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, from_env
@@ -180,9 +180,9 @@ print("started")
 """
 
 
-def test_a_process_that_forgets_to_close_ends_nevertheless(endpoint: Endpoint) -> None:
+def test_process_exits_without_calling_close(endpoint: Endpoint) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", _FORGETFUL],
+        [sys.executable, "-c", _SCRIPT_WITHOUT_CLOSE],
         env={"E": to_env(endpoint), "PATH": "/usr/bin:/bin"},
         capture_output=True,
         text=True,

@@ -1,4 +1,4 @@
-"""What the client library leaves open, each against the real server."""
+"""Tests for the connection handling that reknit adds to nats-py, against a real server."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ async def opened(endpoint: Endpoint, timeout: float = 10.0) -> AsyncIterator[Con
         await connection.close()
 
 
-async def test_wrong_password_is_final_at_once(broker: Broker) -> None:
+async def test_wrong_password_fails_without_retry(broker: Broker) -> None:
     wrong = Endpoint(url=broker.endpoint.url, user="reknit", password="wrong")
-    began = time.monotonic()
-    with pytest.raises(Unauthorized, match="refused the credentials"):
+    start_time = time.monotonic()
+    with pytest.raises(Unauthorized, match="rejected the credentials"):
         await Bus.connect(wrong, source="t", timeout=60.0)
-    assert time.monotonic() - began < 5.0
+    assert time.monotonic() - start_time < 5.0
 
 
-async def test_nobody_there_is_said_with_the_address_within_the_time_given() -> None:
+async def test_unreachable_broker_times_out_and_names_address() -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -49,7 +49,7 @@ async def test_nobody_there_is_said_with_the_address_within_the_time_given() -> 
 
 
 @pytest.mark.parametrize("greeting", [b"", b"SSH-2.0-OpenSSH_9.2\r\n"])
-async def test_something_else_there(greeting: bytes) -> None:
+async def test_non_nats_server_is_reported_as_unreachable(greeting: bytes) -> None:
     async def greet(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(greeting)
 
@@ -62,11 +62,11 @@ async def test_something_else_there(greeting: bytes) -> None:
         server.close()
 
 
-@pytest.mark.parametrize("said", [b"CONNECT", b"SUB ", b"PUB "])
-async def test_a_broker_that_goes_at_the_first_word_and_is_back(endpoint: Endpoint, said: bytes) -> None:
-    """The time given is used: whoever starts just when the broker is started again need not fail."""
+@pytest.mark.parametrize("command", [b"CONNECT", b"SUB ", b"PUB "])
+async def test_connect_retries_when_connection_drops_during_setup(endpoint: Endpoint, command: bytes) -> None:
+    """A client that starts while the broker is restarting retries until its timeout instead of failing."""
     async with Proxy(int(endpoint.url.rpartition(":")[2])) as proxy:
-        proxy.cut_at = said
+        proxy.cut_at = command
         through = Endpoint(url=f"nats://127.0.0.1:{proxy.port}", user=endpoint.user, password=endpoint.password)
         async with joined(through) as bus:
             assert proxy.cut_at == b""
@@ -74,12 +74,12 @@ async def test_a_broker_that_goes_at_the_first_word_and_is_back(endpoint: Endpoi
             assert numbers(await bus.backlog(job="j")) == [1]
 
 
-async def test_an_address_that_is_none() -> None:
+async def test_malformed_address_is_reported_as_unreachable() -> None:
     with pytest.raises(ControlPlaneUnreachable, match="cannot be reached"):
         await Bus.connect(Endpoint(url="nats://127.0.0.1:port"), source="t", timeout=0.5)
 
 
-async def test_a_broker_that_comes_later_is_found(tmp_path: Path) -> None:
+async def test_connect_waits_for_broker_to_start(tmp_path: Path) -> None:
     broker = Broker(tmp_path)
     endpoint = broker.start()
     broker.stop()
@@ -96,11 +96,11 @@ async def test_a_broker_that_comes_later_is_found(tmp_path: Path) -> None:
         broker.stop()
 
 
-def test_credentials_in_an_address_are_never_shown() -> None:
+def test_credentials_are_removed_from_displayed_address() -> None:
     assert shown("nats://u:secret@h:1, nats://v:secret@i:2,nats://j:3") == "nats://h:1,nats://i:2,nats://j:3"
 
 
-async def test_a_list_of_addresses_of_which_one_works(broker: Broker) -> None:
+async def test_connect_uses_working_address_from_list(broker: Broker) -> None:
     end = broker.endpoint
     both = Endpoint(url=f"nats://127.0.0.1:1,{end.url}", user=end.user, password=end.password)
     async with joined(both) as bus:
@@ -110,18 +110,18 @@ async def test_a_list_of_addresses_of_which_one_works(broker: Broker) -> None:
         await bus.publish("j", numbered(2))
 
 
-async def test_a_question_in_flight_fails_when_the_server_dies_not_at_its_timeout(broker: Broker) -> None:
+async def test_pending_request_fails_immediately_when_server_dies(broker: Broker) -> None:
     async with opened(broker.endpoint) as connection:
         await connection.subscribe("silent", lambda _message: None)
-        asking = asyncio.create_task(connection.request("silent", timeout=300.0))
+        request_task = asyncio.create_task(connection.request("silent", timeout=300.0))
         await connection.round_trip(5.0)
         broker.kill()
         with pytest.raises(RequestError) as raised:
-            await asyncio.wait_for(asking, 30.0)
+            await asyncio.wait_for(request_task, 30.0)
         assert raised.value.why == "lost"
 
 
-async def test_nobody_listening_is_known_at_once(broker: Broker) -> None:
+async def test_request_distinguishes_no_responders_from_timeout(broker: Broker) -> None:
     async with opened(broker.endpoint) as connection:
         with pytest.raises(RequestError) as raised:
             await connection.request("nobody.here", timeout=300.0)
@@ -139,17 +139,17 @@ def _deny(config: dict) -> None:  # type: ignore[type-arg]
     }
 
 
-async def test_a_forbidden_subject_is_an_error_at_once(tmp_path: Path) -> None:
+async def test_forbidden_subject_fails_immediately(tmp_path: Path) -> None:
     broker = PlainServer(tmp_path, _deny)
     try:
         async with joined(broker.start()) as bus:
-            began = time.monotonic()
-            with pytest.raises(Unauthorized, match=r"forbids publishing to reknit\.j\.job\.scaled"):
+            start_time = time.monotonic()
+            with pytest.raises(Unauthorized, match=r"permission to publish to reknit\.j\.job\.scaled"):
                 await bus.publish("j", numbered(1), deadline=60.0)
-            with pytest.raises(Forbidden, match=r"forbids listening to live\.reknit\.Secret\.>"):
+            with pytest.raises(Forbidden, match=r"permission to subscribe to live\.reknit\.Secret\.>"):
                 await bus.follow(lambda _: None, job="Secret")
-            assert time.monotonic() - began < 5.0
-            # A forbidden letter is named and dropped; the ones behind it go on.
+            assert time.monotonic() - start_time < 5.0
+            # A forbidden outbox message is logged and dropped, so it does not block the outbox.
             bus.post("j", numbered(1))
             assert await bus.flush(10.0)
             assert bus.dropped == {"forbidden": 1}
@@ -157,22 +157,23 @@ async def test_a_forbidden_subject_is_an_error_at_once(tmp_path: Path) -> None:
         broker.stop()
 
 
-async def test_a_dead_library_client_is_replaced_and_listens_again(broker: Broker) -> None:
+async def test_closed_nats_client_is_replaced_and_resubscribes(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus, joined(broker.endpoint) as other:
-        heard: list = []
-        await bus.follow(heard.append)
+        received: list = []
+        await bus.follow(received.append)
         library = bus._connection._client
         assert library._transport is not None
-        library._transport.write(b"NONSENSE\r\n")  # answered by -ERR, after which the library is closed for good
-        await until(lambda: library.is_closed, "the library's end")
+        # The server replies with -ERR, which makes nats-py close the client permanently.
+        library._transport.write(b"NONSENSE\r\n")
+        await until(lambda: library.is_closed, "the nats-py client to close")
         await other.publish("j", numbered(1))
-        await until(lambda: numbers(heard) == [1], "the event")
+        await until(lambda: numbers(received) == [1], "the event")
         assert await bus.publish("j", numbered(2)) == 2
-        await until(lambda: numbers(heard) == [1, 2], "the event")
+        await until(lambda: numbers(received) == [1, 2], "the event")
 
 
-async def test_a_library_that_stopped_reconnecting_is_replaced(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection_module, "_SILENT_LIMIT", 0.5)
+async def test_nats_client_is_replaced_when_reconnect_stalls(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_module, "_RECONNECT_STALL_TIMEOUT", 0.5)
     async with joined(broker.endpoint) as bus:
         library = bus._connection._client
         broker.kill()
@@ -182,8 +183,8 @@ async def test_a_library_that_stopped_reconnecting_is_replaced(broker: Broker, m
         assert await bus.publish("j", numbered(1)) == 1
 
 
-async def test_a_handshake_that_is_cut_off_is_no_connection(broker: Broker) -> None:
-    """The library takes the end of the stream in place of PONG for a connection."""
+async def test_interrupted_handshake_is_not_treated_as_connected(broker: Broker) -> None:
+    """nats-py reports a successful connection if it reads EOF instead of PONG."""
     info = json.dumps({"server_id": "x", "version": "2.15.1", "max_payload": 1 << 20, "headers": True, "proto": 1})
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -200,42 +201,40 @@ async def test_a_handshake_that_is_cut_off_is_no_connection(broker: Broker) -> N
         server.close()
 
 
-async def test_messages_dropped_by_a_slow_listener_are_counted_and_told(
-    broker: Broker, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_consumer_drops_are_counted_and_reported(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "PENDING_MESSAGES", 5)
     async with opened(broker.endpoint) as connection:
-        told: list[int] = []
-        heard: list[bytes] = []
-        listener = await connection.subscribe("flood", lambda message: heard.append(message.data))
-        listener.on_drop = lambda: told.append(1)
+        drops: list[int] = []
+        received: list[bytes] = []
+        subscription = await connection.subscribe("flood", lambda message: received.append(message.data))
+        subscription.on_drop = lambda: drops.append(1)
         for n in range(200):
             await connection.publish("flood", b"%d" % n)
         await connection.round_trip(10.0)
-        await until(lambda: len(heard) + connection.dropped["flood"] == 200, "all")
-        assert connection.dropped["flood"] == len(told) > 0
+        await until(lambda: len(received) + connection.dropped["flood"] == 200, "all")
+        assert connection.dropped["flood"] == len(drops) > 0
 
 
-async def test_a_listener_that_raises_hears_the_next_message(broker: Broker) -> None:
+async def test_subscription_continues_after_callback_raises(broker: Broker) -> None:
     async with opened(broker.endpoint) as connection:
-        heard: list[bytes] = []
+        received: list[bytes] = []
 
         def fail_once(message: object) -> None:
-            heard.append(message.data)  # type: ignore[attr-defined]
-            raise asyncio.CancelledError if len(heard) == 1 else ValueError("no")
+            received.append(message.data)  # type: ignore[attr-defined]
+            raise asyncio.CancelledError if len(received) == 1 else ValueError("no")
 
         await connection.subscribe("x", fail_once)
         for _ in range(3):
             await connection.publish("x", b"m")
-        await until(lambda: len(heard) == 3, "all three")
+        await until(lambda: len(received) == 3, "all three")
 
 
-async def test_a_frozen_server_is_waited_for(broker: Broker) -> None:
-    """SIGSTOP for three seconds: nothing is lost, nothing twice, also of what was sent meanwhile."""
+async def test_no_event_is_lost_while_server_is_stopped(broker: Broker) -> None:
+    """Events sent during a three-second SIGSTOP of the server are neither lost nor duplicated."""
     assert broker.pid
     async with joined(broker.endpoint) as bus:
-        heard: list = []
-        await bus.follow(heard.append)
+        received: list = []
+        await bus.follow(received.append)
         await bus.publish("j", numbered(0))
         os.kill(broker.pid, signal.SIGSTOP)
         try:
@@ -247,27 +246,27 @@ async def test_a_frozen_server_is_waited_for(broker: Broker) -> None:
             os.kill(broker.pid, signal.SIGCONT)
         seqs = await asyncio.gather(*publishing)
         assert await bus.flush(30.0)
-        await until(lambda: len(heard) == 11, "all events")
-        assert sorted(numbers(heard)) == list(range(11))
+        await until(lambda: len(received) == 11, "all events")
+        assert sorted(numbers(received)) == list(range(11))
         assert len(set(seqs)) == 5
-        assert [n for n in numbers(heard) if n > 5] == list(range(6, 11))
+        assert [n for n in numbers(received) if n > 5] == list(range(6, 11))
         assert len(await bus.backlog()) == 11
 
 
-async def test_many_cuts_leave_nothing_behind(broker: Broker) -> None:
-    """Reconnecting again and again costs no file, no task."""
+async def test_reconnects_do_not_leak_resources(broker: Broker) -> None:
+    """Repeated reconnects leak neither file descriptors nor asyncio tasks."""
     port = int(broker.endpoint.url.rpartition(":")[2])
     async with Proxy(port) as proxy:
         end = broker.endpoint
         through = Endpoint(url=f"nats://127.0.0.1:{proxy.port}", user=end.user, password=end.password)
         async with joined(through) as bus:
-            heard: list = []
-            await bus.follow(heard.append)
+            received: list = []
+            await bus.follow(received.append)
             counts = []
             for n in range(30):
                 proxy.cut()
                 await bus.publish("j", numbered(n))
-                await until(lambda n=n: len(heard) == n + 1, "the event")
+                await until(lambda n=n: len(received) == n + 1, "the event")
                 counts.append((sum(1 for _ in Path("/proc/self/fd").iterdir()), len(asyncio.all_tasks())))
             assert counts[-1][0] <= counts[4][0] + 4
             assert counts[-1][1] <= counts[4][1] + 6

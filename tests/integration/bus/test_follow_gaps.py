@@ -1,4 +1,4 @@
-"""Following when events were missed, message by message: a broker that sends what the test says, when it says so."""
+"""Tests for gap detection in `Follow`, using a fake broker that lets the test control each message."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from reknit.bus.jetstream import Stored
 from support.buses import until
 
 
-class Line:
-    """A listener whose messages wait until the test says that the client library calls back for them."""
+class FakeSubscription:
+    """A subscription that queues messages until the test delivers them to the callback."""
 
     def __init__(self, filter_: str, callback: Callable[[Msg], None]) -> None:
         self.filter = filter_
@@ -45,55 +45,55 @@ class Line:
         self.queue.clear()
 
 
-def fits(filter_: str, subject: str) -> bool:
+def matches(filter_: str, subject: str) -> bool:
     return subject.startswith(filter_.removesuffix(">"))
 
 
-class Town:
-    """EventLog and connection of one follower: what is stored, what is sent, and when."""
+class FakeBroker:
+    """Stands in for a follower's event log and connection, with manual control over storage and delivery."""
 
     def __init__(self, clustered: bool = False) -> None:
         self.clustered = clustered
         self.stored: list[Stored] = []
         self.first = 1
-        """Sequence of the first event: a log that follows on a lost one goes on above it."""
-        self.lines: list[Line] = []
+        """Sequence number of the first event. After a log is lost, its replacement starts at a higher number."""
+        self.subscriptions: list[FakeSubscription] = []
         self.on_lost: list[Callable[[], None]] = []
-        self.on_back: list[Callable[[], None]] = []
+        self.on_reconnect: list[Callable[[], None]] = []
         self.up = asyncio.Event()
         self.up.set()
         self.lag = 0
-        """So many of the newest events a reading does not see yet."""
-        self.began: list[int] = []
-        """Where each reading began."""
-        self.heard: list[Stored] = []
+        """Number of most recent events that a replay does not see yet."""
+        self.replay_starts: list[int] = []
+        """Starting sequence number of each replay."""
+        self.received: list[Stored] = []
 
     def note(self, seq: int) -> None:
-        """As the journal's: what is stored here is never lost."""
+        """Do nothing. The real event log uses this call to detect lost events."""
 
     async def follow(self, *filters: str) -> Follow:
-        follow = Follow(cast("Connection", self), cast("EventLog", self), filters or ["reknit.>"], self.heard.append)
+        follow = Follow(cast("Connection", self), cast("EventLog", self), filters or ["reknit.>"], self.received.append)
         await follow.start(1)
         return follow
 
     def store(self, subject: str, *, sent: bool = True) -> None:
-        """Store an event; sent: on to whoever listens."""
+        """Store an event and, if `sent` is true, queue it for the matching subscriptions."""
         before = [s.seq for s in self.stored if s.subject == subject]
         stored = Stored(subject, self.first + len(self.stored), {}, b"", previous=before[-1] if before else 0)
         self.stored.append(stored)
         if sent:
-            for line in self.lines:
-                if fits(line.filter, subject):
-                    line.queue.append(stored)
+            for subscription in self.subscriptions:
+                if matches(subscription.filter, subject):
+                    subscription.queue.append(stored)
 
-    async def hear(self) -> None:
-        """All that was sent is called back for."""
-        for line in self.lines:
-            line.call()
+    async def deliver(self) -> None:
+        """Deliver all queued messages to their callbacks."""
+        for subscription in self.subscriptions:
+            subscription.call()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
 
-    def lose(self) -> None:
+    def disconnect(self) -> None:
         self.up.clear()
         for call in list(self.on_lost):
             call()
@@ -101,28 +101,28 @@ class Town:
     def connect(self) -> None:
         self.up.set()
 
-    def tell_back(self) -> None:
-        for call in list(self.on_back):
+    def notify_reconnect(self) -> None:
+        for call in list(self.on_reconnect):
             call()
 
     @property
     def seqs(self) -> list[int]:
-        return [s.seq for s in self.heard]
+        return [s.seq for s in self.received]
 
-    # what a follower uses of a connection and of a journal
+    # The parts of Connection and EventLog that a follower uses.
 
     async def subscribe(self, subject: str, callback: Callable[[Msg], None]) -> Listener:
-        self.lines.append(Line(subject.removeprefix("live."), callback))
-        return cast("Listener", self.lines[-1])
+        self.subscriptions.append(FakeSubscription(subject.removeprefix("live."), callback))
+        return cast("Listener", self.subscriptions[-1])
 
     async def wait_connected(self, deadline: float) -> None:
         del deadline
         await self.up.wait()
 
     async def replay(self, filters: Sequence[str], from_seq: int, sink: Callable[[Stored], None]) -> None:
-        self.began.append(from_seq)
+        self.replay_starts.append(from_seq)
         for stored in self.stored[: len(self.stored) - self.lag]:
-            if stored.seq >= from_seq and any(fits(one, stored.subject) for one in filters):
+            if stored.seq >= from_seq and any(matches(one, stored.subject) for one in filters):
                 await asyncio.sleep(0)
                 if not self.up.is_set():
                     raise RequestError("away", "lost")
@@ -130,187 +130,187 @@ class Town:
 
 
 @pytest.fixture
-async def town() -> Town:
-    return Town()
+async def fake_broker() -> FakeBroker:
+    return FakeBroker()
 
 
-async def test_the_first_message_after_a_loss_hides_nothing(town: Town) -> None:
-    """One subject's event is missed while away, another's is heard before anybody says that the broker is back."""
-    await town.follow()
-    town.store("reknit.j.a")
-    town.store("reknit.k.b")
-    await town.hear()
-    town.lose()
-    town.store("reknit.k.b", sent=False)
-    town.store("reknit.j.a")
-    await town.hear()
-    assert town.seqs == [1, 2]
-    town.connect()
-    await town.hear()
-    town.tell_back()
-    town.store("reknit.k.b")
-    await town.hear()
-    await until(lambda: len(town.heard) == 5)
-    assert town.seqs == [1, 2, 3, 4, 5]
+async def test_first_message_after_reconnect_does_not_hide_gap(fake_broker: FakeBroker) -> None:
+    """An event is missed during an outage, and an event on another subject arrives before the reconnect callback."""
+    await fake_broker.follow()
+    fake_broker.store("reknit.j.a")
+    fake_broker.store("reknit.k.b")
+    await fake_broker.deliver()
+    fake_broker.disconnect()
+    fake_broker.store("reknit.k.b", sent=False)
+    fake_broker.store("reknit.j.a")
+    await fake_broker.deliver()
+    assert fake_broker.seqs == [1, 2]
+    fake_broker.connect()
+    await fake_broker.deliver()
+    fake_broker.notify_reconnect()
+    fake_broker.store("reknit.k.b")
+    await fake_broker.deliver()
+    await until(lambda: len(fake_broker.received) == 5)
+    assert fake_broker.seqs == [1, 2, 3, 4, 5]
 
 
-async def test_a_gap_is_filled_though_later_events_were_given(town: Town) -> None:
-    """Nobody told of a loss: the next event of the same subject shows it, others came in between."""
-    await town.follow()
-    town.store("reknit.j.a")
-    town.store("reknit.k.b")
-    await town.hear()
-    town.store("reknit.k.b", sent=False)
+async def test_gap_is_filled_after_later_events_were_delivered(fake_broker: FakeBroker) -> None:
+    """No loss is reported. The gap only shows with the next event on the same subject."""
+    await fake_broker.follow()
+    fake_broker.store("reknit.j.a")
+    fake_broker.store("reknit.k.b")
+    await fake_broker.deliver()
+    fake_broker.store("reknit.k.b", sent=False)
     for _ in range(3):
-        town.store("reknit.j.a")
-    await town.hear()
-    assert town.seqs == [1, 2, 4, 5, 6]
-    town.store("reknit.k.b")
-    await town.hear()
-    await until(lambda: len(town.heard) == 7)
-    assert town.seqs == [1, 2, 4, 5, 6, 3, 7]
+        fake_broker.store("reknit.j.a")
+    await fake_broker.deliver()
+    assert fake_broker.seqs == [1, 2, 4, 5, 6]
+    fake_broker.store("reknit.k.b")
+    await fake_broker.deliver()
+    await until(lambda: len(fake_broker.received) == 7)
+    assert fake_broker.seqs == [1, 2, 4, 5, 6, 3, 7]
 
 
-async def test_a_gap_that_a_lagging_replica_cannot_fill_yet(town: Town) -> None:
-    await town.follow()
-    town.store("reknit.k.b")
-    await town.hear()
-    town.store("reknit.k.b", sent=False)
-    town.store("reknit.k.b")
-    town.lag = 2
-    await town.hear()
-    await until(lambda: len(town.began) >= 4, "tries")
-    assert town.seqs == [1]
-    town.lag = 0
-    await until(lambda: len(town.heard) == 3)
-    assert town.seqs == [1, 2, 3]
+async def test_replay_is_retried_while_replica_lags(fake_broker: FakeBroker) -> None:
+    await fake_broker.follow()
+    fake_broker.store("reknit.k.b")
+    await fake_broker.deliver()
+    fake_broker.store("reknit.k.b", sent=False)
+    fake_broker.store("reknit.k.b")
+    fake_broker.lag = 2
+    await fake_broker.deliver()
+    await until(lambda: len(fake_broker.replay_starts) >= 4, "tries")
+    assert fake_broker.seqs == [1]
+    fake_broker.lag = 0
+    await until(lambda: len(fake_broker.received) == 3)
+    assert fake_broker.seqs == [1, 2, 3]
 
 
-async def test_what_waits_for_another_listener_is_not_passed_over(town: Town) -> None:
-    """With several filters one listener may be far ahead of another when the connection breaks."""
-    await town.follow("reknit.j.>", "reknit.k.>")
-    slow, fast = town.lines
-    town.store("reknit.j.a")
-    await town.hear()
-    town.store("reknit.j.a")
-    town.store("reknit.k.b")
+async def test_event_queued_on_slow_subscription_is_not_skipped(fake_broker: FakeBroker) -> None:
+    """With several filters, one subscription can be far ahead of another when the connection is lost."""
+    await fake_broker.follow("reknit.j.>", "reknit.k.>")
+    slow, fast = fake_broker.subscriptions
+    fake_broker.store("reknit.j.a")
+    await fake_broker.deliver()
+    fake_broker.store("reknit.j.a")
+    fake_broker.store("reknit.k.b")
     fast.call()
     await asyncio.sleep(0)
-    assert town.seqs == [1, 3]
-    town.lose()
+    assert fake_broker.seqs == [1, 3]
+    fake_broker.disconnect()
     slow.queue.clear()
-    town.connect()
-    await until(lambda: len(town.heard) == 3)
-    assert town.seqs == [1, 3, 2]
+    fake_broker.connect()
+    await until(lambda: len(fake_broker.received) == 3)
+    assert fake_broker.seqs == [1, 3, 2]
 
 
-async def test_a_reading_begins_where_nothing_can_be_missing(town: Town) -> None:
-    """With one broker not at the beginning again and again; in a cluster where the last reading ended."""
+async def test_replay_starts_after_last_known_complete_sequence(fake_broker: FakeBroker) -> None:
+    """With a single broker, a replay starts after the last live event. In a cluster it starts after the last replay."""
     for clustered, expected in ((False, [1, 51, 51]), (True, [1, 1, 51])):
-        here = Town(clustered)
-        follow = await here.follow()
+        fake = FakeBroker(clustered)
+        follow = await fake.follow()
         for _ in range(50):
-            here.store("reknit.j.a")
-            await here.hear()
+            fake.store("reknit.j.a")
+            await fake.deliver()
         for _ in range(2):
             readings = follow.readings
-            here.lose()
-            here.connect()
+            fake.disconnect()
+            fake.connect()
             await until(lambda readings=readings, follow=follow: follow.readings > readings and not follow._reading)
-        assert here.began == expected
-        assert here.seqs == list(range(1, 51))
+        assert fake.replay_starts == expected
+        assert fake.seqs == list(range(1, 51))
 
 
-async def test_in_a_cluster_the_last_event_is_not_missed_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader stores it and ends before it is sent on: no later event tells of it, and no connection was lost."""
-    monkeypatch.setattr(follow_module, "_LOOK_EVERY", 0.01)
-    town = Town(clustered=True)
-    await town.follow()
-    town.store("reknit.j.a")
-    await town.hear()
-    town.store("reknit.k.b", sent=False)
-    await until(lambda: len(town.heard) == 2)
-    assert town.seqs == [1, 2]
+async def test_periodic_replay_finds_missed_last_event_in_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader stores an event and dies before forwarding it. No later event or disconnect reveals the gap."""
+    monkeypatch.setattr(follow_module, "_REPLAY_INTERVAL", 0.01)
+    fake_broker = FakeBroker(clustered=True)
+    await fake_broker.follow()
+    fake_broker.store("reknit.j.a")
+    await fake_broker.deliver()
+    fake_broker.store("reknit.k.b", sent=False)
+    await until(lambda: len(fake_broker.received) == 2)
+    assert fake_broker.seqs == [1, 2]
 
 
-async def test_another_journal_in_the_middle_of_a_reading(town: Town) -> None:
-    follow = await town.follow()
+async def test_restart_during_replay_delivers_each_event_once(fake_broker: FakeBroker) -> None:
+    follow = await fake_broker.follow()
     for _ in range(20):
-        town.store("reknit.j.a")
-    await town.hear()
-    town.heard.clear()
-    town.lose()
-    town.stored.clear()
-    town.first = 1_000_000
+        fake_broker.store("reknit.j.a")
+    await fake_broker.deliver()
+    fake_broker.received.clear()
+    fake_broker.disconnect()
+    fake_broker.stored.clear()
+    fake_broker.first = 1_000_000
     for _ in range(30):
-        town.store("reknit.j.a", sent=False)
-    town.connect()
-    await until(lambda: len(town.heard) > 2, "the middle of a reading")
+        fake_broker.store("reknit.j.a", sent=False)
+    fake_broker.connect()
+    await until(lambda: len(fake_broker.received) > 2, "the replay to start")
     follow.restart()
-    await until(lambda: len(town.heard) >= 30)
+    await until(lambda: len(fake_broker.received) >= 30)
     await until(lambda: follow.readings > 1)
-    assert town.seqs == list(range(1_000_000, 1_000_030)), "each once"
+    assert fake_broker.seqs == list(range(1_000_000, 1_000_030)), "each event must be delivered once"
 
 
 SUBJECTS = ["reknit.j.a", "reknit.j.b", "reknit.k.a", "reknit.l.c"]
 
 
-async def storing(town: Town, draw: random.Random) -> None:
-    lost = town.clustered and draw.random() < 0.1
-    town.store(draw.choice(SUBJECTS), sent=town.up.is_set() and not lost)
+async def store_event(fake_broker: FakeBroker, rng: random.Random) -> None:
+    lost = fake_broker.clustered and rng.random() < 0.1
+    fake_broker.store(rng.choice(SUBJECTS), sent=fake_broker.up.is_set() and not lost)
 
 
-async def hearing(town: Town, draw: random.Random) -> None:
-    draw.choice(town.lines).call(draw.randrange(1, 5))
+async def deliver_some(fake_broker: FakeBroker, rng: random.Random) -> None:
+    rng.choice(fake_broker.subscriptions).call(rng.randrange(1, 5))
     await asyncio.sleep(0)
 
 
-async def losing(town: Town, draw: random.Random) -> None:
-    """What was received already may still be called back for, or not."""
-    if town.up.is_set():
-        town.lose()
-        if draw.random() < 0.5:
-            for line in town.lines:
-                line.queue.clear()
+async def drop_connection(fake_broker: FakeBroker, rng: random.Random) -> None:
+    """Disconnect. Messages that were already received may or may not still be delivered."""
+    if fake_broker.up.is_set():
+        fake_broker.disconnect()
+        if rng.random() < 0.5:
+            for subscription in fake_broker.subscriptions:
+                subscription.queue.clear()
 
 
-async def coming_back(town: Town, draw: random.Random) -> None:
-    if not town.up.is_set():
-        town.connect()
-        if draw.random() < 0.5:
-            town.store(draw.choice(SUBJECTS))
-            await town.hear()
-        town.tell_back()
+async def reconnect(fake_broker: FakeBroker, rng: random.Random) -> None:
+    if not fake_broker.up.is_set():
+        fake_broker.connect()
+        if rng.random() < 0.5:
+            fake_broker.store(rng.choice(SUBJECTS))
+            await fake_broker.deliver()
+        fake_broker.notify_reconnect()
 
 
-async def dropping(town: Town, draw: random.Random) -> None:
-    """A listener is too slow: the newest is dropped."""
-    line = draw.choice(town.lines)
-    if line.queue and line.on_drop:
-        line.queue.pop()
-        line.on_drop()
+async def drop_message(fake_broker: FakeBroker, rng: random.Random) -> None:
+    """Drop the latest message of a subscription, as for a slow consumer."""
+    subscription = rng.choice(fake_broker.subscriptions)
+    if subscription.queue and subscription.on_drop:
+        subscription.queue.pop()
+        subscription.on_drop()
 
 
 @pytest.mark.parametrize("clustered", [False, True])
 @pytest.mark.parametrize("seed", range(40))
-async def test_whatever_is_lost_all_is_given_once(seed: int, clustered: bool) -> None:
-    """Each event once, each subject in order; and with one listener of one broker all in order."""
-    draw = random.Random(seed)
-    town = Town(clustered)
-    filters = draw.choice([["reknit.>"], ["reknit.j.>", "reknit.k.>", "reknit.l.>"]])
-    await town.follow(*filters)
-    actions = [storing, hearing, losing, coming_back, dropping]
-    for action in draw.choices(actions, weights=[55, 25, 4, 10, 3], k=draw.randrange(50, 300)):
-        await action(town, draw)
-    town.connect()
-    for subject in SUBJECTS:  # whatever was silently lost shows with the next one of its subject
-        town.store(subject)
-    town.tell_back()
-    await town.hear()
-    await until(lambda: len(town.heard) >= len(town.stored), "all")
-    assert sorted(town.seqs) == list(range(1, len(town.stored) + 1))
+async def test_each_event_is_delivered_once_under_random_faults(seed: int, clustered: bool) -> None:
+    """Events are ordered per subject, and globally with one subscription on a single broker."""
+    rng = random.Random(seed)
+    fake_broker = FakeBroker(clustered)
+    filters = rng.choice([["reknit.>"], ["reknit.j.>", "reknit.k.>", "reknit.l.>"]])
+    await fake_broker.follow(*filters)
+    actions = [store_event, deliver_some, drop_connection, reconnect, drop_message]
+    for action in rng.choices(actions, weights=[55, 25, 4, 10, 3], k=rng.randrange(50, 300)):
+        await action(fake_broker, rng)
+    fake_broker.connect()
+    for subject in SUBJECTS:  # One more event per subject reveals any silent loss.
+        fake_broker.store(subject)
+    fake_broker.notify_reconnect()
+    await fake_broker.deliver()
+    await until(lambda: len(fake_broker.received) >= len(fake_broker.stored), "all")
+    assert sorted(fake_broker.seqs) == list(range(1, len(fake_broker.stored) + 1))
     for subject in SUBJECTS:
-        of_it = [s.seq for s in town.heard if s.subject == subject]
-        assert of_it == sorted(of_it)
+        subject_seqs = [s.seq for s in fake_broker.received if s.subject == subject]
+        assert subject_seqs == sorted(subject_seqs)
     if len(filters) == 1 and not clustered:
-        assert town.seqs == sorted(town.seqs)
+        assert fake_broker.seqs == sorted(fake_broker.seqs)

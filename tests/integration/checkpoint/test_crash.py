@@ -1,4 +1,4 @@
-"""kill -9 of a real writer at random moments, again and again: a whole checkpoint is found every time."""
+"""Tests that a complete checkpoint is always found after a writer process is killed at a random time."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from support import checkpoints
 PROGRAM = Path(checkpoints.__file__).with_name("crash_writer.py")
 
 
-# https://github.com/Lightning-AI/pytorch-lightning/issues/688: half a file under the final name
+# https://github.com/Lightning-AI/pytorch-lightning/issues/688: a partial file was left under the final name.
 @pytest.mark.parametrize("kills", [25, pytest.param(100, marks=pytest.mark.slow)])
-def test_the_newest_whole_checkpoint_is_found_after_each_kill(tmp_path: Path, kills: int) -> None:
+def test_latest_complete_checkpoint_is_found_after_each_kill(tmp_path: Path, kills: int) -> None:
     seed = random.randrange(1 << 30)
     print(f"seed {seed}")
     done = subprocess.run(
@@ -28,8 +28,8 @@ def test_the_newest_whole_checkpoint_is_found_after_each_kill(tmp_path: Path, ki
         timeout=110,
     )
     assert done.returncode == 0, f"seed {seed}: {done.stderr[-3000:]}"
-    told = json.loads(done.stdout.splitlines()[-1])
-    print(told)
-    assert told["rounds"] == kills
-    assert told["checkpoints"] > kills // 5
-    assert told["hit_files"] > kills // 5, "the kills did not hit the writing"
+    summary = json.loads(done.stdout.splitlines()[-1])
+    print(summary)
+    assert summary["rounds"] == kills
+    assert summary["checkpoints"] > kills // 5
+    assert summary["hit_files"] > kills // 5, "too few kills interrupted a write"

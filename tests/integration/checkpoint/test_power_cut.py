@@ -1,4 +1,4 @@
-"""The power fails at any moment, after any process was killed: the newest checkpoint that was told is there."""
+"""Tests that the latest announced checkpoint survives a power failure at any point, even after a process crash."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.manifest import assign, file_numbers
-from reknit.checkpoint.restore import newest_state
+from reknit.checkpoint.restore import latest_state
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.events import CheckpointWritten
 from reknit.services.checkpoint import cleanup
@@ -23,25 +23,25 @@ from support.checkpoints import JOB, RUN, Model, manifest_of, snapshot
 from support.worker.power_cut import Killed, Recorder, Tree, cuts, lay
 
 CHUNK = 16384
-"""Two chunks and an index."""
+"""Chunk size in bytes. The test state then has two chunks and an index."""
 
 
 def save(root: Path, recorder: Recorder, step: int) -> None:
-    """Two workers and the service make a checkpoint and let the one before go; whoever is killed, another goes on."""
-    checkpoint, copied, said = f"{RUN}-{step}", snapshot(step), list[CheckpointWritten]()
+    """Simulate two workers and the service writing a checkpoint and deleting the previous one, despite crashes."""
+    checkpoint, copied, events = f"{RUN}-{step}", snapshot(step), list[CheckpointWritten]()
     before = [f"{RUN}-{earlier}" for earlier in range(1, step)]
     numbers = file_numbers(chunk_count(copied.layout.total, CHUNK))
     parts = assign(numbers, ["w0", "w1"])
-    while missing := set(numbers) - {written.chunk for written in said}:
+    while missing := set(numbers) - {written.chunk for written in events}:
         for worker, part in parts.items():
-            writer = Writer(worker, job=JOB, checkpoint_dir=root, post=said.append, chunk_bytes=CHUNK)  # type: ignore[arg-type]
+            writer = Writer(worker, job=JOB, checkpoint_dir=root, post=events.append, chunk_bytes=CHUNK)  # type: ignore[arg-type]
             writer.write(copied, checkpoint, sorted(missing & {*part}))
             assert writer.close(30)
             if recorder.killed:
                 recorder.restart()
-                parts = {"w1": tuple(numbers)}  # the other one holds the copy too
+                parts = {"w1": tuple(numbers)}  # The other worker also has a snapshot.
                 break
-    draft = manifest_of(root, said)
+    draft = manifest_of(root, events)
     while True:
         with contextlib.suppress(Killed):
             commit(root, draft)
@@ -49,47 +49,48 @@ def save(root: Path, recorder: Recorder, step: int) -> None:
             cleanup.sweep(root, JOB, RUN, keep=1, kept=[*before, checkpoint])
             return
         recorder.restart()
-        # the service is there again: it tidies up first, and may have given up what it had all but done
-        given_up = [checkpoint] if step % 2 else []
-        for manifest in cleanup.sweep(root, JOB, RUN, keep=1, given_up=given_up, kept=before).found:
+        # The restarted service cleans up first, and may abort a checkpoint that was almost committed.
+        aborted = [checkpoint] if step % 2 else []
+        for manifest in cleanup.sweep(root, JOB, RUN, keep=1, aborted=aborted, kept=before).found:
             recorder.promise(manifest.step)
-        if given_up:
+        if aborted:
             return
 
 
-def found(folder: Path) -> int:
-    """The step that a run would go on from, its state looked at; 0 if there is none."""
-    restored, skipped = newest_state(folder, JOB, run=RUN)
+def resumable_step(directory: Path) -> int:
+    """Load and validate the checkpoint that a run would resume from, and return its step, or 0 if there is none."""
+    restored, skipped = latest_state(directory, JOB, run=RUN)
     assert not skipped
     if restored is None:
         return 0
     model = Model(-1)
     load(Tracked(model=model), restored.layout, restored.memory)
-    assert model.says() == restored.manifest.step
+    assert model.encoded_step() == restored.manifest.step
     return restored.manifest.step
 
 
-def look(seen: set[object], promised: int, tree: Tree, folder: Path) -> None:
-    """A run finds what was promised, or what is newer; tidying up takes nothing from it."""
+def check_disk_state(seen: set[object], promised: int, tree: Tree, directory: Path) -> None:
+    """Assert that the announced step or a later one can be resumed, both before and after cleanup."""
     if (key := (promised, frozenset(tree.items()))) in seen:
         return
     seen.add(key)
-    lay(tree, folder)
-    there = found(folder)
-    assert there >= promised, f"step {promised} was told, {there} is found in {sorted(tree)}"
-    kept = [f"{RUN}-{step}" for step in range(1, there + 1)]
-    cleanup.sweep(folder, JOB, RUN, keep=1, given_up=[f"{RUN}-{there + 1}"], kept=kept)
-    assert found(folder) == there
+    lay(tree, directory)
+    step_found = resumable_step(directory)
+    assert step_found >= promised, f"step {promised} was announced, but step {step_found} was found in {sorted(tree)}"
+    kept = [f"{RUN}-{step}" for step in range(1, step_found + 1)]
+    cleanup.sweep(directory, JOB, RUN, keep=1, aborted=[f"{RUN}-{step_found + 1}"], kept=kept)
+    assert resumable_step(directory) == step_found
 
 
-# https://github.com/KempnerInstitute/KempnerForge/issues/102: the one before was deleted too early
+# https://github.com/KempnerInstitute/KempnerForge/issues/102: the previous checkpoint was deleted too early.
 @pytest.mark.parametrize("every", [5, pytest.param(1, marks=pytest.mark.slow)])
-def test_the_newest_that_was_told_is_there_after_any_cut(
+def test_announced_checkpoint_survives_power_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, every: int
 ) -> None:
-    monkeypatch.setattr(time, "time", lambda: 1.0)  # a manifest has its time: else no two histories meet in a state
-    monkeypatch.setattr(os, "fsync", lambda _: None)  # the disk is played
-    monkeypatch.setattr(chunk_writer, "AT_ONCE", 1)  # so that each history begins as the one before
+    # Manifests contain a timestamp. Fixing it lets identical disk states be deduplicated.
+    monkeypatch.setattr(time, "time", lambda: 1.0)
+    monkeypatch.setattr(os, "fsync", lambda _: None)  # The disk is simulated.
+    monkeypatch.setattr(chunk_writer, "MAX_THREADS", 1)  # A single thread makes the order of operations deterministic.
     seen: set[object] = set()
     kills = [-1]
     for kill in kills:
@@ -101,6 +102,6 @@ def test_the_newest_that_was_told_is_there_after_any_cut(
         if kill < 0:
             kills += range(0, len(recorder.operations), every)
         for promised, tree in cuts(recorder.operations, kill, draws=6 if kill < 0 else 0):
-            look(seen, promised, tree, tmp_path / "after")
+            check_disk_state(seen, promised, tree, tmp_path / "after")
     print(f"{len(kills)} histories, {len(seen)} states")
     assert len(seen) > 50

@@ -1,4 +1,4 @@
-"""The service as a process over a real broker, with real files: killed at any moment it goes on from log and disk."""
+"""Tests for the checkpoint service as a process, which recovers from the event log and the disk when killed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.manifest import MANIFEST, read_manifest
-from reknit.checkpoint.restore import newest_state
+from reknit.checkpoint.restore import latest_state
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     CheckpointCommitted,
@@ -26,7 +26,7 @@ from reknit.events import (
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.buses import joined, until
-from support.checkpoints import CHUNK, JOB, Model, manifest_of, newest_verified, snapshot, write_files
+from support.checkpoints import CHUNK, JOB, Model, latest_verified, manifest_of, snapshot, write_files
 from support.services.history import member, registered, world
 from support.services.service_process import ServiceProcess, ready
 
@@ -35,25 +35,25 @@ RUN = "r1"
 WORKERS = ("a", "b", "c")
 
 
-class Log:
-    """What was said about checkpoints."""
+class EventRecorder:
+    """Records the job's checkpoint events."""
 
     def __init__(self) -> None:
-        self.heard: list[Received] = []
+        self.received: list[Received] = []
 
     def of(self, kind: type) -> list:  # type: ignore[type-arg]
-        return [r.event for r in self.heard if isinstance(r.event, kind)]
+        return [r.event for r in self.received if isinstance(r.event, kind)]
 
-    def asked(self) -> list[str]:
+    def requested(self) -> list[str]:
         return [r.checkpoint for r in self.of(CheckpointRequested) if not r.reassigned]
 
     def committed(self) -> list[str]:
         return [c.checkpoint for c in self.of(CheckpointCommitted)]
 
 
-async def begin(bus: Bus, root: Path, workers: Sequence[str] = WORKERS, **spec: object) -> Log:
-    log = Log()
-    await bus.follow(log.heard.append, job=JOB, areas=["checkpoint"])
+async def start_job(bus: Bus, root: Path, workers: Sequence[str] = WORKERS, **spec: object) -> EventRecorder:
+    log = EventRecorder()
+    await bus.follow(log.received.append, job=JOB, areas=["checkpoint"])
     spec = {"checkpoint_every_steps": 10, "checkpoint_keep": 2, **spec}
     await bus.publish(JOB, JobSubmitted(run=RUN, script="t.py", checkpoint_dir=str(root), **spec))
     for worker in workers:
@@ -71,26 +71,26 @@ def files_of(root: Path, step: int, checkpoint: str, workers: Sequence[str] = WO
     return [w for w in write_files(root, step, checkpoint, workers) if isinstance(w, CheckpointWritten)]
 
 
-async def save(bus: Bus, log: Log, root: Path, number: int, step: int) -> None:
+async def save(bus: Bus, log: EventRecorder, root: Path, number: int, step: int) -> None:
     checkpoint = f"{RUN}-{number}"
-    await until(lambda: checkpoint in log.asked(), f"the request of {checkpoint}")
+    await until(lambda: checkpoint in log.requested(), f"the request of {checkpoint}")
     for w in files_of(root, step, checkpoint):
         await bus.publish(JOB, w)
     await until(lambda: checkpoint in log.committed(), f"the commit of {checkpoint}")
 
 
 def state_of(root: Path) -> int:
-    restored, _ = newest_state(root, JOB, run=RUN)
+    restored, _ = latest_state(root, JOB, run=RUN)
     assert restored is not None
     model = Model(-1)
     load(Tracked(model=model), restored.layout, restored.memory)
-    return model.says()
+    return model.encoded_step()
 
 
-async def test_from_request_to_manifest_and_retention(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_checkpoints_are_requested_committed_and_deleted(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     async with joined(endpoint) as bus:
-        log = await begin(bus, root)
+        log = await start_job(bus, root)
         with ServiceProcess("checkpoint", endpoint):
             for number in range(1, 5):
                 await train(bus, 10 * number - 10, 10 * number - 1)
@@ -98,7 +98,7 @@ async def test_from_request_to_manifest_and_retention(endpoint: Endpoint, tmp_pa
             await until(lambda: len(log.of(CheckpointDeleted)) == 2, "the deletions")
         assert [d.checkpoint for d in log.of(CheckpointDeleted)] == ["r1-1", "r1-2"]
         assert sorted(p.name for p in (root / JOB).iterdir()) == ["step-00000030-r1-3", "step-00000040-r1-4"]
-        manifest, skipped = newest_verified(root, JOB, run=RUN)
+        manifest, skipped = latest_verified(root, JOB, run=RUN)
         assert manifest is not None
         assert skipped == ()
         assert (manifest.number, manifest.step, manifest.parent, manifest.seed) == (4, 40, "r1-3", 9)
@@ -109,13 +109,13 @@ async def test_from_request_to_manifest_and_retention(endpoint: Endpoint, tmp_pa
         assert committed.bytes == manifest.bytes
 
 
-async def test_killed_in_the_middle_of_an_assembly_it_goes_on(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_commit_completes_when_service_is_killed_during_write(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     async with joined(endpoint) as bus:
-        log = await begin(bus, root)
+        log = await start_job(bus, root)
         with ServiceProcess("checkpoint", endpoint) as service:
             await train(bus, 0, 9)
-            await until(lambda: log.asked() == ["r1-1"], "the request")
+            await until(lambda: log.requested() == ["r1-1"], "the request")
             written = files_of(root, 10, "r1-1")
             for w in written[:3]:
                 await bus.publish(JOB, w)
@@ -126,14 +126,14 @@ async def test_killed_in_the_middle_of_an_assembly_it_goes_on(endpoint: Endpoint
             service.start()
             await until(lambda: log.committed() == ["r1-1"], "the commit")
             assert service.terminate() == 0
-        assert log.asked() == ["r1-1"]
+        assert log.requested() == ["r1-1"]
         assert state_of(root) == 10
 
 
-async def test_a_manifest_that_was_not_announced_is_announced(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_unannounced_manifest_is_announced_after_restart(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     async with joined(endpoint) as bus:
-        log = await begin(bus, root)
+        log = await start_job(bus, root)
         await bus.publish(JOB, CheckpointRequested(checkpoint="r1-1", at_step=10))
         await train(bus, 0, 9)
         written = files_of(root, 10, "r1-1")
@@ -150,14 +150,14 @@ async def test_a_manifest_that_was_not_announced_is_announced(endpoint: Endpoint
         assert not stray.exists()
 
 
-# https://github.com/google/orbax/issues/605: a save that failed was taken for one that is there
-async def test_a_writer_dies_and_its_part_is_written_by_another(endpoint: Endpoint, tmp_path: Path) -> None:
+# https://github.com/google/orbax/issues/605: a failed save was treated as an existing checkpoint.
+async def test_chunks_are_reassigned_when_writer_dies(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     async with joined(endpoint) as bus:
-        log = await begin(bus, root)
+        log = await start_job(bus, root)
         with ServiceProcess("checkpoint", endpoint):
             await train(bus, 0, 9)
-            await until(lambda: log.asked() == ["r1-1"], "the request")
+            await until(lambda: log.requested() == ["r1-1"], "the request")
             written = files_of(root, 10, "r1-1")
             for w in written:
                 if w.worker != "b":
@@ -165,7 +165,7 @@ async def test_a_writer_dies_and_its_part_is_written_by_another(endpoint: Endpoi
             for path in root.rglob("*-b.safetensors"):
                 path.unlink()
             await bus.publish(JOB, world(2, member("a"), member("c"), run=RUN, removed=("b",)))
-            await until(lambda: any(r.reassigned for r in log.of(CheckpointRequested)), "the new order")
+            await until(lambda: any(r.reassigned for r in log.of(CheckpointRequested)), "the reassignment")
             again = next(r for r in log.of(CheckpointRequested) if r.reassigned)
             assert again.checkpoint == "r1-1"
             wanted = sorted(w.chunk for w in written if w.worker == "b")
@@ -180,53 +180,54 @@ async def test_a_writer_dies_and_its_part_is_written_by_another(endpoint: Endpoi
 def take_over(root: Path, worker: str, part: Sequence[int]) -> list[CheckpointWritten]:
     from reknit.worker.state.chunk_writer import Writer
 
-    said: list[CheckpointWritten] = []
-    writer = Writer(worker, job=JOB, checkpoint_dir=root, post=said.append, chunk_bytes=CHUNK)
+    reported: list[CheckpointWritten] = []
+    writer = Writer(worker, job=JOB, checkpoint_dir=root, post=reported.append, chunk_bytes=CHUNK)
     writer.write(snapshot(10), "r1-1", part, writers=WORKERS)
     assert writer.close(30)
-    return said
+    return reported
 
 
-async def test_a_failed_checkpoint_is_removed_and_the_old_one_is_intact(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_failed_checkpoint_is_removed_and_previous_is_intact(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     async with joined(endpoint) as bus:
-        log = await begin(bus, root)
+        log = await start_job(bus, root)
         with ServiceProcess("checkpoint", endpoint):
             await train(bus, 0, 9)
             await save(bus, log, root, 1, 10)
             await train(bus, 10, 19)
-            await until(lambda: "r1-2" in log.asked(), "the second request")
+            await until(lambda: "r1-2" in log.requested(), "the second request")
             for w in files_of(root, 20, "r1-2")[:4]:
                 await bus.publish(JOB, w)
-            keeper = root / JOB / "step-00000020-r1-2"
-            assert keeper.is_dir()
+            partial = root / JOB / "step-00000020-r1-2"
+            assert partial.is_dir()
             failed = CheckpointFailed(checkpoint="r1-2", reason="c: No space left on device", step=20, worker="c")
             await bus.publish(JOB, failed)
-            await until(lambda: not keeper.exists(), "the removal")
+            await until(lambda: not partial.exists(), "the removal")
             assert state_of(root) == 10
             await train(bus, 20, 29)
             await save(bus, log, root, 3, 30)
         assert state_of(root) == 30
-        assert newest_verified(root, JOB)[0].parent == "r1-1"  # type: ignore[union-attr]
+        assert latest_verified(root, JOB)[0].parent == "r1-1"  # type: ignore[union-attr]
 
 
-# https://github.com/intelligent-machine-learning/dlrover/issues/770: each node had a folder of its own
-async def test_files_that_are_not_on_this_node_make_no_checkpoint(endpoint: Endpoint, tmp_path: Path) -> None:
+# https://github.com/intelligent-machine-learning/dlrover/issues/770: each node wrote to its own local directory.
+async def test_checkpoint_fails_when_files_are_not_visible_to_service(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     async with joined(endpoint) as bus:
-        log = await begin(bus, root)
+        log = await start_job(bus, root)
         with ServiceProcess("checkpoint", endpoint):
             await train(bus, 0, 9)
-            await until(lambda: log.asked() == ["r1-1"], "the request")
+            await until(lambda: log.requested() == ["r1-1"], "the request")
             for w in files_of(tmp_path / "another-disk", 10, "r1-1"):
                 await bus.publish(JOB, w)
             await until(lambda: log.of(CheckpointFailed), "the failure")
         reason = log.of(CheckpointFailed)[0].reason
-        assert "which a wrote, is not in" in reason
-        assert newest_verified(root, JOB) == (None, ())
+        assert "written by a, is not visible in" in reason
+        assert latest_verified(root, JOB) == (None, ())
 
 
-# https://github.com/bghira/SimpleTuner/pull/2989: a stranger with a higher number took the place of the newest
+# https://github.com/bghira/SimpleTuner/pull/2989: an unrelated directory with a higher number was treated as the latest
+# checkpoint.
 async def test_foreign_directories_survive_retention(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     foreign = root / JOB / "ckpt-9999"
@@ -236,13 +237,13 @@ async def test_foreign_directories_survive_retention(endpoint: Endpoint, tmp_pat
     unknown.mkdir()
     (unknown / "chunk-00000-w.safetensors").write_bytes(b"precious too")
     async with joined(endpoint) as bus:
-        log = await begin(bus, root, checkpoint_keep=1)
+        log = await start_job(bus, root, checkpoint_keep=1)
         with ServiceProcess("checkpoint", endpoint):
             for number in range(1, 4):
                 await train(bus, 10 * number - 10, 10 * number - 1)
                 await save(bus, log, root, number, 10 * number)
             note = root / JOB / "step-00000030-r1-3" / "note.txt"
-            note.write_text("a person's own")
+            note.write_text("a user's file")
             await train(bus, 30, 39)
             await save(bus, log, root, 4, 40)
             await until(lambda: len(log.of(CheckpointDeleted)) == 3, "the deletions")
@@ -251,10 +252,10 @@ async def test_foreign_directories_survive_retention(endpoint: Endpoint, tmp_pat
     assert [p.name for p in note.parent.iterdir()] == ["note.txt"]
 
 
-async def test_two_services_make_one_sequence(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_two_services_produce_single_checkpoint_sequence(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     async with joined(endpoint) as bus:
-        log = await begin(bus, root)
+        log = await start_job(bus, root)
         with ServiceProcess("checkpoint", endpoint) as one, ServiceProcess("checkpoint", endpoint) as two:
             for process in (one, two):
                 await ready(bus, "checkpoint", process.pid)
@@ -263,38 +264,38 @@ async def test_two_services_make_one_sequence(endpoint: Endpoint, tmp_path: Path
                 await save(bus, log, root, number, 10 * number)
             await until(lambda: len(log.of(CheckpointDeleted)) >= 3, "the deletions")
         numbers = [f"r1-{n}" for n in range(1, 6)]
-        assert log.asked() == numbers
+        assert log.requested() == numbers
         assert log.committed() == numbers
         assert log.of(CheckpointFailed) == []
         assert state_of(root) == 50
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
-async def test_killed_at_random_moments_over_a_whole_run(endpoint: Endpoint, tmp_path: Path, seed: int) -> None:
+async def test_service_survives_random_kills(endpoint: Endpoint, tmp_path: Path, seed: int) -> None:
     root = tmp_path / "checkpoints"
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     async with joined(endpoint) as bus:
-        log = await begin(bus, root)
+        log = await start_job(bus, root)
         with ServiceProcess("checkpoint", endpoint) as service:
 
-            def strike() -> None:
-                if chance.random() < 0.12:
+            def maybe_kill() -> None:
+                if rng.random() < 0.12:
                     service.kill()
                     service.start()
 
             for number in range(1, 5):
                 await train(bus, 10 * number - 10, 10 * number - 1)
-                strike()
+                maybe_kill()
                 checkpoint = f"r1-{number}"
-                await until(lambda c=checkpoint: c in log.asked(), "the request")
+                await until(lambda c=checkpoint: c in log.requested(), "the request")
                 for w in files_of(root, 10 * number, checkpoint):
                     await bus.publish(JOB, w)
-                    strike()
+                    maybe_kill()
                 await until(lambda c=checkpoint: c in log.committed(), "the commit")
             service.kill()
             service.start()
             await until(lambda: len(log.of(CheckpointDeleted)) >= 2, "the deletions")
-        assert log.asked() == log.committed() == [f"r1-{n}" for n in range(1, 5)]
+        assert log.requested() == log.committed() == [f"r1-{n}" for n in range(1, 5)]
         assert log.of(CheckpointFailed) == []
         assert sorted(p.name for p in (root / JOB).iterdir()) == ["step-00000030-r1-3", "step-00000040-r1-4"]
         assert not list(root.rglob("*.tmp"))

@@ -1,4 +1,4 @@
-"""Whatever happens, a replay of the log gives the reducer the same view, and asks for nothing."""
+"""Tests that replaying the event log reproduces the checkpoint reducer's state without side effects."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from reknit.events import (
     CheckpointRequested,
     CheckpointRestored,
     Event,
-    JobStopAsked,
+    JobStopRequested,
 )
 from reknit.service_runner.service import ReducerInput
 from reknit.services.checkpoint.decide import decide
-from reknit.services.checkpoint.state import View
+from reknit.services.checkpoint.state import CheckpointState
 from support.services.checkpoint_service import service, steps, written
 from support.services.history import member, world
 
 
-def without_clock(view: View) -> View:
-    flight = view.flight and dataclasses.replace(view.flight, began_at=0.0, moved_at=0.0)
-    return dataclasses.replace(view, marked_at=0.0, live=False, flight=flight)
+def without_clock(view: CheckpointState) -> CheckpointState:
+    pending = view.pending and dataclasses.replace(view.pending, requested_at=0.0, progressed_at=0.0)
+    return dataclasses.replace(view, marked_at=0.0, live=False, pending=pending)
 
 
 MOVES = st.lists(
@@ -46,36 +46,42 @@ MOVES = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(MOVES)
-def test_whatever_happens_replay_gives_the_same_and_checkpoints_do_not_overlap(moves: list[tuple[str, Any]]) -> None:
-    it = service()
+def test_replay_reproduces_state_and_checkpoints_never_overlap(moves: list[tuple[str, Any]]) -> None:
+    harness = service()
     generation = 1
     for move, value in moves:
-        flight = it.state.flight
+        pending = harness.state.pending
         if move == "steps":
-            it.publish(steps(it.state.step, it.state.step + value - 1))
-        elif move == "write" and flight is not None:
-            owner = flight.owners.get(value, "a")
-            it.publish(written(flight.checkpoint, value, owner, flight.step if flight.step >= 0 else it.state.step))
+            harness.publish(steps(harness.state.step, harness.state.step + value - 1))
+        elif move == "write" and pending is not None:
+            owner = pending.owners.get(value, "a")
+            harness.publish(
+                written(pending.checkpoint, value, owner, pending.step if pending.step >= 0 else harness.state.step)
+            )
         elif move == "world":
             generation += 1
-            it.publish(world(generation, *(member(w) for w in value), status="running" if value else "paused"))
+            harness.publish(world(generation, *(member(w) for w in value), status="running" if value else "paused"))
         elif move == "tick":
-            it.tick(value, every=5)
-        elif move == "commit" and flight is not None and any(m.checkpoint == flight.checkpoint for m in it.commits()):
-            it.publish(
-                CheckpointCommitted(checkpoint=flight.checkpoint, step=flight.step, path="", bytes=0, seconds=0.0)
+            harness.tick(value, every=5)
+        elif (
+            move == "commit"
+            and pending is not None
+            and any(m.checkpoint == pending.checkpoint for m in harness.commits())
+        ):
+            harness.publish(
+                CheckpointCommitted(checkpoint=pending.checkpoint, step=pending.step, path="", bytes=0, seconds=0.0)
             )
-        elif move == "fail" and flight is not None:
-            it.publish(CheckpointFailed(checkpoint=flight.checkpoint, reason="x", worker="a"))
+        elif move == "fail" and pending is not None:
+            harness.publish(CheckpointFailed(checkpoint=pending.checkpoint, reason="x", worker="a"))
         elif move == "restart":
-            it.restart(View("j"))
+            harness.restart(CheckpointState("j"))
         elif move == "restore":
-            it.publish(CheckpointRestored(run="r1", checkpoint="c", step=value, worker="a", generation=generation))
+            harness.publish(CheckpointRestored(run="r1", checkpoint="c", step=value, worker="a", generation=generation))
         elif move == "stop":
-            it.publish(JobStopAsked())
-    fresh = it.replayed(View("j"))
-    assert without_clock(fresh) == without_clock(it.state)
-    check_log(it.log)
+            harness.publish(JobStopRequested())
+    fresh = harness.replayed(CheckpointState("j"))
+    assert without_clock(fresh) == without_clock(harness.state)
+    check_log(harness.log)
 
 
 def check_log(log: list[tuple[Event, str]]) -> None:
@@ -84,7 +90,7 @@ def check_log(log: list[tuple[Event, str]]) -> None:
     for event, _ in log:
         match event:
             case CheckpointRequested() if not event.reassigned:
-                assert open_now == "", "two at a time"
+                assert open_now == "", "two checkpoints are pending at once"
                 assert event.checkpoint not in ended
                 open_now = event.checkpoint
             case CheckpointRequested():
@@ -95,17 +101,17 @@ def check_log(log: list[tuple[Event, str]]) -> None:
                 open_now = ""
 
 
-def test_a_replay_asks_for_nothing_and_the_first_live_input_asks_for_all() -> None:
-    it = service()
-    it.lose = True
-    it.publish(steps(0, 19))
-    state = View("j")
-    for seq, (event, id_) in enumerate(it.log, 1):
+def test_actions_are_deferred_until_first_live_input() -> None:
+    harness = service()
+    harness.lose = True
+    harness.publish(steps(0, 19))
+    state = CheckpointState("j")
+    for seq, (event, id_) in enumerate(harness.log, 1):
         assert isinstance(event, Event)
-        decision = decide(state, ReducerInput("j", event, it.now, seq, live=False, id=id_))
+        decision = decide(state, ReducerInput("j", event, harness.now, seq, live=False, id=id_))
         assert not decision.out
         assert not decision.do
         state = decision.state
-    it.state, it.lose = state, False
-    it.tick(0.25)
-    assert [r.checkpoint for r in it.requests()] == ["r1-1"]
+    harness.state, harness.lose = state, False
+    harness.tick(0.25)
+    assert [r.checkpoint for r in harness.requests()] == ["r1-1"]

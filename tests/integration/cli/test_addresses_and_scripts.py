@@ -1,4 +1,4 @@
-"""Endpoints, addresses, scripts, traces: the small pure parts."""
+"""Tests for small CLI helpers: endpoints, addresses, script lookup and trace files."""
 
 from __future__ import annotations
 
@@ -30,32 +30,32 @@ from reknit.runtime.errors import UsageError
         ("u:p@a,u:p@b", "nats://a:4222,nats://b:4222", "u", "p"),
     ],
 )
-def test_addresses_of_brokers(text: str, url: str, user: str, password: str) -> None:
+def test_broker_address_is_parsed(text: str, url: str, user: str, password: str) -> None:
     assert given(text) == Endpoint(url=url, user=user, password=password)
 
 
 @pytest.mark.parametrize(
     "text", ["", "http://x", "nats://", "host:port", "nats://h/path", "a b", "a,", ",a", "a,http://x"]
 )
-def test_what_is_no_address_of_a_broker(text: str) -> None:
+def test_invalid_broker_address_is_rejected(text: str) -> None:
     with pytest.raises(UsageError):
         given(text)
 
 
-def test_brokers_of_one_cluster_let_the_same_user_in() -> None:
+def test_cluster_addresses_must_have_same_credentials() -> None:
     with pytest.raises(UsageError, match="different credentials") as refused:
         given("u:secret1@a,u:secret2@b")
     assert "secret" not in str(refused.value)
     assert given("a,b", 5).replicas == 5
 
 
-def test_an_endpoint_file(tmp_path: Path) -> None:
+def test_endpoint_is_read_from_file(tmp_path: Path) -> None:
     file = tmp_path / "endpoint.json"
     file.write_text(json.dumps({"url": "nats://h:1", "user": "u", "system_user": "s"}))
     assert given(str(file)) == given(f"@{file}") == Endpoint(url="nats://h:1", user="u", system_user="s")
 
 
-def test_the_address_on_the_route_is_never_loopback_for_others() -> None:
+def test_route_falls_back_to_loopback_for_local_or_unknown_broker() -> None:
     assert local_addresses.route_to("nats://127.0.0.1:4222") == "127.0.0.1"
     assert local_addresses.route_to("nats://no.such.host.invalid:1") == "127.0.0.1"
     assert local_addresses.route_to("nats://no.such.host.invalid:1,nats://127.0.0.1:2") == "127.0.0.1"
@@ -74,12 +74,12 @@ def test_the_address_on_the_route_is_never_loopback_for_others() -> None:
         ("", "node"),
     ],
 )
-def test_node_names_from_host_names(monkeypatch: pytest.MonkeyPatch, host: str, name: str) -> None:
+def test_node_name_is_derived_from_hostname(monkeypatch: pytest.MonkeyPatch, host: str, name: str) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: host)
     assert local_addresses.node_name() == name
 
 
-def test_job_names_are_the_scripts_and_unique(tmp_path: Path) -> None:
+def test_job_name_is_script_name_with_random_suffix(tmp_path: Path) -> None:
     file = tmp_path / "my train (2).py"
     file.write_text("")
     names = {random_name(find(str(file), (), module=False).stem) for _ in range(20)}
@@ -88,22 +88,25 @@ def test_job_names_are_the_scripts_and_unique(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "expected"),
     [
         ({}, "1 worker"),
         ({"min_nodes": 1, "max_nodes": 4, "nproc_per_node": 2}, "2 to 8 workers"),
-        ({"nproc_per_node": 5, "slots": 2}, "2 workers and 3 spares: a step has 2 slots"),
-        ({"nproc_per_node": 3, "spares": 1, "slots": 1}, "1 worker and 3 spares: a step has 1 slot"),
-        ({"nproc_per_node": 2, "max_nodes": 4, "slots": 4}, "2 to 4 workers and 4 spares: a step has 4 slots"),
+        ({"nproc_per_node": 5, "slots": 2}, "2 workers and 3 spares (limited by 2 slots per step)"),
+        ({"nproc_per_node": 3, "spares": 1, "slots": 1}, "1 worker and 3 spares (limited by 1 slot per step)"),
+        (
+            {"nproc_per_node": 2, "max_nodes": 4, "slots": 4},
+            "2 to 4 workers and 4 spares (limited by 4 slots per step)",
+        ),
         ({"nproc_per_node": 2, "spares": 1}, "2 workers and 1 spare"),
         ({"nproc_per_node": 2, "slots": 8, "spares": 1}, "2 workers and 1 spare"),
     ],
 )
-def test_the_size_of_a_job_in_words(spec: dict[str, int], said: str) -> None:
-    assert size(JobSubmitted(run="r", script="s", **spec)) == said  # type: ignore[arg-type]
+def test_job_size_description(spec: dict[str, int], expected: str) -> None:
+    assert size(JobSubmitted(run="r", script="s", **spec)) == expected  # type: ignore[arg-type]
 
 
-def test_a_module_of_the_working_directory_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_module_is_found_in_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "pack").mkdir()
     (tmp_path / "pack/__init__.py").write_text("raise SystemExit('it ran')")
     (tmp_path / "pack/train.py").write_text("")
@@ -134,7 +137,7 @@ def span(
     }
 
 
-def test_traces_in_order_with_depths_and_a_torn_last_line(tmp_path: Path) -> None:
+def test_traces_are_ordered_and_truncated_last_line_is_ignored(tmp_path: Path) -> None:
     lines = [
         span("child", 2_000_000, 3_000_000, parent="root", pid=2),
         span("root", 1_000_000, 9_000_000),
@@ -147,26 +150,26 @@ def test_traces_in_order_with_depths_and_a_torn_last_line(tmp_path: Path) -> Non
     (tmp_path / "a.jsonl").write_text("\n".join(json.dumps(line) for line in lines) + '\n{"name": "to')
     spans = trace_files._read(tmp_path / "a.jsonl")
     assert len(spans) == 7
-    found = trace_files.newest(spans, 3)
+    found = trace_files.latest_traces(spans, 3)
     names = [["root", "child", "grandchild"], ["checkpoint.asked"], ["newer", "newer too"]]
     assert [[s.name for s in group] for group in found] == names
     assert found[1][0].reason == "the disk is full"
-    assert [s.trace for s in trace_files.newest(spans, 1, every=True)[0]] == ["v"]
+    assert [s.trace for s in trace_files.latest_traces(spans, 1, every=True)[0]] == ["v"]
     assert trace_files.depth_of(found[0]) == {"root": 0, "child": 1, "grandchild": 2}
-    assert trace_files.newest([], 3) == []
+    assert trace_files.latest_traces([], 3) == []
 
 
-def test_without_a_number_the_newest_death_is_drawn_and_the_join_that_follows(tmp_path: Path) -> None:
+def test_default_selection_is_latest_failure_and_following_join(tmp_path: Path) -> None:
     names = ["node.started", "worker.died", "worker.started", "worker.died", "worker.started", "worker.left"]
     lines = [span(name, n * 1_000_000, n * 1_000_000 + 1, of=str(n)) for n, name in enumerate(names)]
     (tmp_path / "a.jsonl").write_text("\n".join(json.dumps(line) for line in lines))
     spans = trace_files._read(tmp_path / "a.jsonl")
-    assert [group[0].trace for group in trace_files.newest_death(spans)] == ["3", "4"]
-    assert [group[0].trace for group in trace_files.newest_death(spans[:1])] == ["0"]
+    assert [group[0].trace for group in trace_files.latest_failure_traces(spans)] == ["3", "4"]
+    assert [group[0].trace for group in trace_files.latest_failure_traces(spans[:1])] == ["0"]
 
 
 @pytest.mark.parametrize(("nodes", "spares", "starts"), [(1, 0, 2), (1, 1, 3), (3, 1, 2)])
-def test_the_only_node_of_a_job_starts_its_spares_too(nodes: int, spares: int, starts: int) -> None:
+def test_single_node_job_starts_spares_locally(nodes: int, spares: int, starts: int) -> None:
     assert (
         workers_of(JobSubmitted(run="r", script="t.py", max_nodes=nodes, spares=spares, nproc_per_node=2), 2) == starts
     )

@@ -1,4 +1,4 @@
-"""What is refused before anything starts, and how: exit code 2, the cause, the next thing to do."""
+"""Tests for command-line validation: invalid input exits with code 2 and prints the cause and a hint."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ def call(*args: str) -> Result:
     return CliRunner().invoke(application(), list(args))
 
 
-def refused(*args: str, code: int = 2) -> str:
+def rejected(*args: str, code: int = 2) -> str:
     result = call(*args)
     assert result.exit_code == code, result.output
-    assert not result.stdout, "data only"
+    assert not result.stdout, "errors must not be written to stdout"
     assert "Traceback" not in result.stderr
     return result.stderr
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
         (["nope.py"], "the script 'nope.py' does not exist"),
-        (["folder"], "is a directory without __main__.py"),
+        (["directory"], "is a directory without __main__.py"),
         (["-m", "no_such_module"], "there is no module 'no_such_module'"),
         (["broken.py"], "SyntaxError"),
         (["broken.py"], "def broken("),
@@ -58,12 +58,15 @@ def refused(*args: str, code: int = 2) -> str:
         (["--nproc_per_node", "0", "fine.py"], "nproc_per_node must be a positive integer"),
         (["--nproc-per-node", "many", "fine.py"], "Unsupported nproc_per_node value: many"),
         (["--nproc", "0", "fine.py"], "nproc_per_node must be a positive integer"),
-        (["--resume", "latest", "fine.py"], "without a name each run is a job of its own"),
-        (["--resume", "20260101-120000-0a1b2c", "fine.py"], "without a name each run is a job of its own"),
+        (["--resume", "latest", "fine.py"], "--resume needs a job name"),
+        (["--resume", "20260101-120000-0a1b2c", "fine.py"], "--resume needs a job name"),
         (["--resume", "train.py", "fine.py"], "resume must be auto, latest, never or a run ID"),
         (["--job", "j", "--resume", "latest", "--init-from", "w.pt", "fine.py"], "cannot be combined with --resume"),
-        (["--label", "x", "fine.py"], "labels cannot be used: the label 'x' is not KEY=VALUE (from flag --label)"),
-        (["--discover", "foo", "fine.py"], "'foo' is no way to find nodes (from flag --discover)"),
+        (
+            ["--label", "x", "fine.py"],
+            "labels cannot be used: invalid label 'x': expected KEY=VALUE (from flag --label)",
+        ),
+        (["--discover", "foo", "fine.py"], "invalid host discovery source 'foo' (from flag --discover)"),
         (["--slots", "x", "fine.py"], "slots must be an integer from 0 to 2147483647, not 'x' (from flag --slots)"),
         (["--slots", "99999999999", "fine.py"], "slots must be an integer from 0 to 2147483647"),
         (["--grace", "soon", "fine.py"], "grace must be a number of at least 0, not 'soon'"),
@@ -73,18 +76,18 @@ def refused(*args: str, code: int = 2) -> str:
         (["--node", "a b", "fine.py"], "node must be a name of at most 56"),
         (["--keep", "0", "fine.py"], "keep must be"),
         (["--port", "70000", "fine.py"], "port must be an integer from 0 to 65535"),
-        (["--secret-file", "none", "fine.py"], "the secret file none cannot be read"),
+        (["--secret-file", "none", "fine.py"], "failed to read the secret file none"),
         (["--host", "203.0.113.1", "fine.py"], "cannot listen on '203.0.113.1'"),
-        (["--host", "0.0.0.0", "fine.py"], "0.0.0.0 is no address that another machine can reach"),
-        (["--nats", "http://x", "fine.py"], "is not the address of a broker"),
-        (["--nats", "nats://u:secret@h:99999", "fine.py"], "'h:99999' is not the address of a broker"),
+        (["--host", "0.0.0.0", "fine.py"], "invalid --host 0.0.0.0"),
+        (["--nats", "http://x", "fine.py"], "invalid broker address"),
+        (["--nats", "nats://u:secret@h:99999", "fine.py"], "invalid broker address 'h:99999'"),
         (["--nats", "none.json", "fine.py"], "none.json does not exist"),
-        (["--nats", "h:1", "--standalone", "fine.py"], "do not go together"),
+        (["--nats", "h:1", "--standalone", "fine.py"], "cannot be combined"),
         (["--ring", "--tf-config", "fine.py"], "--ring cannot be combined with --tf-config"),
         (["--ring", "--no-python", "true"], "--ring cannot be combined with --no-python"),
         (["--no-python", "-m", "true"], "--no-python cannot be combined with --module"),
         (["--no-python", "fine.py"], "the program 'fine.py' does not exist or is not executable"),
-        (["--rdzv-endpoint", "nats://u:p@h:4222", "fine.py"], "give its address with --nats"),
+        (["--rdzv-endpoint", "nats://u:p@h:4222", "fine.py"], "pass its address to --nats"),
         (["--rdzv-conf", "timeout", "fine.py"], "rdzv_conf must be a list of KEY=VALUE"),
         (["--rdzv-conf", "timeout=soon", "fine.py"], "timeout must be a number above 0, not 'soon'"),
         (["--tee", "4", "fine.py"], "tee must be 0, 1, 2 or 3"),
@@ -94,28 +97,28 @@ def refused(*args: str, code: int = 2) -> str:
         ([], "Missing argument"),
     ],
 )
-def test_run_refuses(tmp_path: Path, args: list[str], said: str) -> None:
+def test_run_rejects_invalid_arguments(tmp_path: Path, args: list[str], message: str) -> None:
     (tmp_path / "fine.py").write_text("")
     (tmp_path / "broken.py").write_text("def broken(\n")
-    (tmp_path / "folder").mkdir()
-    assert said in refused("run", *args)
+    (tmp_path / "directory").mkdir()
+    assert message in rejected("run", *args)
 
 
-def test_a_secret_never_stands_in_an_error() -> None:
+def test_error_does_not_reveal_password() -> None:
     Path("fine.py").write_text("")
-    assert "secret" not in refused("run", "--nats", "nats://u:secret@h:99999", "fine.py")
+    assert "secret" not in rejected("run", "--nats", "nats://u:secret@h:99999", "fine.py")
 
 
-def test_a_module_is_found_without_running_its_package(tmp_path: Path) -> None:
+def test_module_is_found_without_importing_its_package(tmp_path: Path) -> None:
     (tmp_path / "pack").mkdir()
     (tmp_path / "pack/__init__.py").write_text("raise SystemExit('it ran')")
     (tmp_path / "pack/train.py").write_text("def broken(")
-    assert "SyntaxError" in refused("run", "-m", "pack.train")
-    assert "has no __main__ module" in refused("run", "-m", "pack")
+    assert "SyntaxError" in rejected("run", "-m", "pack.train")
+    assert "has no __main__ module" in rejected("run", "-m", "pack")
 
 
 @pytest.mark.parametrize(
-    "verb",
+    "subcommand",
     [
         ["status"],
         ["status", "--membership"],
@@ -131,26 +134,26 @@ def test_a_module_is_found_without_running_its_package(tmp_path: Path) -> None:
         ["stop"],
     ],
 )
-def test_unknown_jobs_list_the_known_ones(tmp_path: Path, verb: list[str]) -> None:
-    assert "no job was run here yet" in refused(*verb)
+def test_unknown_job_error_lists_known_jobs(tmp_path: Path, subcommand: list[str]) -> None:
+    assert "no jobs have been run" in rejected(*subcommand)
     for job in ("mnist-1", "mnist-2"):
         (tmp_path / "home/jobs" / job).mkdir(parents=True)
-    said = refused(*verb, "--job", "mnist-3")
-    assert "there is no job 'mnist-3'" in said
-    assert "mnist-1" in said
-    assert "mnist-2" in said
+    message = rejected(*subcommand, "--job", "mnist-3")
+    assert "unknown job 'mnist-3'" in message
+    assert "mnist-1" in message
+    assert "mnist-2" in message
 
 
 @pytest.mark.parametrize("number", ["x", "0", "1.5", ""])
-def test_scale_says_what_is_no_number_of_workers(number: str) -> None:
-    said = refused("scale", number, "--job", "j")
-    assert f"the number of workers must be an integer from 1 to 2147483647, not {number!r}" in said
-    assert "reknit scale 4" in said
-    assert ("reknit stop" in said) == (number == "0")
+def test_scale_rejects_invalid_worker_count(number: str) -> None:
+    message = rejected("scale", number, "--job", "j")
+    assert f"the number of workers must be an integer from 1 to 2147483647, not {number!r}" in message
+    assert "reknit scale 4" in message
+    assert ("reknit stop" in message) == (number == "0")
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
         (["scale", "3", "--jbo", "j"], "No such option: --jbo"),
         (["stop", "--wait", "x"], "'x' must be a number of at least 0"),
@@ -160,20 +163,20 @@ def test_scale_says_what_is_no_number_of_workers(number: str) -> None:
         (["up", "--port", "x"], "port must be an integer from 0 to 65535, not 'x' (from flag --port)"),
     ],
 )
-def test_numbers_are_refused_in_our_own_words(args: list[str], said: str) -> None:
-    shown = refused(*args)
-    assert said in shown
+def test_invalid_numbers_do_not_show_validator_messages(args: list[str], message: str) -> None:
+    shown = rejected(*args)
+    assert message in shown
     assert "Input should be" not in shown
 
 
 @pytest.mark.parametrize("flags", ["--nodes --services", "--all --membership", "--history", "--nodes --follow"])
 def test_status_rejects_conflicting_options(flags: str) -> None:
-    assert flags.rsplit(maxsplit=1)[-1] in refused("status", *flags.split())
+    assert flags.rsplit(maxsplit=1)[-1] in rejected("status", *flags.split())
 
 
 @pytest.mark.parametrize("command", ["world", "nodes", "registry", "trace", "decode", "chaos"])
 def test_moved_commands_have_no_aliases(command: str) -> None:
-    assert "No such command" in refused(command)
+    assert "No such command" in rejected(command)
 
 
 def test_loading_all_commands_does_not_import_torch() -> None:
@@ -181,13 +184,13 @@ def test_loading_all_commands_does_not_import_torch() -> None:
     assert "torch" not in subprocess.check_output([sys.executable, "-c", code], text=True).split()
 
 
-def test_a_mistyped_verb_is_told_the_nearest() -> None:
-    said = refused("statsu")
-    assert "No such command 'statsu'" in said
-    assert "Did you mean 'status'" in said
+def test_mistyped_command_suggests_closest_match() -> None:
+    message = rejected("statsu")
+    assert "No such command 'statsu'" in message
+    assert "Did you mean 'status'" in message
 
 
-def test_the_help_of_run_tells_the_defaults_that_are_something() -> None:
+def test_run_help_shows_only_nonzero_defaults() -> None:
     shown = " ".join(call("run", "--help").stdout.split())
     for default in ("[default: 30]", "[default: 100]", "[default: train]", "[default: 3]"):
         assert default in shown
@@ -195,21 +198,21 @@ def test_the_help_of_run_tells_the_defaults_that_are_something() -> None:
     assert "SCRIPT" in shown
 
 
-def test_down_says_what_it_is_about(tmp_path: Path) -> None:
+def test_down_explains_why_nothing_was_stopped(tmp_path: Path) -> None:
     result = call("down")
     assert result.exit_code == 0
-    assert "nothing to end: `reknit up` is not running here" in result.stderr
+    assert "nothing to stop" in result.stderr
     other = Home.at(str(tmp_path / "home")).job("mine")
     other.make()
     with other.control("run", wait=1.0) as held:
         assert held
-        said = call("down").stderr
-    assert "mine: with a broker of their own" in said
-    assert "use this broker" not in said
+        message = call("down").stderr
+    assert "jobs with their own broker: mine" in message
+    assert "still used by" not in message
 
 
-def _looks() -> list[list[str]]:
-    """All verbs that are about a job."""
+def _job_commands() -> list[list[str]]:
+    """Return the paths of all commands that have a --job option."""
     from typer.main import get_command
 
     found: list[list[str]] = []
@@ -224,14 +227,14 @@ def _looks() -> list[list[str]]:
     return found
 
 
-@pytest.mark.parametrize("verb", _looks(), ids=" ".join)
-def test_every_verb_about_a_job_can_be_told_its_broker(verb: list[str]) -> None:
-    assert "--nats" in call(*verb, "--help").stdout
+@pytest.mark.parametrize("subcommand", _job_commands(), ids=" ".join)
+def test_every_job_command_accepts_nats_option(subcommand: list[str]) -> None:
+    assert "--nats" in call(*subcommand, "--help").stdout
 
 
-def test_areas_and_times_are_checked() -> None:
-    assert "did you mean 'world'?" in refused("events", "--area", "wrld")
-    assert "--since 'soon' is no time" in refused("events", "--since", "soon")
+def test_events_rejects_invalid_area_and_time() -> None:
+    assert "did you mean 'world'?" in rejected("events", "--area", "wrld")
+    assert "invalid --since 'soon'" in rejected("events", "--since", "soon")
 
 
 def test_config_show_names_the_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -246,7 +249,7 @@ def test_config_show_names_the_sources(tmp_path: Path, monkeypatch: pytest.Monke
     assert (rows["nnodes"]["value"], rows["nnodes"]["source"]) == ("1:4", "environment PET_NNODES")
     assert (rows["last_call"]["value"], rows["last_call"]["source"]) == (1.5, f"file {tmp_path / 'reknit.toml'}")
     assert rows["keep"]["source"] == "default"
-    assert "nothing reads REKNIT_SLOTZ; did you mean REKNIT_SLOTS?" in result.stderr
+    assert "unknown environment variable REKNIT_SLOTZ; did you mean REKNIT_SLOTS?" in result.stderr
     assert "slots" in call("config", "show").stdout
 
 
@@ -263,11 +266,11 @@ def test_config_show_masks_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
     ] == "nats://********@a:4222,nats://********@b:4222"
 
 
-def test_a_bad_file_stops_every_verb_that_reads_settings(tmp_path: Path) -> None:
+def test_invalid_config_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "reknit.toml").write_text("slot = 8\n")
-    said = refused("status")
-    assert "'slot' is not a setting" in said
-    assert "did you mean 'slots'?" in said
+    message = rejected("status")
+    assert "'slot' is not a setting" in message
+    assert "did you mean 'slots'?" in message
 
 
 @pytest.mark.parametrize(
@@ -278,25 +281,25 @@ def test_a_bad_file_stops_every_verb_that_reads_settings(tmp_path: Path) -> None
             msgpack_codec.deflate(msgpack_codec.pack({"what": "x" * 9000, "nan": math.nan, "raw": b"\x00"})),
             '"nan": "nan"',
         ),
-        (b'{"name": "an answer"}\n', '{"name": "an answer"}'),
+        (b'{"name": "a reply"}\n', '{"name": "a reply"}'),
         (b"xyz", "xyz"),
         (b"", ""),
     ],
 )
-def test_a_message_is_decoded(message: bytes, line: str) -> None:
+def test_debug_decode_prints_message(message: bytes, line: str) -> None:
     result = CliRunner().invoke(application("debug"), ["debug", "decode"], input=message)
     assert result.exit_code == 0
     assert line in result.stdout
     assert result.stdout.count("\n") == 1
 
 
-def test_what_is_no_message_is_an_error() -> None:
+def test_debug_decode_rejects_invalid_bytes() -> None:
     result = CliRunner().invoke(application("debug"), ["debug", "decode"], input=b"\xc1\xff\x00")
     assert result.exit_code == 1
-    assert "3 bytes that begin with c1 ff 00" in result.stderr
+    assert "3 bytes, starting with c1 ff 00" in result.stderr
 
 
-def test_doctor_finds_something_of_everything() -> None:
+def test_doctor_runs_all_checks() -> None:
     result = call("doctor", "--json")
     findings = json.loads(result.stdout)
     assert {"python", "torch", "nats-server", "home", "disk", "clock"} <= {f["what"] for f in findings}
@@ -306,16 +309,16 @@ def test_doctor_finds_something_of_everything() -> None:
 
 
 @pytest.mark.parametrize(
-    ("gpu", "build", "state", "told"),
+    ("gpu", "build", "state", "note"),
     [
         (False, "2.13.0+cpu", "ok", ", a CPU build"),
-        (False, "2.13.0", "ok", "; no GPU here, the far smaller +cpu build does as well"),
+        (False, "2.13.0", "ok", "; no GPU found, so the much smaller +cpu build is sufficient"),
         (True, "2.13.0", "ok", ""),
-        (True, "2.13.0+cpu", "warn", ", a CPU build, beside a GPU"),
+        (True, "2.13.0+cpu", "warn", ", a CPU build, although this machine has a GPU"),
     ],
 )
-def test_doctor_advises_the_build_of_torch_that_the_machine_needs(
-    gpu: bool, build: str, state: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_doctor_recommends_matching_torch_build(
+    gpu: bool, build: str, state: str, note: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     device = tmp_path / "nvidia0"
     if gpu:
@@ -324,18 +327,18 @@ def test_doctor_advises_the_build_of_torch_that_the_machine_needs(
     monkeypatch.setattr("importlib.metadata.version", lambda _: build)
     (found,) = (f for f in json.loads(call("doctor", "--json").stdout) if f["what"] == "torch")
     assert found["state"] == state
-    assert found["found"] == build + told
+    assert found["found"] == build + note
 
 
-def test_doctor_tells_of_a_bad_home(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_unwritable_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REKNIT_HOME", "/proc/none")
     result = call("doctor")
     assert result.exit_code == 1
-    assert "set REKNIT_HOME to a folder" in result.stdout
+    assert "set REKNIT_HOME to a writable directory" in result.stdout
 
 
 def test_help_and_version() -> None:
-    assert "Commands:" in call("--help").stdout
+    assert "Training:" in call("--help").stdout
     assert call("--version").stdout.startswith("reknit ")
-    for verb in ("run", "up", "checkpoints", "events"):
-        assert call(verb, "-h").exit_code == 0
+    for subcommand in ("run", "up", "checkpoints", "events"):
+        assert call(subcommand, "-h").exit_code == 0

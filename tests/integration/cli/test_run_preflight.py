@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 
 SCRIPT = "print('script-started')\n"
 
@@ -30,13 +30,13 @@ reknit.cli.main()
 """
 
 
-def rejected(place: Place, *flags: str, code: int = 2) -> str:
+def rejected(sandbox: Sandbox, *flags: str, code: int = 2) -> str:
     """Run a command that must fail without leaving a job or a process behind, and return its output."""
-    run = place.call("run", "--job", "j", *flags, str(place.script("s.py", SCRIPT)), code=code)
+    run = sandbox.call("run", "--job", "j", *flags, str(sandbox.script("s.py", SCRIPT)), code=code)
     assert "Traceback" not in run.shown
     assert "script-started" not in run.shown
-    assert not (place.home / "jobs" / "j").exists()
-    place.nothing_left()
+    assert not (sandbox.home / "jobs" / "j").exists()
+    sandbox.assert_no_processes()
     return run.shown
 
 
@@ -51,51 +51,55 @@ def rejected(place: Place, *flags: str, code: int = 2) -> str:
         ("--preempt-url", "ibm", "azure"),
     ],
 )
-def test_run_rejects_an_unusable_flag_value(place: Place, flag: str, value: str, token: str) -> None:
-    assert token in rejected(place, flag, value)
+def test_run_rejects_an_unusable_flag_value(sandbox: Sandbox, flag: str, value: str, token: str) -> None:
+    assert token in rejected(sandbox, flag, value)
 
 
-def test_run_reports_the_error_of_a_discovery_script(place: Place) -> None:
-    script = place.script("hosts.sh", "#!/bin/sh\necho no API key >&2\nexit 7\n")
+def test_run_reports_the_error_of_a_discovery_script(sandbox: Sandbox) -> None:
+    script = sandbox.script("hosts.sh", "#!/bin/sh\necho no API key >&2\nexit 7\n")
     script.chmod(0o755)
-    assert "no API key" in rejected(place, "--discover", f"script:{script}")
+    assert "no API key" in rejected(sandbox, "--discover", f"script:{script}")
 
 
-def test_run_rejects_nccl_without_a_gpu(place: Place) -> None:
-    place.env["CUDA_VISIBLE_DEVICES"] = ""
-    assert "--transport tcp" in rejected(place, "--transport", "nccl")
+def test_run_rejects_nccl_without_a_gpu(sandbox: Sandbox) -> None:
+    sandbox.env["CUDA_VISIBLE_DEVICES"] = ""
+    assert "--transport tcp" in rejected(sandbox, "--transport", "nccl")
 
 
-def test_run_names_a_port_in_use(place: Place) -> None:
+def test_run_names_a_port_in_use(sandbox: Sandbox) -> None:
     with socket.create_server(("127.0.0.1", 0)) as occupied:
         port = str(occupied.getsockname()[1])
-        output = rejected(place, "--port", port)
+        output = rejected(sandbox, "--port", port)
     assert port in output
     assert "--port" in output
 
 
-def test_run_names_an_unreachable_broker_without_its_password(place: Place) -> None:
-    output = rejected(place, "--nats", "nats://user:hunter2@127.0.0.1:1", code=75)
+def test_run_names_an_unreachable_broker_without_its_password(sandbox: Sandbox) -> None:
+    output = rejected(sandbox, "--nats", "nats://user:hunter2@127.0.0.1:1", code=75)
     assert "127.0.0.1:1" in output
     assert "hunter2" not in output
 
 
 @pytest.mark.parametrize(("arguments", "code"), [(("doctor",), 1), (("run", "s.py"), 2)])
-def test_command_fails_when_no_directory_can_hold_a_socket(place: Place, arguments: tuple[str, ...], code: int) -> None:
-    place.script("s.py", SCRIPT)
-    (tmpdir := place.folder / ("0" * 116)).mkdir()
-    main = "from reknit.config import socket_folder; socket_folder._ELSEWHERE = (); from reknit.cli import main; main()"
+def test_command_fails_when_no_directory_can_hold_a_socket(
+    sandbox: Sandbox, arguments: tuple[str, ...], code: int
+) -> None:
+    sandbox.script("s.py", SCRIPT)
+    (tmpdir := sandbox.directory / ("0" * 116)).mkdir()
+    main = "import reknit.cli, reknit.config.socket_directory as sockets; sockets._FALLBACKS = (); reknit.cli.main()"
     command = Command(
-        place, [sys.executable, "-c", main, *arguments], place.env | {"TMPDIR": str(tmpdir)}, subprocess.PIPE
+        sandbox, [sys.executable, "-c", main, *arguments], sandbox.env | {"TMPDIR": str(tmpdir)}, subprocess.PIPE
     )
     assert command.wait() == code, command.shown
     assert "TMPDIR" in command.shown
-    assert not list(place.home.glob("jobs/*"))
+    assert not list(sandbox.home.glob("jobs/*"))
 
 
-def test_ctrl_c_during_imports_exits_without_a_traceback(place: Place) -> None:
-    command = Command(place, [sys.executable, str(place.script("early.py", SLOW_IMPORT))], place.env, subprocess.PIPE)
-    place.commands.append(command)
+def test_ctrl_c_during_imports_exits_without_a_traceback(sandbox: Sandbox) -> None:
+    command = Command(
+        sandbox, [sys.executable, str(sandbox.script("early.py", SLOW_IMPORT))], sandbox.env, subprocess.PIPE
+    )
+    sandbox.commands.append(command)
     command.until("importing")
     command.signal(signal.SIGINT)
     assert command.wait() == 130

@@ -1,4 +1,4 @@
-"""Addresses as text and back."""
+"""Tests for parsing and formatting network addresses."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from reknit.config.address_family import family_of
 from reknit.launcher.embedded_broker import Broker
 from reknit.launcher.local_addresses import route_to
 from reknit.runtime.errors import UsageError
-from support.ipv6 import ipv6_here
+from support.ipv6 import has_ipv6
 
-WRITTEN = [
+EXAMPLES = [
     ("127.0.0.1:80", ("127.0.0.1", 80)),
     ("node-7.example.org:4222", ("node-7.example.org", 4222)),
     ("[::1]:65535", ("::1", 65535)),
@@ -24,8 +24,8 @@ WRITTEN = [
 ]
 
 
-@pytest.mark.parametrize(("text", "address"), WRITTEN)
-def test_there_and_back(text: str, address: tuple[str, int]) -> None:
+@pytest.mark.parametrize(("text", "address"), EXAMPLES)
+def test_address_examples_round_trip(text: str, address: tuple[str, int]) -> None:
     assert split(text) == address
     assert join(*address) == text
 
@@ -50,8 +50,8 @@ def test_there_and_back(text: str, address: tuple[str, int]) -> None:
         "a b:8",
     ],
 )
-def test_what_is_no_address_is_said(text: str) -> None:
-    with pytest.raises(UsageError, match="is not an address"):
+def test_invalid_address_is_rejected(text: str) -> None:
+    with pytest.raises(UsageError, match="invalid address"):
         split(text)
 
 
@@ -63,30 +63,30 @@ hosts = st.one_of(
 
 
 @given(hosts, st.integers(1, 65535))
-def test_back_is_what_was(host: str, port: int) -> None:
+def test_arbitrary_address_round_trips(host: str, port: int) -> None:
     assert split(join(host, port)) == (host, port)
 
 
-def test_the_family_of_a_host() -> None:
+def test_address_family_matches_host() -> None:
     assert family_of("127.0.0.1") == socket.AF_INET
     assert family_of("::1") == socket.AF_INET6
     assert family_of("localhost") in {socket.AF_INET, socket.AF_INET6}
 
 
-ipv6 = pytest.mark.skipif(not ipv6_here(), reason="no IPv6 loopback here")
+ipv6 = pytest.mark.skipif(not has_ipv6(), reason="no IPv6 loopback here")
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", pytest.param("::1", marks=ipv6)])
-def test_the_own_address_is_the_one_on_the_route_to_the_broker(host: str) -> None:
+def test_local_address_is_on_route_to_broker(host: str) -> None:
     assert route_to(f"nats://{join(host, 4222)}") == host
 
 
-def test_a_name_that_does_not_resolve_is_no_error_here() -> None:
+def test_unresolvable_broker_falls_back_to_loopback() -> None:
     assert route_to("nats://no-such-host.invalid:4222") == "127.0.0.1"
 
 
 @ipv6
-def test_a_broker_on_ipv6(tmp_path: Path) -> None:
+def test_broker_listens_on_ipv6(tmp_path: Path) -> None:
     broker = Broker(tmp_path / "store", host="::1")
     try:
         endpoint = broker.start()

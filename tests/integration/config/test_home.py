@@ -36,7 +36,7 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_only_the_owner_can_read(home: Home) -> None:
+def test_job_files_are_private_to_owner(home: Home) -> None:
     job = home.job("j")
     job.keep_endpoint(Endpoint(url="nats://127.0.0.1:1", password="p"))
     assert job.endpoint() == Endpoint(url="nats://127.0.0.1:1", password="p")
@@ -46,7 +46,7 @@ def test_only_the_owner_can_read(home: Home) -> None:
     assert {mode(path) for path in (job.path, job.logs, job.traces)} == {0o700}
 
 
-def test_the_secret_is_made_once_also_by_many_at_once(home: Home) -> None:
+def test_secret_is_created_once_under_concurrency(home: Home) -> None:
     found: list[str] = []
     threads = [threading.Thread(target=lambda: found.append(home.job("j").secret())) for _ in range(8)]
     for thread in threads:
@@ -58,14 +58,14 @@ def test_the_secret_is_made_once_also_by_many_at_once(home: Home) -> None:
     assert not list(home.job("j").path.glob(".secret*"))
 
 
-def test_the_check_of_a_secret_does_not_tell_it() -> None:
+def test_secret_check_depends_on_secret_and_job() -> None:
     assert secret_check("a", "job") != secret_check("b", "job")
     assert secret_check("a", "job") != secret_check("a", "other")
     assert len(secret_check("a", "job")) == 64
 
 
 @pytest.mark.parametrize("content", [None, "", " \n"])
-def test_a_secret_file_that_cannot_serve(tmp_path: Path, content: str | None) -> None:
+def test_missing_or_empty_secret_file_is_rejected(tmp_path: Path, content: str | None) -> None:
     file = tmp_path / "secret"
     if content is not None:
         file.write_text(content)
@@ -73,7 +73,7 @@ def test_a_secret_file_that_cannot_serve(tmp_path: Path, content: str | None) ->
         read_secret(file)
 
 
-def test_control_and_claims_end_with_the_process_that_holds_them(home: Home) -> None:
+def test_locks_are_released_when_holder_dies(home: Home) -> None:
     job = home.job("j")
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLD, str(home.root)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -84,20 +84,20 @@ def test_control_and_claims_end_with_the_process_that_holds_them(home: Home) -> 
         assert job.controlled
         assert job.holder() == f"run {holder.pid}"
         assert job.claimed() == {"n"}
-        with job.control("read", wait=0.05) as mine:
-            assert not mine
-        with job.claim("n") as mine:
-            assert not mine
+        with job.control("read", wait=0.05) as acquired:
+            assert not acquired
+        with job.claim("n") as acquired:
+            assert not acquired
     finally:
         holder.kill()
         holder.communicate()
     assert not job.controlled
     assert job.claimed() == set()
-    with job.control("read") as mine:
-        assert mine
+    with job.control("read") as acquired:
+        assert acquired
 
 
-def test_run_json_holds_living_launchers_only(home: Home) -> None:
+def test_run_file_lists_only_live_launchers(home: Home) -> None:
     job = home.job("j")
     with subprocess.Popen(["sleep", "100"]) as other:
         job.note(NodeRun(node="a", run="r", launcher=Mark.of(other.pid)), "a", "/somewhere")
@@ -111,7 +111,7 @@ def test_run_json_holds_living_launchers_only(home: Home) -> None:
     assert (job.runs().nodes, job.runs().ended) == ({}, "completed")
 
 
-def test_a_mark_tells_a_process_from_a_later_one_of_its_pid() -> None:
+def test_process_mark_detects_pid_reuse() -> None:
     with subprocess.Popen(["sleep", "100"]) as process:
         mark = Mark.of(process.pid, "sleep")
         assert mark.alive
@@ -121,7 +121,7 @@ def test_a_mark_tells_a_process_from_a_later_one_of_its_pid() -> None:
     assert not Mark.of(process.pid).alive
 
 
-def test_jobs_newest_first(home: Home) -> None:
+def test_jobs_are_listed_latest_first(home: Home) -> None:
     for i, name in enumerate(("old", "new", "middle")):
         job = home.job(name)
         job.make()
@@ -131,14 +131,14 @@ def test_jobs_newest_first(home: Home) -> None:
     assert [job.name for job in home.jobs()] == ["new", "middle", "old", "j"]
     home.job("old").note(NodeRun(node="n", run="r", launcher=Mark.of(os.getpid())), "n")
     os.utime(home.job("old").run_file, (100, 100))
-    assert [job.name for job in home.jobs()] == ["old", "new", "middle", "j"], "what runs is what people ask about"
+    assert [job.name for job in home.jobs()] == ["old", "new", "middle", "j"], "running jobs must be listed first"
 
 
-def test_a_home_that_cannot_be_written() -> None:
-    with pytest.raises(UsageError, match="cannot be used"):
+def test_unwritable_state_directory_is_rejected() -> None:
+    with pytest.raises(UsageError, match="failed to create"):
         Home(Path("/proc/none")).job("j").make()
 
 
-def test_job_names_are_checked(home: Home) -> None:
+def test_invalid_job_name_is_rejected(home: Home) -> None:
     with pytest.raises(UsageError, match="not a valid name"):
         home.job("../other")

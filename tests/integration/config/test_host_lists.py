@@ -1,4 +1,4 @@
-"""Lists of hosts from real scripts and files, names from the real resolver; what goes wrong loses nothing."""
+"""Tests for host discovery from scripts and files, name resolution, and keeping the last valid list on errors."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from reknit.events import ListedHost
 from reknit.runtime.errors import UsageError
 
 
-def script(folder: Path, body: str, name: str = "hosts.sh") -> Source:
-    path = folder / name
-    fresh = folder / f".{name}"
+def script(directory: Path, body: str, name: str = "hosts.sh") -> Source:
+    path = directory / name
+    fresh = directory / f".{name}"
     fresh.write_text(f"#!/bin/sh\n{body}\n")
     fresh.chmod(0o755)
     fresh.replace(path)
     return Source("script", str(path))
 
 
-def listing(folder: Path, text: str) -> Source:
-    path = folder / "hosts"
+def listing(directory: Path, text: str) -> Source:
+    path = directory / "hosts"
     path.write_text(text)
     return Source("file", str(path))
 
@@ -35,7 +35,7 @@ def listing(folder: Path, text: str) -> Source:
 # --------------------------------------------------------------------------------------------------------------- lines
 
 
-def test_lines_of_a_list() -> None:
+def test_host_list_is_parsed() -> None:
     text = "n1:4\n\n  n2  # in repair until Monday\n# n3\n10.0.0.7:2\n[fd00::7]:8\nfd00:0::8\n[fd00::9]\n"
     assert host_list.parse(text) == {"n1": 4, "n2": 0, "10.0.0.7": 2, "fd00::7": 8, "fd00::8": 0, "fd00::9": 0}
 
@@ -43,29 +43,29 @@ def test_lines_of_a_list() -> None:
 @pytest.mark.parametrize(
     ("text", "line", "why"),
     [
-        ("n1\nn2:\n", 2, "'' is no number"),
-        ("n1:x", 1, "'x' is no number"),
-        ("n1:0", 1, "'0' is no number"),
-        ("n1:99999", 1, "no number of workers"),
-        ("n1:-2", 1, "no number"),
-        ("n1 4", 1, "'n1 4' is no name"),
-        ("n1\n\n;n2", 3, "no name of a host"),
-        ("-n1", 1, "no name of a host"),
-        ("n1\nn2\nn1:3", 3, "n1 is there twice"),
-        ("[fd00::1", 1, "the bracket is not closed"),
-        ("fd00:zz::1", 1, "no IPv6 address"),
-        ("::1\n0::1", 2, "there twice"),
-        ("Traceback (most recent call last):", 1, "number of workers|no name"),
+        ("n1\nn2:\n", 2, "invalid worker count ''"),
+        ("n1:x", 1, "invalid worker count 'x'"),
+        ("n1:0", 1, "invalid worker count '0'"),
+        ("n1:99999", 1, "invalid worker count"),
+        ("n1:-2", 1, "invalid worker count"),
+        ("n1 4", 1, "invalid host name 'n1 4'"),
+        ("n1\n\n;n2", 3, "invalid host name"),
+        ("-n1", 1, "invalid host name"),
+        ("n1\nn2\nn1:3", 3, "n1 is listed twice"),
+        ("[fd00::1", 1, "missing closing bracket"),
+        ("fd00:zz::1", 1, "invalid IPv6 address"),
+        ("::1\n0::1", 2, "listed twice"),
+        ("Traceback (most recent call last):", 1, "invalid worker count|invalid host name"),
     ],
 )
-def test_a_bad_line_is_named(text: str, line: int, why: str) -> None:
+def test_invalid_line_is_reported_with_its_number(text: str, line: int, why: str) -> None:
     with pytest.raises(UsageError, match=why) as caught:
         host_list.parse(text)
     assert f"line {line} " in str(caught.value)
     assert "HOST:SLOTS" in caught.value.hint
 
 
-def test_an_empty_list_is_no_list() -> None:
+def test_empty_list_is_rejected() -> None:
     with pytest.raises(UsageError, match="empty"):
         host_list.parse("# nothing\n\n")
 
@@ -77,13 +77,13 @@ def test_an_empty_list_is_no_list() -> None:
         ("file:/etc/my:hosts", Source("file", "/etc/my:hosts")),
     ],
 )
-def test_ways_to_find_nodes(text: str, found: Source) -> None:
+def test_discovery_source_is_parsed(text: str, found: Source) -> None:
     assert source_of(text) == found
     assert source_of(str(found)) == found
 
 
 @pytest.mark.parametrize("text", ["", "consul:x", "dns:x", "file:", "/etc/hosts"])
-def test_what_is_no_way_to_find_nodes(text: str) -> None:
+def test_invalid_discovery_source_is_rejected(text: str) -> None:
     with pytest.raises(UsageError):
         source_of(text)
 
@@ -91,17 +91,17 @@ def test_what_is_no_way_to_find_nodes(text: str) -> None:
 # -------------------------------------------------------------------------------------------------------------- labels
 
 
-def test_labels() -> None:
+def test_labels_are_parsed_and_formatted() -> None:
     assert labels.parse("rack=r7, zone=b") == {"rack": "r7", "zone": "b"}
     assert labels.parse(["rack=r7", "zone=b,room=1"]) == {"rack": "r7", "zone": "b", "room": "1"}
     assert labels.parse({"rack": "r7"}) == {"rack": "r7"}
     assert labels.text_of({"zone": "b", "rack": "r7"}) == "rack=r7,zone=b"
 
 
-def test_how_fast_a_node_says_it_is() -> None:
+def test_speed_label_is_parsed() -> None:
     assert labels.speed_of(labels.parse("speed=0.5,rack=r7")) == 0.5
     assert labels.speed_of({"rack": "r7"}) is None
-    assert labels.speed_of({"speed": "slow"}) is None, "in a log that was written before it meant something"
+    assert labels.speed_of({"speed": "slow"}) is None, "an invalid value in an old event log must be ignored"
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_how_fast_a_node_says_it_is() -> None:
         *("speed=slow", "speed=0", "speed=-1", "speed=nan", "speed=inf", "speed=1e-9"),
     ],
 )
-def test_what_is_no_label(text: str) -> None:
+def test_invalid_label_is_rejected(text: str) -> None:
     with pytest.raises(UsageError):
         labels.parse(text)
 
@@ -119,32 +119,32 @@ def test_what_is_no_label(text: str) -> None:
 # ------------------------------------------------------------------------------------------------------------- reading
 
 
-def test_a_script_is_run(tmp_path: Path) -> None:
+def test_hosts_are_read_from_script(tmp_path: Path) -> None:
     assert asyncio.run(read(script(tmp_path, "echo n1:2; echo noise >&2; echo n2"))) == {"n1": 2, "n2": 0}
 
 
-def test_a_file_is_read(tmp_path: Path) -> None:
+def test_hosts_are_read_from_file(tmp_path: Path) -> None:
     assert asyncio.run(read(listing(tmp_path, "n1:2\nn2\n"))) == {"n1": 2, "n2": 0}
 
 
 @pytest.mark.parametrize(
     ("body", "why"),
     [
-        ("echo n1; echo no route to the API >&2; exit 3", "exited with 3: no route to the API"),
-        ("kill -9 $$", "ended by SIGKILL"),
-        ("printf 'n1\\377'", "not text"),
+        ("echo n1; echo no route to the API >&2; exit 3", "exited with code 3: no route to the API"),
+        ("kill -9 $$", "killed by SIGKILL"),
+        ("printf 'n1\\377'", "not valid text"),
         ("echo n1:many", "line 1"),
         ("true", "empty"),
     ],
 )
-def test_a_script_that_fails_is_said(tmp_path: Path, body: str, why: str) -> None:
+def test_script_failure_is_reported(tmp_path: Path, body: str, why: str) -> None:
     with pytest.raises(UsageError, match=why) as caught:
         asyncio.run(read(script(tmp_path, body)))
     assert str(tmp_path / "hosts.sh") in str(caught.value)
     assert caught.value.hint
 
 
-def test_what_cannot_be_run_or_read_is_said(tmp_path: Path) -> None:
+def test_unusable_source_is_reported(tmp_path: Path) -> None:
     plain = listing(tmp_path, "n1\n")
     with pytest.raises(UsageError, match="cannot be run: Permission denied"):
         asyncio.run(read(Source("script", plain.path)))
@@ -156,11 +156,11 @@ def test_what_cannot_be_run_or_read_is_said(tmp_path: Path) -> None:
         asyncio.run(read(Source("file", str(tmp_path))))
 
 
-def test_a_script_that_hangs_is_ended_with_what_it_started(tmp_path: Path) -> None:
+def test_hanging_script_is_killed_with_its_children(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     hangs = script(tmp_path, f"sleep 1000 & echo $! > {pid_file}; wait")
-    with pytest.raises(UsageError, match=r"has not ended within 0\.5 s"):
-        asyncio.run(read(hangs, patience=0.5))
+    with pytest.raises(UsageError, match=r"timed out after 0\.5 s"):
+        asyncio.run(read(hangs, timeout=0.5))
     pid = int(pid_file.read_text())
     deadline = time.monotonic() + 10
     while psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
@@ -171,14 +171,14 @@ def test_a_script_that_hangs_is_ended_with_what_it_started(tmp_path: Path) -> No
 # --------------------------------------------------------------------------------------------------------------- names
 
 
-def test_names_as_this_machine_resolves_them() -> None:
+def test_host_names_are_resolved() -> None:
     found = asyncio.run(host_discovery.addresses_of("localhost"))
     assert set(found) <= {"127.0.0.1", "::1"}
     assert found
     assert asyncio.run(host_discovery.addresses_of("::1")) == ("::1",)
 
 
-def test_a_name_that_cannot_be_one_is_no_crash() -> None:
+def test_overlong_host_name_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="does not resolve"):
         asyncio.run(host_discovery.addresses_of("x" * 80 + ".example.org"))
 
@@ -190,94 +190,94 @@ def host(name: str, slots: int = 0, *addresses: str) -> ListedHost:
     return ListedHost(host=name, slots=slots, addresses=addresses)
 
 
-def test_what_is_new_in_a_list_is_told_once(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_poll_returns_list_only_when_it_changes(tmp_path: Path) -> None:
+    async def scenario() -> None:
         watch = Watch(listing(tmp_path, "10.0.0.1:2\n"))
-        assert await watch.look() == (host("10.0.0.1", 2, "10.0.0.1"),)
-        assert await watch.look() is None
+        assert await watch.poll() == (host("10.0.0.1", 2, "10.0.0.1"),)
+        assert await watch.poll() is None
         listing(tmp_path, "10.0.0.1:2\n10.0.0.2\n")
-        assert await watch.look() == (host("10.0.0.1", 2, "10.0.0.1"), host("10.0.0.2", 0, "10.0.0.2"))
-        assert await watch.look() is None
-        assert watch.news() == []
+        assert await watch.poll() == (host("10.0.0.1", 2, "10.0.0.1"), host("10.0.0.2", 0, "10.0.0.2"))
+        assert await watch.poll() is None
+        assert watch.take_messages() == []
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_the_last_good_list_stays_and_trouble_is_said_once(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_last_valid_list_is_kept_and_error_is_reported_once(tmp_path: Path) -> None:
+    async def scenario() -> None:
         watch = Watch(script(tmp_path, "echo 10.0.0.1"))
-        good = await watch.look()
+        good = await watch.poll()
         script(tmp_path, "echo at $$ >&2; exit 1")
         for _ in range(3):
-            assert await watch.look() is None
-        said = watch.news()
-        assert len(said) == 1, "another process id in its words is nothing new"
-        assert "exited with 1: at" in said[0]
-        assert "the last list stays" in said[0]
+            assert await watch.poll() is None
+        messages = watch.take_messages()
+        assert len(messages) == 1, "errors that differ only in a PID must be reported once"
+        assert "exited with code 1: at" in messages[0]
+        assert "keeping the previous list" in messages[0]
         assert watch.hosts == good
         script(tmp_path, "echo 10.0.0.1:x")
-        assert await watch.look() is None
-        assert "line 1" in watch.news()[0]
+        assert await watch.poll() is None
+        assert "line 1" in watch.take_messages()[0]
         script(tmp_path, "echo 10.0.0.1")
-        assert await watch.look() is None, "the same list as before"
-        assert "can be read again" in watch.news()[0]
+        assert await watch.poll() is None, "the list has not changed"
+        assert "can be read again" in watch.take_messages()[0]
         (tmp_path / "hosts.sh").unlink()
-        assert await watch.look() is None
-        assert "No such file" in watch.news()[0]
+        assert await watch.poll() is None
+        assert "No such file" in watch.take_messages()[0]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_name_that_resolves_to_nothing_is_said_and_kept(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_unresolvable_host_is_reported_and_kept(tmp_path: Path) -> None:
+    async def scenario() -> None:
         watch = Watch(listing(tmp_path, "localhost\nno-such-host.invalid\n"))
-        hosts = await watch.look()
+        hosts = await watch.poll()
         assert hosts is not None
         assert hosts[1] == host("no-such-host.invalid")
-        said = watch.news()
-        assert len(said) == 1
-        assert "no-such-host.invalid" in said[0]
-        assert await watch.look() is None
-        assert watch.news() == []
+        messages = watch.take_messages()
+        assert len(messages) == 1
+        assert "no-such-host.invalid" in messages[0]
+        assert await watch.poll() is None
+        assert watch.take_messages() == []
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_addresses_stay_while_a_name_does_not_resolve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The resolver is the machine's; that it fails from now on is all that is put in its place."""
+def test_previous_addresses_are_kept_while_resolution_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first lookup uses the real resolver. Only the later failure is simulated."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         watch = Watch(listing(tmp_path, "localhost\n"))
-        hosts = await watch.look()
+        hosts = await watch.poll()
 
         def fails(*_args: object, **_named: object) -> None:
             raise socket.gaierror(socket.EAI_AGAIN, "try again")
 
         with monkeypatch.context() as patched:
             patched.setattr(socket, "getaddrinfo", fails)
-            assert await watch.look() is None
+            assert await watch.poll() is None
         assert watch.hosts == hosts
-        assert "its last address" in watch.news()[0]
-        assert await watch.look() is None
-        assert "resolves again" in watch.news()[0]
+        assert "its last address" in watch.take_messages()[0]
+        assert await watch.poll() is None
+        assert "resolves again" in watch.take_messages()[0]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_the_loopback_in_a_list_is_this_machine(tmp_path: Path) -> None:
-    async def story() -> None:
-        hosts = await Watch(listing(tmp_path, "localhost\n10.0.0.9\n"), own="10.0.0.7").look()
+def test_localhost_entry_includes_own_address(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        hosts = await Watch(listing(tmp_path, "localhost\n10.0.0.9\n"), own="10.0.0.7").poll()
         assert hosts is not None
         assert "10.0.0.7" in hosts[0].addresses
         assert hosts[1].addresses == ("10.0.0.9",)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 # --------------------------------------------------------------------------------------------------------------- match
 
 
-def test_which_host_a_node_is_on() -> None:
+def test_node_is_matched_to_listed_host() -> None:
     hosts = [host("n1", 2, "10.0.0.1"), host("big.example.org", 4), host("10.0.0.3")]
     listed = Listed(hosts)
     assert listed.find("x", "10.0.0.1", {}) is hosts[0]

@@ -1,4 +1,4 @@
-"""Each example of docs/script.md runs as it stands, and prints the same alone and in a crew."""
+"""Each example in the ring mode guides prints the same output with one worker and with two."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from reknit.config.child_process_env import Endpoint
 from reknit.launcher.embedded_broker import Broker
 from support.pages import examples, run
-from support.worker_group import Crew
+from support.worker_group import WorkerGroup
 
 
 @pytest.fixture(scope="module")
@@ -31,15 +31,15 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
-def test_there_is_one_for_each_feature() -> None:
+def test_guides_contain_examples() -> None:
     assert len(examples()) >= 10
 
 
 @pytest.mark.parametrize("name", examples())
-def test_an_example_prints_the_same_alone_and_in_a_crew(name: str, endpoint: Endpoint, tmp_path: Path) -> None:
+def test_example_output_is_same_with_one_and_two_workers(name: str, endpoint: Endpoint, tmp_path: Path) -> None:
     expected = run(None, name)
     assert expected
-    with Crew(endpoint, tmp_path, "support.pages:run", name=name, joins=False) as crew:
-        crew.start("w0", "w1")
-        crew.world("w0", "w1")
-        assert crew.finish("w0", "w1") == {"w0": expected, "w1": ""}
+    with WorkerGroup(endpoint, tmp_path, "support.pages:run", name=name, joins=False) as group:
+        group.start("w0", "w1")
+        group.world("w0", "w1")
+        assert group.finish("w0", "w1") == {"w0": expected, "w1": ""}

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from reknit.events import RingBroken
-from support.ring.breaks import calm
-from support.ring.rings import PretendWorker, Rings
+from support.ring.breaks import baseline
+from support.ring.rings import FakeWorker, Rings
 
 TOTAL = 4
 
@@ -27,7 +27,7 @@ def test_finished_worker_exits_without_breaking_the_ring(seed: int) -> None:
         if step == TOTAL - 1:
             time.sleep(0.02)  # The delay is the fault, not a wait.
 
-    workers = [PretendWorker(n, slots=8, total=TOTAL) for n in names]
+    workers = [FakeWorker(n, slots=8, total=TOTAL) for n in names]
     try:
         for worker in workers:
             if worker.name == late:
@@ -37,7 +37,7 @@ def test_finished_worker_exits_without_breaking_the_ring(seed: int) -> None:
         gone: set[str] = set()
         deadline = time.monotonic() + 30.0
         while len(gone) < len(workers):
-            assert time.monotonic() < deadline, "\n".join(w.story() for w in workers)
+            assert time.monotonic() < deadline, "\n".join(w.diagnostics() for w in workers)
             for worker in workers:
                 assert worker.error is None, worker.error
                 if worker.outcome and worker.name not in gone:
@@ -45,7 +45,7 @@ def test_finished_worker_exits_without_breaking_the_ring(seed: int) -> None:
                     gone.add(worker.name)
             time.sleep(0.0005)
         assert {w.outcome for w in workers} == {"done"}
-        assert {w.digest for w in workers} == {calm(0, TOTAL)}
+        assert {w.digest for w in workers} == {baseline(0, TOTAL)}
         assert not [e for w in workers for e in w.sink.events if isinstance(e, RingBroken)]
     finally:
         rings.close()

@@ -1,7 +1,7 @@
-"""A break at every moment: at each message of a run, from the first hello to the last lap, after so many bytes of it.
+"""Fault injection at each message of a run, from the first handshake to the last lap, at chosen byte offsets.
 
-Rings inside one process on real sockets; each wire between two workers can be broken at any byte (support.ring.wires).
-These tests sample the messages. The simulation in tests/unit/worker/ring covers the orders of events.
+The rings run in one process over real sockets, and `support.ring.wires` can break any connection at any byte. These
+tests sample the messages; the simulation in tests/unit/worker/ring covers event orderings.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from typing import Any, TypeVar
 
 import pytest
 
-from support.ring.breaks import Scene, record
+from support.ring.breaks import Scenario, record
 from support.ring.wires import Break, Message
 
-Happens = Callable[[Message], Break | None]
-Plot = Callable[[Scene], Happens]
+Trigger = Callable[[Message], Break | None]
+FaultFactory = Callable[[Scenario], Trigger]
 Key = tuple[str, int]
 T = TypeVar("T")
 
-PLOTS: dict[str, Plot] = {
+FAULTS: dict[str, FaultFactory] = {
     **{
         f"{victim} dies after {part:g} of it": lambda s, v=victim, p=part: s.kills(v, at=p)  # type: ignore[misc]
         for victim in ("sender", "to", "other")
@@ -37,49 +37,48 @@ PLOTS: dict[str, Plot] = {
     "both ends die": lambda s: s.kills("sender", "to"),
     "neighbours of nobody are left: all but one die": lambda s: s.kills("sender", "to", "other"),
 }
-"""What may happen at a message. (A tenth of a frame is within its header, or of a hello within its length or first
-field; half of it within its payload.)"""
+"""Faults to inject at a message. An offset of 0.1 is in the frame header, and 0.5 is in the payload."""
 
 
-WAYS: dict[str, dict[str, Any]] = {
+SETUPS: dict[str, dict[str, Any]] = {
     "alike": {},
-    "lanes": {"lanes": True},
+    "lanes": {"use_shared_memory": True},
     "built differently": {"differ": True},
     "two spares": {"spares": "cd"},
-    "lanes, built differently, a spare": {"lanes": True, "differ": True, "spares": "d"},
+    "lanes, built differently, a spare": {"use_shared_memory": True, "differ": True, "spares": "d"},
 }
 
 
 @functools.cache
 def messages(way: str) -> tuple[Key, ...]:
-    """All messages of a run that nothing happens to, by kind and number, in order. A BYE may come when all is over."""
-    with Scene("abcd", **WAYS[way]) as scene:
-        return tuple((m.what, m.nth) for m in scene.play() if m.what != "BYE")
+    """Return the kind and index of each message in a failure-free run. BYE is omitted because it may arrive late."""
+    with Scenario("abcd", **SETUPS[way]) as scenario:
+        return tuple((m.what, m.nth) for m in scenario.play() if m.what != "BYE")
 
 
-def is_(key: Key, generation: int = 1) -> Callable[[Message], bool]:
+def matches_key(key: Key, generation: int = 1) -> Callable[[Message], bool]:
     return lambda m: (m.what, m.nth) == key and m.generation >= generation
 
 
-def played(way: str, key: Key, plot: str) -> None:
-    with Scene("abcd", **WAYS[way]) as scene:
-        scene.at(is_(key), PLOTS[plot](scene))
-        scene.play()
-        for seconds in scene.mended:
+def run_with_fault(way: str, key: Key, plot: str) -> None:
+    with Scenario("abcd", **SETUPS[way]) as scenario:
+        scenario.at(matches_key(key), FAULTS[plot](scenario))
+        scenario.play()
+        for seconds in scenario.recovery_times:
             record(plot, seconds, level="in one process", way=way, message=key[0])
 
 
-def thinned(keys: Sequence[T], every: int, plot: str) -> Sequence[T]:
-    """Every so many of them; where that begins differs from plot to plot."""
+def subsample(keys: Sequence[T], every: int, plot: str) -> Sequence[T]:
+    """Return every n-th key, starting at an offset that depends on the fault's name."""
     first = sum(plot.encode()) % every
     return keys[first::every]
 
 
-@pytest.mark.parametrize("plot", PLOTS)
-def test_at_some_messages(plot: str) -> None:
-    everything = [(w, key) for w in WAYS for key in messages(w)]
-    for way, key in thinned(everything, 149, plot):
-        played(way, key, plot)
+@pytest.mark.parametrize("plot", FAULTS)
+def test_ring_recovers_from_fault_at_sampled_messages(plot: str) -> None:
+    everything = [(w, key) for w in SETUPS for key in messages(w)]
+    for way, key in subsample(everything, 149, plot):
+        run_with_fault(way, key, plot)
 
 
 @pytest.mark.slow
@@ -88,22 +87,22 @@ def test_ring_recovers_when_first_or_last_message_of_a_kind_breaks(what: str) ->
     keys = [key for key in messages("alike") if key[0] == what]
     for key in keys[0], keys[-1]:
         for plot in "sender dies after 0.5 of it", "to dies after 0.1 of it", "reset after 0.5 of it":
-            played("alike", key, plot)
+            run_with_fault("alike", key, plot)
 
 
-# -------------------------------------------------------------------------------------------- a break of the mending
+# Faults during recovery
 
 
-def of(what: str, sender: str, step: int, piece: int) -> Callable[[Message], bool]:
+def matches_frame(what: str, sender: str, step: int, piece: int) -> Callable[[Message], bool]:
     return lambda m: (m.what, m.sender, m.step, m.piece) == (what, sender, step, piece)
 
 
-FIRST: dict[str, tuple[Callable[[Message], bool], Plot]] = {
-    "in the gradients": (of("REDUCE", "b", 1, 1), lambda s: s.kills("c")),
-    # the last active has the result, others have it in part: it is sent again
-    "in the result": (of("FINAL", "a", 1, 0), lambda s: s.kills("b")),
-    "in the result's last piece": (of("FINAL", "c", 1, 3), lambda s: s.kills("d", at=0)),
-    "no death, a reset": (of("FINAL", "b", 1, 2), lambda s: s.resets()),
+FIRST: dict[str, tuple[Callable[[Message], bool], FaultFactory]] = {
+    "in the gradients": (matches_frame("REDUCE", "b", 1, 1), lambda s: s.kills("c")),
+    # The last active worker has the full result and the others have part of it, so the result is resent.
+    "in the result": (matches_frame("FINAL", "a", 1, 0), lambda s: s.kills("b")),
+    "in the result's last piece": (matches_frame("FINAL", "c", 1, 3), lambda s: s.kills("d", at=0)),
+    "no death, a reset": (matches_frame("FINAL", "b", 1, 2), lambda s: s.resets()),
 }
 SECOND = {
     "reset": "reset after 0.5 of it",
@@ -116,32 +115,32 @@ SECOND = {
 
 
 @functools.cache
-def mending(first: str) -> tuple[Key, ...]:
-    """Messages of the world after a first break, up to those of the second step that it reduces."""
+def recovery_messages(first: str) -> tuple[Key, ...]:
+    """Return the messages that follow the first fault, up to those of the first step reduced after recovery."""
     when, plot = FIRST[first]
-    with Scene("abcdef") as scene:
-        scene.at(when, plot(scene))
-        after = [m for m in scene.play() if m.generation == 2]
+    with Scenario("abcdef") as scenario:
+        scenario.at(when, plot(scenario))
+        after = [m for m in scenario.play() if m.generation == 2]
     step = min(m.step for m in after if m.what in ("REDUCE", "FINAL"))
     return tuple((m.what, m.nth) for m in after if m.step <= step and m.what != "BYE" and m.nth < 40)
 
 
-def mended_twice(first: str, key: Key, second: str) -> bool:
-    """Play both; False if the second never happened: what is sent again, and to whom, is a matter of milliseconds."""
+def run_with_two_faults(first: str, key: Key, second: str) -> bool:
+    """Inject both faults. Return False if the second did not trigger, since resends depend on timing."""
     when, plot = FIRST[first]
-    with Scene("abcdef") as scene:
-        scene.at(when, plot(scene))
-        scene.at(is_(key, generation=2), PLOTS[SECOND[second]](scene))
-        scene.play(least=1)
-        for seconds in scene.mended:
+    with Scenario("abcdef") as scenario:
+        scenario.at(when, plot(scenario))
+        scenario.at(matches_key(key, generation=2), FAULTS[SECOND[second]](scenario))
+        scenario.play(least=1)
+        for seconds in scenario.recovery_times:
             record(f"{first}, then {second}", seconds, level="in one process", message=key[0])
-        return len(scene.broke) == 2
+        return len(scenario.broke) == 2
 
 
 @pytest.mark.parametrize("first", FIRST)
 @pytest.mark.parametrize("second", SECOND)
-def test_a_second_break_at_some_messages_of_the_mending(first: str, second: str) -> None:
-    keys = mending(first)
-    begin = sum((first + second).encode()) % len(keys)
-    # at some of them, in some runs, the second comes too late: then at the next one
-    assert any(mended_twice(first, key, second) for key in (*keys[begin:], *keys[:begin])[:12])
+def test_ring_recovers_from_second_fault_during_recovery(first: str, second: str) -> None:
+    keys = recovery_messages(first)
+    offset = sum((first + second).encode()) % len(keys)
+    # If the second fault does not trigger at one message, try the next message.
+    assert any(run_with_two_faults(first, key, second) for key in (*keys[offset:], *keys[:offset])[:12])

@@ -1,4 +1,4 @@
-"""Several die at once: neighbours, the first, the last, all but one, all that compute; at many moments of a run."""
+"""Tests for simultaneous failures of several workers at different points of a run."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import functools
 
 import pytest
 
-from support.ring.breaks import Scene, record
+from support.ring.breaks import Scenario, record
 
 NAMES = "abcde"
 GROUPS = {
-    # who dies, who of the others are spares
+    # Each value is (workers that die, workers that are spares).
     "the first": ("a", ""),
     "the last": ("e", ""),
     "two neighbours": ("bc", ""),
@@ -29,20 +29,20 @@ GROUPS = {
 
 @functools.cache
 def messages(spares: str) -> tuple[tuple[str, int], ...]:
-    with Scene(NAMES, spares=spares) as scene:
-        return tuple((m.what, m.nth) for m in scene.play() if m.what != "BYE")
+    with Scenario(NAMES, spares=spares) as scenario:
+        return tuple((m.what, m.nth) for m in scenario.play() if m.what != "BYE")
 
 
-def played(group: str, key: tuple[str, int]) -> None:
+def run_with_failures(group: str, key: tuple[str, int]) -> None:
     victims, spares = GROUPS[group]
-    with Scene(NAMES, spares=spares) as scene:
-        scene.at(lambda m: (m.what, m.nth) == key, scene.kills(*victims))
-        scene.play()
-        for seconds in scene.mended:
+    with Scenario(NAMES, spares=spares) as scenario:
+        scenario.at(lambda m: (m.what, m.nth) == key, scenario.kills(*victims))
+        scenario.play()
+        for seconds in scenario.recovery_times:
             record(f"death of several: {group}", seconds, level="in one process", message=key[0])
 
 
 @pytest.mark.parametrize("group", GROUPS)
-def test_at_some_messages(group: str) -> None:
+def test_ring_recovers_when_several_workers_die_at_once(group: str) -> None:
     for key in messages(GROUPS[group][1])[sum(group.encode()) % 79 :: 79]:
-        played(group, key)
+        run_with_failures(group, key)

@@ -1,6 +1,4 @@
-"""Who does not speak the protocol, speaks it too late, or says nothing: on a listener's port, in a member's place, on a
-link that is in use.
-"""
+"""Tests for peers that send garbage, stale handshakes or nothing, on a listening port or on an established link."""
 
 from __future__ import annotations
 
@@ -15,13 +13,13 @@ import msgspec
 import pytest
 
 from reknit.events import RingBroken, WorldChanged
-from reknit.worker.links import connect_neighbours, frames, peer_authentication
+from reknit.worker.links import connect_neighbors, frames, peer_authentication
 from reknit.worker.links.frames import Header, Kind
 from reknit.worker.links.peer_authentication import Hello
-from support.ring.breaks import Scene, record
-from support.ring.rings import PretendWorker, Rings, wait_until
+from support.ring.breaks import Scenario, record
+from support.ring.rings import FakeWorker, Rings, wait_until
 
-# ---------------------------------------------------------------------------------------------- on the listener's port
+# Invalid traffic on the listening port
 
 
 def garbage(draw: random.Random) -> bytes:
@@ -38,35 +36,35 @@ def garbage(draw: random.Random) -> bytes:
 
 
 @contextlib.contextmanager
-def hecklers(scene: Scene) -> Iterator[list[int]]:
-    """Somebody at every worker's port all the time: garbage, half a hello, a hello of a world that is over."""
+def invalid_clients(scenario: Scenario) -> Iterator[list[int]]:
+    """Continuously send garbage, partial handshakes and stale handshakes to every worker's port."""
     over, done = threading.Event(), [0, 0]
 
-    def heckle(seed: int) -> None:
+    def send_invalid_traffic(seed: int) -> None:
         draw = random.Random(seed)
-        open_ones: list[socket.socket] = []
+        open_sockets: list[socket.socket] = []
         while not over.wait(0.002):
-            workers = list(scene.rings.workers.values())
+            workers = list(scenario.rings.workers.values())
             if not workers:
                 continue
             worker = draw.choice(workers)
             host, _, port = worker.listener.address.rpartition(":")
             with contextlib.suppress(OSError, peer_authentication.Refused):
                 sock = socket.create_connection((host, int(port)), timeout=1)
-                open_ones.append(sock)
+                open_sockets.append(sock)
                 if draw.random() < 0.5:
                     sock.sendall(garbage(draw))
                     done[0] += 1
                 else:
-                    # who was in world 0 knows the secret
+                    # A member of generation 0 knows the secret.
                     done[1] += 1
                     peer_authentication.initiate(sock, Hello("job", "ring", 0, "b", 1, worker.name), "secret")
-            while len(open_ones) > 20:
-                open_ones.pop(0).close()
-        for sock in open_ones:
+            while len(open_sockets) > 20:
+                open_sockets.pop(0).close()
+        for sock in open_sockets:
             sock.close()
 
-    threads = [threading.Thread(target=heckle, args=(seed,)) for seed in range(3)]
+    threads = [threading.Thread(target=send_invalid_traffic, args=(seed,)) for seed in range(3)]
     for thread in threads:
         thread.start()
     try:
@@ -78,16 +76,16 @@ def hecklers(scene: Scene) -> Iterator[list[int]]:
 
 
 @pytest.mark.parametrize("step", range(1, 5))
-def test_garbage_and_old_hellos_at_every_port_while_the_ring_breaks(step: int) -> None:
-    with Scene("abcd", total=8) as scene, hecklers(scene) as done:
-        scene.at(lambda m: m.what == "REDUCE" and m.step == step, scene.kills("to"))
-        scene.at(lambda m: m.generation == 2 and m.what == "TOKEN", scene.resets())
-        scene.at(lambda m: m.generation == 3 and m.what == "FINAL", scene.silences("sender"))
-        scene.play()
+def test_ring_recovers_despite_garbage_and_stale_handshakes(step: int) -> None:
+    with Scenario("abcd", total=8) as scenario, invalid_clients(scenario) as done:
+        scenario.at(lambda m: m.what == "REDUCE" and m.step == step, scenario.kills("to"))
+        scenario.at(lambda m: m.generation == 2 and m.what == "TOKEN", scenario.resets())
+        scenario.at(lambda m: m.generation == 3 and m.what == "FINAL", scenario.silences("sender"))
+        scenario.play()
     assert all(done)
 
 
-# ------------------------------------------------------------------------------------------------- on a link in use
+# Invalid frames on an established link
 
 
 def frame(kind: Kind, generation: int, step: int, piece: int, coverage: int, payload: bytes = b"") -> bytes:
@@ -96,7 +94,7 @@ def frame(kind: Kind, generation: int, step: int, piece: int, coverage: int, pay
 
 
 @pytest.mark.parametrize(
-    "stranger",
+    "data",
     [
         frame(Kind.FINAL, 0, 2, 0, 8),
         frame(Kind.FINAL, 1, 2, 0, 8, bytes(12000)),
@@ -109,30 +107,30 @@ def frame(kind: Kind, generation: int, step: int, piece: int, coverage: int, pay
         b"\xff" * 7,
     ],
     ids=[
-        "a result of world 0",
-        "a result of this step",
-        "a control piece before its turn",
-        "gradients of the step before",
-        "gradients of a world to come",
+        "result of generation 0",
+        "result of current step",
+        "early control chunk",
+        "gradients of previous step",
+        "gradients of future generation",
         "a token",
-        "a result that nobody asked for",
+        "unrequested result",
         "zeros",
         "a few bytes",
     ],
 )
 @pytest.mark.parametrize("to", "abd")
-def test_what_does_not_belong_on_a_link_breaks_it_and_counts_for_nothing(stranger: bytes, to: str) -> None:
-    with Scene("abcd") as scene:
-        scene.at(lambda m: m.step == 2 and m.to == to and m.what in ("REDUCE", "FINAL"), scene.puts_in(stranger))
-        scene.play()
-        assert scene.rings.generation > 1
+def test_unexpected_frame_breaks_link_and_is_discarded(data: bytes, to: str) -> None:
+    with Scenario("abcd") as scenario:
+        scenario.at(lambda m: m.step == 2 and m.to == to and m.what in ("REDUCE", "FINAL"), scenario.puts_in(data))
+        scenario.play()
+        assert scenario.rings.generation > 1
 
 
-# ---------------------------------------------------------------------------------------------- in a member's place
+# An unresponsive peer at a member's address
 
 
-class Mute:
-    """A plain socket that accepts and never answers, or hangs up at once."""
+class UnresponsiveServer:
+    """A server that accepts connections and either never replies or closes them immediately."""
 
     def __init__(self, *, hangs_up: bool) -> None:
         self._server = socket.create_server(("127.0.0.1", 0), backlog=64)
@@ -161,55 +159,59 @@ class Mute:
             caller.close()
 
 
-def in_place_of(rings: Rings, name: str, address: str, names: str) -> None:
-    """The next world, in which somebody else sits at a member's address."""
+def replace_address(rings: Rings, name: str, address: str, names: str) -> None:
+    """Announce a new generation in which the member `name` has the address `address`."""
     rings.generation += 1
     members = tuple(
         msgspec.structs.replace(rings.workers[n].member, address=address) if n == name else rings.workers[n].member
         for n in names
     )
-    rings.newest = WorldChanged(generation=rings.generation, run="run", status="running", members=members)
+    rings.latest = WorldChanged(generation=rings.generation, run="run", status="running", members=members)
     for n in names:
         if n != name:
-            rings.workers[n].ring_thread.on_world(rings.newest)
+            rings.workers[n].ring_thread.on_world(rings.latest)
 
 
 @pytest.mark.parametrize("hangs_up", [False, True])
 @pytest.mark.parametrize("name", "abd")
-def test_a_stranger_in_a_members_place_is_reported_and_holds_nobody_up(
+def test_unresponsive_peer_is_reported_and_does_not_block_next_generation(
     name: str, hangs_up: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connect_neighbours, "HELLO_TIMEOUT", 0.3)
-    rings, mute = Rings(), Mute(hangs_up=hangs_up)
+    monkeypatch.setattr(connect_neighbors, "HELLO_TIMEOUT", 0.3)
+    rings, server = Rings(), UnresponsiveServer(hangs_up=hangs_up)
     names = "abcd"
     rest = [n for n in names if n != name]
     before = names[names.index(name) - 1]
     try:
         for n in names:
-            rings.add(PretendWorker(n, slots=8, total=40))
+            rings.add(FakeWorker(n, slots=8, total=40))
         gate = rings.workers[rest[1]].pause_at(3)
         rings.world(names)
         wait_until(lambda: rings.workers[rest[1]].paused)
         rings.workers[name].kill()
-        in_place_of(rings, name, mute.address, names)
+        replace_address(rings, name, server.address, names)
 
         def reports() -> list[RingBroken]:
             events = rings.workers[before].sink.events
             return [e for e in events if isinstance(e, RingBroken) and e.generation == rings.generation]
 
-        wait_until(lambda: bool(reports()), what="the one before it says so")
+        wait_until(lambda: bool(reports()), what="the previous worker reports the broken link")
         assert (reports()[0].peer, reports()[0].side) == (name, "next")
-        assert "no answer to the hello" in reports()[0].error
-        # the same world again, and this time the next one comes while they still wait for an answer
-        calls = len(mute.callers)
-        in_place_of(rings, name, mute.address, names)
-        wait_until(lambda: len(mute.callers) > calls, what="the one before it dials again")
-        began = time.monotonic()
+        assert "handshake timed out" in reports()[0].error
+        # Repeat the membership. This time the next generation arrives while the handshake is still pending.
+        calls = len(server.callers)
+        replace_address(rings, name, server.address, names)
+        wait_until(lambda: len(server.callers) > calls, what="the previous worker reconnects")
+        start_time = time.monotonic()
         rings.world(rest)
         gate.set()
         wait_until(lambda: all(rings.workers[n].driver.state.generation == rings.generation for n in rest))
-        record("a stranger in a member's place, next world linked", time.monotonic() - began, level="in one process")
+        record(
+            "unresponsive peer, time to connect the next generation",
+            time.monotonic() - start_time,
+            level="in one process",
+        )
         assert len(set(rings.finish(rest))) == 1
     finally:
         rings.close()
-        mute.close()
+        server.close()

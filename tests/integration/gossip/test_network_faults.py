@@ -71,7 +71,9 @@ class GossipCluster:
 
     def unreachable(self, *, ignoring: str = "") -> set[str]:
         """Return the nodes that the membership service would consider unreachable."""
-        reports = {name: one["silent"] for name, one in self.reports.items() if name != ignoring and not one["sick"]}
+        reports = {
+            name: one["silent"] for name, one in self.reports.items() if name != ignoring and not one["isolated"]
+        }
         return set(count(reports, observers(NAMES, FAST), FAST).out)
 
     def agrees(self, names: Collection[str] = tuple(NAMES)) -> bool:
@@ -90,7 +92,9 @@ def cluster() -> Iterator[GossipCluster]:
                 cluster.start(name, cluster.reports["h0"]["address"])
             until(cluster.agrees, "all nodes know each other")
             cluster.wait_for_rounds(DETECTION_ROUNDS)
-            until(lambda: not any(one["silent"] or one["sick"] for one in cluster.reports.values()), "all nodes reply")
+            until(
+                lambda: not any(one["silent"] or one["isolated"] for one in cluster.reports.values()), "all nodes reply"
+            )
             yield cluster
         finally:
             cluster.kill()
@@ -111,7 +115,7 @@ def test_unplugged_host_is_unreachable_until_it_returns(cluster: GossipCluster) 
     host = cluster.hosts.hosts["h3"]
     cluster.hosts.unplug(host)
     until(lambda: cluster.unreachable(ignoring="h3") == {"h3"}, "h3 is unreachable")
-    until(lambda: cluster.reports["h3"]["sick"], "h3 considers itself unhealthy")
+    until(lambda: cluster.reports["h3"]["isolated"], "h3 considers itself unhealthy")
     until(lambda: cluster.agrees(set(NAMES) - {"h3"}), "the other nodes remove h3")
     cluster.hosts.plug(host)
     until(lambda: cluster.agrees() and not cluster.unreachable(), "h3 has rejoined")

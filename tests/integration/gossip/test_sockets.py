@@ -1,4 +1,4 @@
-"""Many gossip cores in one process, on real UDP sockets of the loopback."""
+"""Tests that run many gossip nodes in one process over real loopback UDP sockets."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from reknit.gossip.observers import count, observers
 from reknit.worker.agent.gossip_transport import GossipTransport
 
 
-async def until(holds: Callable[[], bool], what: str) -> None:
-    """Poll until it holds."""
+async def until(condition: Callable[[], bool], description: str) -> None:
+    """Poll until the condition is true, for up to 60 seconds."""
     for _ in range(1200):
-        if holds():
+        if condition():
             return
         await asyncio.sleep(0.05)
-    raise AssertionError(f"never came true: {what}")
+    raise AssertionError(f"timed out waiting until {description}")
 
 
-async def crowd(size: int, preset: Preset) -> dict[str, GossipTransport]:
+async def start_nodes(size: int, preset: Preset) -> dict[str, GossipTransport]:
     nodes: dict[str, GossipTransport] = {}
     for i in range(size):
         node = GossipTransport(f"n{i}", preset, secret="s", changed=lambda _: None)
         assert await node.open("127.0.0.1") == ""
-        node.begin(1)
+        node.start(1)
         node.meet([split(nodes["n0"].address)] if nodes else [])
         nodes[f"n{i}"] = node
     return nodes
@@ -41,7 +41,7 @@ def agree(nodes: dict[str, GossipTransport]) -> bool:
 
 
 def abort(node: GossipTransport) -> None:
-    """End it without a word, as a host that goes."""
+    """Stop a node without a leave message, as if its host had crashed."""
     assert node._transport is not None
     node._transport.abort()
     node._transport = None
@@ -50,66 +50,66 @@ def abort(node: GossipTransport) -> None:
 
 
 @pytest.mark.parametrize("size", [40, pytest.param(100, marks=pytest.mark.slow)])
-def test_many_nodes_find_each_other_miss_some_and_forget_them(size: int) -> None:
-    async def play() -> None:
-        nodes = await crowd(size, FAST)
+def test_nodes_discover_each_other_and_remove_failed_nodes(size: int) -> None:
+    async def scenario() -> None:
+        nodes = await start_nodes(size, FAST)
         try:
-            await until(lambda: agree(nodes), "all know all")
+            await until(lambda: agree(nodes), "all nodes know each other")
             watched = observers(nodes, FAST)
-            await asyncio.sleep(2 * FAST.silence)  # subjects that came late have answered
+            await asyncio.sleep(2 * FAST.silence)  # Give recently added nodes time to reply to their observers.
             lost = {f"n{i}" for i in range(3, size, 10)}
             for name in lost:
                 abort(nodes.pop(name))
 
-            def out() -> set[str]:
-                said = {name: node.report()["silent"] for name, node in nodes.items()}
-                return set(count(said, watched, FAST).out)
+            def unreachable() -> set[str]:
+                reports = {name: node.report()["silent"] for name, node in nodes.items()}
+                return set(count(reports, watched, FAST).out)
 
-            await until(lambda: out() == lost, "the lost are out of reach, and nobody else")
-            await until(lambda: agree(nodes), "all know that they are gone")
+            await until(lambda: unreachable() == lost, "exactly the failed nodes are unreachable")
+            await until(lambda: agree(nodes), "all nodes have removed the failed nodes")
         finally:
             for node in nodes.values():
                 node.close()
 
-    asyncio.run(play())
+    asyncio.run(scenario())
 
 
-def test_leaving_is_told_at_once() -> None:
-    async def play() -> None:
-        nodes = await crowd(5, TRAIN)
+def test_graceful_leave_is_disseminated() -> None:
+    async def scenario() -> None:
+        nodes = await start_nodes(5, TRAIN)
         try:
-            await until(lambda: agree(nodes), "all know all")
+            await until(lambda: agree(nodes), "all nodes know each other")
             nodes.pop("n2").close()
-            await until(lambda: agree(nodes), "all know that it left")
+            await until(lambda: agree(nodes), "all nodes have removed the departed node")
         finally:
             for node in nodes.values():
                 node.close()
 
-    asyncio.run(play())
+    asyncio.run(scenario())
 
 
-def test_garbage_strangers_and_echoes_do_no_harm() -> None:
-    async def play() -> None:
-        nodes = await crowd(3, FAST)
+def test_malformed_and_unauthenticated_packets_are_dropped() -> None:
+    async def scenario() -> None:
+        nodes = await start_nodes(3, FAST)
         try:
-            await until(lambda: agree(nodes), "all know all")
-            stranger = GossipTransport("x", FAST, secret="other", changed=lambda _: None)
-            assert await stranger.open("127.0.0.1") == ""
-            stranger.begin(1)
-            stranger.meet([split(n.address) for n in nodes.values()])
+            await until(lambda: agree(nodes), "all nodes know each other")
+            intruder = GossipTransport("x", FAST, secret="other", changed=lambda _: None)
+            assert await intruder.open("127.0.0.1") == ""
+            intruder.start(1)
+            intruder.meet([split(n.address) for n in nodes.values()])
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as raw:
                 for size in (0, 1, 4, 48, 1400, 9000):
                     for node in nodes.values():
                         raw.sendto(os.urandom(size), split(node.address))
             target = nodes["n0"]
-            await until(lambda: target.dropped >= 6, "they were dropped")
+            await until(lambda: target.dropped >= 6, "the packets are dropped")
             assert agree(nodes)
-            stranger.close()
+            intruder.close()
         finally:
             for node in nodes.values():
                 node.close()
 
-    asyncio.run(play())
+    asyncio.run(scenario())
 
 
 def test_ipv6() -> None:
@@ -119,31 +119,31 @@ def test_ipv6() -> None:
         except OSError:
             pytest.skip("this host has no IPv6 loopback")
 
-    async def play() -> None:
+    async def scenario() -> None:
         nodes: dict[str, GossipTransport] = {}
         for name in ("a", "b"):
             node = GossipTransport(name, FAST, secret="s", changed=lambda _: None)
             assert await node.open("::1") == ""
-            node.begin(1)
+            node.start(1)
             nodes[name] = node
         nodes["a"].meet([split(nodes["b"].address)])
         try:
-            await until(lambda: agree(nodes), "both know both")
+            await until(lambda: agree(nodes), "both nodes know each other")
         finally:
             for node in nodes.values():
                 node.close()
 
-    asyncio.run(play())
+    asyncio.run(scenario())
 
 
-def test_a_host_that_is_not_ours_is_said_and_nothing_else_happens() -> None:
-    async def play() -> str:
+def test_bind_failure_is_reported_and_disables_gossip() -> None:
+    async def scenario() -> str:
         node = GossipTransport("a", FAST, secret="s", changed=lambda _: None)
-        said = await node.open("192.0.2.1")
-        node.begin(1)
+        error = await node.open("192.0.2.1")
+        node.start(1)
         node.meet([("127.0.0.1", 9)])
         assert node.report() == {}
         node.close()
-        return said
+        return error
 
-    assert "192.0.2.1" in asyncio.run(play())
+    assert "192.0.2.1" in asyncio.run(scenario())

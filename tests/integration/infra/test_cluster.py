@@ -86,14 +86,14 @@ async def test_membership_changes_exactly_once_when_a_node_dies_with_the_leader(
             def members() -> list[str]:
                 return sorted(m.worker for m in worlds()[-1].members) if worlds() else []
 
-            await until(lambda: members() == ["a-0", "b-0", "c-0"], "the first world", 60.0)
-            await cluster.whole()
+            await until(lambda: members() == ["a-0", "b-0", "c-0"], "the initial membership", 60.0)
+            await cluster.wait_until_replicated()
             leader = await cluster.leader()
-            began = time.monotonic()
+            start_time = time.monotonic()
             cluster.kill(leader)
             b.kill()
-            await until(lambda: members() == ["a-0", "c-0"], "the world after the election", 90.0)
-            print(f"leader and a node killed together -> world: {time.monotonic() - began:.1f} s")
+            await until(lambda: members() == ["a-0", "c-0"], "the membership change after the election", 90.0)
+            print(f"membership change after killing the leader and a node: {time.monotonic() - start_time:.1f} s")
             assert [w.generation for w in worlds()] == list(range(1, len(worlds()) + 1))
             assert worlds()[-1].removed == ("b-0",)
             assert not [r for r in received if isinstance(r.event, WorkerExited) and r.event.node != "b"]
@@ -138,12 +138,12 @@ async def test_reads_return_every_acknowledged_event_when_a_follower_is_down(tmp
                 for bus in (worker, service) * 10:
                     published.append(len(published))
                     await service.publish("job", numbered(published[-1]), deadline=60.0)
-                    began = time.monotonic()
+                    start_time = time.monotonic()
                     assert numbers(await bus.backlog(job="job", deadline=60.0)) == published
-                    seconds.append(time.monotonic() - began)
+                    seconds.append(time.monotonic() - start_time)
                 print(f"{situation}: median read {statistics.median(seconds):.3f} s, slowest {max(seconds):.3f} s")
 
-            await cluster.whole()
+            await cluster.wait_until_replicated()
             await publish_and_read("all brokers up")
             follower = min({0, 1, 2} - {await cluster.leader(), await cluster.formed()})
             cluster.kill(follower)

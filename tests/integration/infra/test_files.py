@@ -20,6 +20,7 @@ from reknit.config.settings import NAMES, env_names
 from reknit.launcher.control_plane import SERVICES
 from reknit.services.monitor.metrics import STATES
 from reknit.services.monitor.providers import kubernetes
+from support.reference_pages import documented_metrics
 
 INFRA = Path(__file__).parents[3] / "infra"
 KNOWN_ENV = {name for setting in NAMES for name in env_names(setting)} | set(INTERNAL_ENV)
@@ -96,8 +97,8 @@ def test_prometheus_scrapes_the_port_of_the_monitor() -> None:
 
 
 def test_alert_rules_and_dashboard_use_existing_metrics_and_states() -> None:
-    """A test of the monitor checks that docs/monitor.md lists the metrics of a real scrape."""
-    families = set(re.findall(r"`(reknit_\w+)", (INFRA.parent / "docs" / "monitor.md").read_text()))
+    """A test of the monitor checks that the reference page lists the metrics of a real scrape."""
+    families = documented_metrics()
     dashboard = (INFRA / "grafana" / "dashboard.json").read_text()
     assert {re.sub("_(bucket|sum|count)$", "", name) for name in re.findall(r"reknit_\w+", dashboard)} <= families
     rules = [rule for group in load("prometheus/alerts.yml")["groups"] for rule in group["rules"]]
@@ -180,7 +181,7 @@ def test_scaling_role_grants_only_what_the_provider_uses() -> None:
     code = inspect.getsource(kubernetes)
     for rule in role["rules"]:
         (group,), (resource,) = rule["apiGroups"], rule["resources"]
-        assert f"/apis/{group}/v1/namespaces/{{space}}/{resource.partition('/')[0]}/{{name}}" in code
+        assert f"/apis/{group}/v1/namespaces/{{namespace}}/{resource.partition('/')[0]}/{{name}}" in code
         assert rule["verbs"] == ["patch"]
 
 
@@ -220,9 +221,9 @@ def test_kubernetes_volume_is_writable_by_the_user_of_the_image() -> None:
 
 def test_kubernetes_disruption_budget_matches_nnodes() -> None:
     (container,) = pod_of(of_kind("Job")["digits"])["containers"]
-    (fewest, most) = next(a.partition("=")[2] for a in container["args"] if a.startswith("--nnodes")).split(":")
+    (minimum, most) = next(a.partition("=")[2] for a in container["args"] if a.startswith("--nnodes")).split(":")
     budget = of_kind("PodDisruptionBudget")["digits"]["spec"]
-    assert budget["minAvailable"] == int(fewest)
+    assert budget["minAvailable"] == int(minimum)
     assert budget["selector"]["matchLabels"] == of_kind("Job")["digits"]["spec"]["template"]["metadata"]["labels"]
     job = of_kind("Job")["digits"]["spec"]
     assert job["completions"] == job["parallelism"] == int(most)

@@ -12,7 +12,7 @@ import pytest
 
 from reknit.events import JobSubmitted
 from reknit.launcher.preflight import check_checkpoint_dir, checkpoint_dir_fault
-from reknit.launcher.submission import saving_here
+from reknit.launcher.submission import check_shared_checkpoint_dir
 from reknit.runtime.errors import UsageError
 
 
@@ -101,10 +101,10 @@ def test_check_fails_when_file_system_is_read_only_or_full(tmp_path: Path) -> No
 
 def test_joining_node_needs_write_access_only_for_periodic_checkpoints(tmp_path: Path) -> None:
     spec = JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x")
-    assert "/proc/x" in saving_here(spec, "j")
+    assert "/proc/x" in check_shared_checkpoint_dir(spec, "j")
     for interval in ({"checkpoint_every_steps": 5}, {"checkpoint_every_seconds": 5.0}):
         with pytest.raises(UsageError, match="/proc/x"):
-            saving_here(JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x", **interval), "j")  # type: ignore[arg-type]
+            check_shared_checkpoint_dir(JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x", **interval), "j")  # type: ignore[arg-type]
     fine = JobSubmitted(run="r", script="t.py", checkpoint_dir=str(tmp_path), checkpoint_every_steps=5)
-    assert saving_here(fine, "j") == ""
-    assert saving_here(JobSubmitted(run="r", script="t.py"), "j") == ""
+    assert check_shared_checkpoint_dir(fine, "j") == ""
+    assert check_shared_checkpoint_dir(JobSubmitted(run="r", script="t.py"), "j") == ""

@@ -1,4 +1,4 @@
-"""The embedded broker: one server a store, the same place and credentials each time, clear errors."""
+"""Tests for the embedded broker: one server per store, a stable endpoint and credentials, and error messages."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ import psutil
 import pytest
 
 from reknit.launcher import embedded_broker
-from reknit.launcher.embedded_broker import ROOM, room_of, write_error
+from reknit.launcher.embedded_broker import MIN_FREE_BYTES, required_free_bytes, write_error
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from support.buses import Broker, binary, joined, numbered, numbers, wait_until
 
 
-async def test_what_was_stored_is_there_after_a_crash_at_the_same_place(broker: Broker) -> None:
+async def test_events_and_endpoint_survive_crash(broker: Broker) -> None:
     first = broker.endpoint
     async with joined(first) as bus:
         await bus.publish("j", numbered(7))
@@ -35,51 +35,51 @@ async def test_what_was_stored_is_there_after_a_crash_at_the_same_place(broker: 
         assert numbers(await bus.backlog()) == [7]
 
 
-def test_another_broker_object_over_the_store_has_the_same_endpoint(tmp_path: Path) -> None:
+def test_new_broker_on_same_store_has_same_endpoint(tmp_path: Path) -> None:
     one = Broker(tmp_path)
     endpoint = one.start()
     one.stop()
     two = Broker(tmp_path)
     try:
         assert two.start() == endpoint
-        assert two.start() == endpoint  # started already: nothing happens
+        assert two.start() == endpoint  # Starting a running broker is a no-op.
     finally:
         two.stop()
         two.stop()
 
 
-def test_only_the_owner_can_read_the_credentials(broker: Broker) -> None:
+def test_credentials_are_private_to_owner(broker: Broker) -> None:
     for name in ("nats.conf", "credentials.json", "port", "lock"):
         assert stat.S_IMODE((broker.store / name).stat().st_mode) == 0o600, name
     assert len(broker.endpoint.password) >= 32
     assert broker.endpoint.password != broker.endpoint.system_password
 
 
-def test_it_listens_on_the_loopback_only(broker: Broker) -> None:
+def test_broker_listens_only_on_loopback(broker: Broker) -> None:
     assert broker.pid
     listening = [c.laddr for c in psutil.Process(broker.pid).net_connections() if c.status == psutil.CONN_LISTEN]
     assert {address.ip for address in listening} == {"127.0.0.1"}
     assert len(listening) == 1
 
 
-def test_every_append_is_on_disk_before_it_is_acknowledged(broker: Broker) -> None:
+def test_broker_fsyncs_every_append(broker: Broker) -> None:
     config = json.loads((broker.store / "nats.conf").read_text())
     assert config["jetstream"]["sync_interval"] == "always"
 
 
-def test_a_taken_port_is_named_with_the_option_and_who_has_it(tmp_path: Path) -> None:
+def test_port_in_use_error_names_process_and_option(tmp_path: Path) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
         port = other.getsockname()[1]
         broker = Broker(tmp_path, port)
-        with pytest.raises(UsageError, match=f"port {port} is taken by pid {os.getpid()}") as raised:
+        with pytest.raises(UsageError, match=f"port {port} is in use by pid {os.getpid()}") as raised:
             broker.start()
         assert "--port" in raised.value.hint
         assert not broker.alive
 
 
-def test_a_kept_port_that_somebody_else_has_now_is_not_silently_changed(tmp_path: Path) -> None:
+def test_stored_port_is_not_changed_when_in_use(tmp_path: Path) -> None:
     broker = Broker(tmp_path)
     endpoint = broker.start()
     broker.stop()
@@ -87,12 +87,14 @@ def test_a_kept_port_that_somebody_else_has_now_is_not_silently_changed(tmp_path
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         other.bind(("127.0.0.1", int(endpoint.url.rpartition(":")[2])))
         other.listen()
-        with pytest.raises(UsageError, match="is taken by") as raised:
+        with pytest.raises(UsageError, match="is in use by") as raised:
             Broker(tmp_path).start()
         assert str(tmp_path / "port") in raised.value.hint
 
 
-def test_a_free_port_that_is_lost_in_between_is_chosen_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_port_is_chosen_when_free_port_is_taken_before_bind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
@@ -107,33 +109,33 @@ def test_a_free_port_that_is_lost_in_between_is_chosen_again(tmp_path: Path, mon
             broker.stop()
 
 
-def test_a_second_broker_over_the_store_is_refused_by_name(broker: Broker) -> None:
-    with pytest.raises(UsageError, match=f"another broker \\(pid {broker.pid}\\) runs over the store"):
+def test_second_broker_on_same_store_is_rejected(broker: Broker) -> None:
+    with pytest.raises(UsageError, match=f"another broker \\(pid {broker.pid}\\) is using the store"):
         Broker(broker.store).start()
     assert broker.alive
 
 
-def test_a_store_that_cannot_be_used(tmp_path: Path) -> None:
+def test_unusable_store_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(UsageError, match="cannot be used"):
+    with pytest.raises(UsageError, match="cannot use the broker's data directory"):
         Broker(tmp_path / "file" / "store").start()
 
 
-def test_damaged_credentials_are_named(tmp_path: Path) -> None:
+def test_corrupt_credentials_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "credentials.json").write_text("{")
     with pytest.raises(UsageError, match=r"credentials\.json is damaged"):
         Broker(tmp_path).start()
 
 
-def test_a_server_that_ends_at_once_is_quoted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_exit_at_startup_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         Broker, "_config", lambda *_: json.dumps({"port": 1, "jetstream": {"store_dir": "/dev/null/x"}})
     )
-    with pytest.raises(ControlPlaneUnreachable, match="nats-server ended with"):
+    with pytest.raises(ControlPlaneUnreachable, match="nats-server exited with"):
         Broker(tmp_path).start()
 
 
-def test_no_server_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_server_binary_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     assert binary().is_absolute()
 
     def missing(_name: str) -> None:
@@ -148,7 +150,7 @@ def test_no_server_installed(monkeypatch: pytest.MonkeyPatch) -> None:
         binary()
 
 
-def test_the_endpoint_of_a_broker_that_never_started(tmp_path: Path) -> None:
+def test_endpoint_is_unavailable_before_start(tmp_path: Path) -> None:
     with pytest.raises(ReknitError, match="not started"):
         _ = Broker(tmp_path).endpoint
 
@@ -165,7 +167,7 @@ time.sleep(600)
 
 
 @pytest.mark.parametrize("dies", ["yes", "no"])
-def test_it_dies_with_its_parent_only_if_asked(tmp_path: Path, dies: str) -> None:
+def test_broker_exits_with_parent_only_when_requested(tmp_path: Path, dies: str) -> None:
     parent = subprocess.Popen([sys.executable, "-c", _PARENT, str(tmp_path), dies], stdout=subprocess.PIPE, text=True)
     assert parent.stdout
     server = psutil.Process(int(parent.stdout.readline()))
@@ -173,7 +175,7 @@ def test_it_dies_with_its_parent_only_if_asked(tmp_path: Path, dies: str) -> Non
         parent.send_signal(signal.SIGKILL)
         parent.wait()
         if dies == "yes":
-            wait_until(lambda: not server.is_running() or server.status() == psutil.STATUS_ZOMBIE, "its death")
+            wait_until(lambda: not server.is_running() or server.status() == psutil.STATUS_ZOMBIE, "the broker to exit")
         else:
             assert server.is_running()
             with pytest.raises(UsageError, match=f"pid {server.pid}"):
@@ -184,7 +186,7 @@ def test_it_dies_with_its_parent_only_if_asked(tmp_path: Path, dies: str) -> Non
             server.kill()
 
 
-def test_it_cannot_be_tied_to_a_thread_that_may_end(tmp_path: Path) -> None:
+def test_die_with_parent_requires_main_thread(tmp_path: Path) -> None:
     errors: list[Exception] = []
 
     def start() -> None:
@@ -202,18 +204,18 @@ def test_it_cannot_be_tied_to_a_thread_that_may_end(tmp_path: Path) -> None:
 _FULL = """
 import asyncio, subprocess, sys
 from pathlib import Path
-from reknit.launcher import broker as module
+from reknit.launcher import embedded_broker as module
 from reknit.launcher.embedded_broker import Broker
 from reknit.bus.bus import Bus
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.events import Alert, JobScaled
-module.ROOM = 8 << 20
+module.MIN_FREE_BYTES = 8 << 20
 store = Path(sys.argv[1])
 subprocess.run(["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs", str(store)], check=True)
 broker = Broker(store)
 async def main():
     bus = await Bus.connect(broker.start(), source="t")
-    assert broker.tend() == ""
+    assert broker.check_storage() == ""
     stored = 0
     try:
         while True:
@@ -223,11 +225,11 @@ async def main():
     except ControlPlaneUnreachable:
         pass
     assert stored > 5
-    print(broker.tend())
+    print(broker.check_storage())
     bus.post("j", JobScaled(workers=1))
     subprocess.run(["mount", "-o", "remount,size=40m", str(store)], check=True)
-    print(broker.tend())
-    assert broker.tend() == ""
+    print(broker.check_storage())
+    assert broker.check_storage() == ""
     assert await bus.flush(30.0)
     assert len(await bus.backlog()) >= stored + 1
     await bus.close()
@@ -250,19 +252,19 @@ finally:
         ("[INF] Server is ready", ""),
     ],
 )
-def test_what_the_log_says_of_a_write_that_failed(line: str, reason: str) -> None:
-    said = write_error(line)
-    assert reason in said
-    assert bool(said) == bool(reason)
+def test_write_error_is_extracted_from_server_log(line: str, reason: str) -> None:
+    error_text = write_error(line)
+    assert reason in error_text
+    assert bool(error_text) == bool(reason)
 
 
-def test_a_small_volume_can_have_room() -> None:
-    assert room_of(24 << 20) == 6 << 20
-    assert room_of(1 << 40) == ROOM
+def test_required_free_space_scales_with_small_volumes() -> None:
+    assert required_free_bytes(24 << 20) == 6 << 20
+    assert required_free_bytes(1 << 40) == MIN_FREE_BYTES
 
 
 @pytest.mark.slow
-def test_a_full_disk_is_said_and_mended_as_soon_as_there_is_space(tmp_path: Path) -> None:
+def test_full_disk_is_reported_and_broker_restarts_when_space_is_freed(tmp_path: Path) -> None:
     own_mounts = ["unshare", "--map-root-user", "--mount"]
     possible = [*own_mounts, "mount", "-t", "tmpfs", "tmpfs", str(tmp_path)]
     if shutil.which("unshare") is None or subprocess.run(possible, capture_output=True, check=False).returncode:
@@ -271,12 +273,12 @@ def test_a_full_disk_is_said_and_mended_as_soon_as_there_is_space(tmp_path: Path
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
     assert done.returncode == 0, done.stderr[-2000:]
     first, second = done.stdout.splitlines()
-    assert "cannot store anything" in first
+    assert "cannot store events" in first
     assert "no space left on device" in first
-    assert "was started again" in second
+    assert "restarted the broker" in second
 
 
-def test_a_stopped_server_can_be_ended(broker: Broker) -> None:
+def test_stop_terminates_suspended_server(broker: Broker) -> None:
     assert broker.pid
     os.kill(broker.pid, signal.SIGSTOP)
     broker.stop()

@@ -21,25 +21,25 @@ def event(kind: str, *machines: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("url", "answer", "expected"),
+    ("url", "response", "expected"),
     [
-        (AWS, TERMINATION, "AWS takes this instance back at 12:03 UTC"),
-        (AWS, TERMINATION.replace("terminate", "hibernate"), "AWS hibernates this instance at 12:03 UTC"),
+        (AWS, TERMINATION, "AWS will reclaim this instance at 12:03 UTC"),
+        (AWS, TERMINATION.replace("terminate", "hibernate"), "AWS will hibernate this instance at 12:03 UTC"),
         (PREEMPTED, "FALSE\n", ""),
-        (PREEMPTED, "TRUE\n", "Google Cloud takes this instance back"),
+        (PREEMPTED, "TRUE\n", "Google Cloud will preempt this instance"),
         (MAINTENANCE, "NONE", ""),
         (MAINTENANCE, "MIGRATE_ON_HOST_MAINTENANCE", ""),
-        (MAINTENANCE, "TERMINATE_ON_HOST_MAINTENANCE", "Google Cloud stops this instance: maintenance"),
+        (MAINTENANCE, "TERMINATE_ON_HOST_MAINTENANCE", "Google Cloud will stop this instance for maintenance"),
         (AZURE, '{"DocumentIncarnation": 1, "Events": []}', ""),
-        (AZURE, event("Preempt", "set_3"), "Azure takes this machine back at 12:03 UTC"),
+        (AZURE, event("Preempt", "set_3"), "Azure will preempt this machine at 12:03 UTC"),
         (AZURE, event("Preempt", "set_1", "set_2"), ""),
         (AZURE, event("Freeze", "set_3"), ""),
         ("http://10.0.0.1/x", " false\n", ""),
-        ("http://10.0.0.1/x", "at noon\nor later", "http://10.0.0.1/x says: at noon"),
+        ("http://10.0.0.1/x", "at noon\nor later", "preemption notice from http://10.0.0.1/x: at noon"),
     ],
 )
-def test_notice_parses_each_provider_format(url: str, answer: str, expected: str) -> None:
-    assert notice(url, answer, "set_3") == expected
+def test_notice_parses_each_provider_format(url: str, response: str, expected: str) -> None:
+    assert notice(url, response, "set_3") == expected
 
 
 @pytest.fixture
@@ -54,26 +54,26 @@ async def test_requests_follow_each_provider_protocol(
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     warnings: list[str] = []
 
-    async def look(path: str, file: str = "") -> str:
-        return await Notices(file, service.url + path, lambda text, _: warnings.append(text)).look()
+    async def poll_notice(path: str, file: str = "") -> str:
+        return await Notices(file, service.url + path, lambda text, _: warnings.append(text)).poll()
 
     aws, google = "/latest/meta-data/spot/instance-action", "/computeMetadata/v1/instance/preempted"
     azure = "/metadata/scheduledevents?api-version=2020-07-01"
-    assert [await look(path) for path in (aws, google, azure, "/plain")] == [""] * 4
+    assert [await poll_notice(path) for path in (aws, google, azure, "/plain")] == [""] * 4
     assert not warnings
     service.instance_action, service.preempted, service.plain = TERMINATION, "TRUE", "soon"
     service.events = [{"EventType": "Preempt", "Resources": ["set_3"], "NotBefore": ""}]
-    notices = [await look(path) for path in (aws, google, azure, "/plain")]
-    assert notices[:2] == ["AWS takes this instance back at 12:03 UTC", "Google Cloud takes this instance back"]
-    assert notices[2:] == ["Azure takes this machine back", f"{service.url}/plain says: soon"]
+    notices = [await poll_notice(path) for path in (aws, google, azure, "/plain")]
+    assert notices[:2] == ["AWS will reclaim this instance at 12:03 UTC", "Google Cloud will preempt this instance"]
+    assert notices[2:] == ["Azure will preempt this machine", f"preemption notice from {service.url}/plain: soon"]
     (tmp_path / "notice").write_text("scheduled maintenance\n")
-    assert await look("/plain", str(tmp_path / "notice")) == "scheduled maintenance"
+    assert await poll_notice("/plain", str(tmp_path / "notice")) == "scheduled maintenance"
 
 
 async def test_failing_service_is_reported_once(service: MetadataService) -> None:
     warnings: list[str] = []
     notices = Notices("", f"{service.url}/nothing", lambda text, _: warnings.append(text))
-    assert [await notices.look() for _ in range(3)] == [""] * 3
+    assert [await notices.poll() for _ in range(3)] == [""] * 3
     assert len(warnings) == 1
     assert "400" in warnings[0]
     with pytest.raises(asyncio.TimeoutError):

@@ -1,4 +1,4 @@
-"""The service as a process: real broker, real workers and agents to kill, real signals."""
+"""Tests for the membership service as a process, with a real broker, real worker processes and real signals."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ from support.membership.stand_ins import TERMS, Agent
 from support.services.service_process import ServiceProcess, ready
 
 
-class Log:
-    """What a client hears of the job."""
+class EventRecorder:
+    """Records the job's events and the time at which each membership change was received."""
 
     def __init__(self, bus: Bus) -> None:
         self.bus = bus
         self.received: list[Received] = []
         self.at: dict[int, float] = {}
 
-    def hear(self, received: Received) -> None:
+    def on_event(self, received: Received) -> None:
         self.received.append(received)
         if isinstance(received.event, WorldChanged):
             self.at[received.event.generation] = time.monotonic()
@@ -61,23 +61,26 @@ class Log:
 
 
 @contextlib.asynccontextmanager
-async def job(endpoint: Endpoint, **spec: float) -> AsyncIterator[Log]:
-    """A bus with a submitted job of three nodes at most."""
+async def job(endpoint: Endpoint, **spec: float) -> AsyncIterator[EventRecorder]:
+    """Submit a job with up to three nodes and yield a recorder of its events."""
     async with joined(endpoint) as bus:
-        log = Log(bus)
-        await bus.follow(log.hear, job="j")
+        log = EventRecorder(bus)
+        await bus.follow(log.on_event, job="j")
         values = {"min_nodes": 1, "max_nodes": 3, "max_restarts": 10_000, "last_call": 0.5, **spec}
         await bus.publish("j", JobSubmitted(run="r1", script="t.py", **values))
         yield log
 
 
-def consistent(log: Log) -> None:
-    """One sequence of worlds, each after the one before."""
+def assert_consecutive_generations(log: EventRecorder) -> None:
+    """Assert that the generations form a single sequence without gaps or duplicates."""
     assert [w.generation for w in log.worlds] == list(range(1, len(log.worlds) + 1))
 
 
-async def let_in(log: Log, name: str, incarnation: int = 1, *, learns: bool = True) -> None:
-    """Register a worker that exists on paper only; once there is a ring it says that it has caught up."""
+async def register_fake_worker(log: EventRecorder, name: str, incarnation: int = 1, *, catches_up: bool = True) -> None:
+    """Publish the events of a joining worker without starting a process.
+
+    If `catches_up` is true and a ring already exists, the worker also reports that it has caught up.
+    """
     node, _, index = name.rpartition("-")
     port = 20_000 + incarnation * 100 + (ord(node) - ord("a")) * 4 + int(index)
     await log.bus.publish("j", WorkerStarted(worker=name, incarnation=incarnation, node=node, pid=incarnation))
@@ -91,110 +94,110 @@ async def let_in(log: Log, name: str, incarnation: int = 1, *, learns: bool = Tr
         terms=TERMS,
     )
     await log.bus.publish("j", registered)
-    if learns and log.worlds:
+    if catches_up and log.worlds:
         await caught_up(log, name, incarnation)
 
 
-async def caught_up(log: Log, name: str, incarnation: int = 1) -> None:
+async def caught_up(log: EventRecorder, name: str, incarnation: int = 1) -> None:
     generation = log.worlds[-1].generation
     event = WorkerCaughtUp(worker=name, incarnation=incarnation, generation=generation, step=4)
     await log.bus.publish("j", event)
 
 
-async def exited(log: Log, name: str, incarnation: int = 1) -> None:
+async def exited(log: EventRecorder, name: str, incarnation: int = 1) -> None:
     node = name.rpartition("-")[0]
     event = WorkerExited(worker=name, incarnation=incarnation, node=node, pid=incarnation, code=-9)
     await log.bus.publish("j", event)
 
 
-async def paper_ring(log: Log, *names: str) -> None:
-    """A ring of workers on paper that has committed steps."""
+async def start_fake_ring(log: EventRecorder, *names: str) -> None:
+    """Form a ring of fake workers and commit some steps."""
     for name in names:
-        await let_in(log, name)
-    await until(lambda: set(log.members()) == set(names), "the first world")
+        await register_fake_worker(log, name)
+    await until(lambda: set(log.members()) == set(names), "the initial membership")
     await log.bus.publish("j", StepsCommitted(run="r1", first=0, last=3, generation=1, ranges=(), slots=8))
 
 
-async def test_from_an_exit_to_the_next_world(endpoint: Endpoint, record_property: pytest.RecordProperty) -> None:
-    """Measures; the limit only catches that the decision waits for a tick (100 ms) or worse."""
-    took = []
+async def test_worker_exit_triggers_membership_change_without_waiting_for_tick(
+    endpoint: Endpoint, record_property: pytest.RecordProperty
+) -> None:
+    """The latency limit is loose. It only detects a decision that waits for the next tick (100 ms)."""
+    latencies = []
     with ServiceProcess("membership", endpoint):
         async with job(endpoint, nproc_per_node=4) as log:
-            await paper_ring(
+            await start_fake_ring(
                 log, *(f"n-{i}" for i in range(4)), *(f"m-{i}" for i in range(4)), *("k-0", "k-1", "k-2", "k-3")
             )
             for incarnation in range(1, 9):
                 begin = time.monotonic()
                 await exited(log, "n-1", incarnation)
-                await until(lambda: "n-1" not in log.members(), "the death")
-                took.append(log.at[log.worlds[-1].generation] - begin)
-                await let_in(log, "n-1", incarnation + 1)
-                await until(lambda: "n-1" in log.members(), "the return")
-            consistent(log)
-    took.sort()
-    median, worst = statistics.median(took) * 1000, took[-1] * 1000
+                await until(lambda: "n-1" not in log.members(), "the worker to be evicted")
+                latencies.append(log.at[log.worlds[-1].generation] - begin)
+                await register_fake_worker(log, "n-1", incarnation + 1)
+                await until(lambda: "n-1" in log.members(), "the worker to rejoin")
+            assert_consecutive_generations(log)
+    latencies.sort()
+    median, worst = statistics.median(latencies) * 1000, latencies[-1] * 1000
     record_property("exit_to_world_ms", f"p50 {median:.1f} max {worst:.1f}")
-    print(f"exit -> world heard: p50 {median:.1f} ms, max {worst:.1f} ms over {len(took)}")
+    print(f"worker exit to membership change: p50 {median:.1f} ms, max {worst:.1f} ms over {len(latencies)} exits")
     assert median < 50
 
 
-async def test_a_killed_worker_is_found_without_any_word_of_an_agent(endpoint: Endpoint) -> None:
-    """SIGKILL to a real process whose agent is stopped: the broker's notice, a refused dial."""
+async def test_killed_worker_is_detected_without_agent_report(endpoint: Endpoint) -> None:
+    """The agent is stopped, so detection relies on the broker's disconnect advisory and a refused TCP probe."""
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a") as a, Agent(endpoint, "b"):
         async with job(endpoint, max_nodes=2, last_call=60.0) as log:
-            await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the first world")
+            await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the initial membership")
             os.kill(a._process.pid, signal.SIGSTOP)  # type: ignore[union-attr]
             begin = time.monotonic()
             os.kill(log.pid("a-0"), signal.SIGKILL)
-            await until(lambda: log.members() == ["b-0"], "the death")
-            print(f"SIGKILL -> world without the agent's word: {(time.monotonic() - begin) * 1000:.0f} ms")
+            await until(lambda: log.members() == ["b-0"], "the worker to be evicted")
+            print(f"SIGKILL to membership change without an agent report: {(time.monotonic() - begin) * 1000:.0f} ms")
             os.kill(a._process.pid, signal.SIGCONT)  # type: ignore[union-attr]
             assert {e.source for e in log.worlds[-1].evidence} >= {"refused"}
-            consistent(log)
+            assert_consecutive_generations(log)
 
 
-async def test_a_killed_agent_takes_its_workers_along_in_one_change(endpoint: Endpoint) -> None:
+async def test_workers_of_killed_agent_are_evicted_together(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b", 3) as b:
         async with job(endpoint, max_nodes=2, nproc_per_node=2, last_call=60.0) as log:
-            await until(lambda: sorted(log.members()) == ["a-0", "b-0", "b-1", "b-2"], "the first world")
+            await until(lambda: sorted(log.members()) == ["a-0", "b-0", "b-1", "b-2"], "the initial membership")
             worlds, begin = len(log.worlds), time.monotonic()
             b.kill()
-            await until(lambda: log.members() == ["a-0"], "the loss of the node")
-            print(f"SIGKILL of agent -> world: {(time.monotonic() - begin) * 1000:.0f} ms")
+            await until(lambda: log.members() == ["a-0"], "the node's workers to be evicted")
+            print(f"SIGKILL of the agent to membership change: {(time.monotonic() - begin) * 1000:.0f} ms")
             assert log.worlds[-1].restarts == 0
-            assert len(log.worlds) - worlds <= 2, "workers of one node are not taken out one by one"
-            consistent(log)
+            assert len(log.worlds) - worlds <= 2, "the workers of a node must not be evicted one at a time"
+            assert_consecutive_generations(log)
 
 
-async def test_a_stopped_worker_is_out_and_comes_back_when_it_goes_on(endpoint: Endpoint) -> None:
+async def test_stopped_worker_is_evicted_and_rejoins_after_sigcont(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"):
         async with job(endpoint, max_nodes=2, last_call=60.0) as log:
-            await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the first world")
-            await asyncio.sleep(1.0)  # a few heartbeats, so that silence is a surprise
+            await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the initial membership")
+            await asyncio.sleep(1.0)  # Let the failure detector receive a few heartbeats first.
             pid, begin = log.pid("b-0"), time.monotonic()
             os.kill(pid, signal.SIGSTOP)
             await until(lambda: log.members() == ["a-0"], "the eviction")
-            print(f"SIGSTOP -> world: {time.monotonic() - begin:.2f} s")
+            print(f"SIGSTOP to membership change: {time.monotonic() - begin:.2f} s")
             assert {e.source for e in log.worlds[-1].evidence} == {"heartbeat", "frozen"}
             os.kill(pid, signal.SIGCONT)
-            await until(lambda: log.members() == ["a-0", "b-0"], "the return")
+            await until(lambda: log.members() == ["a-0", "b-0"], "the worker to rejoin")
             assert [m.incarnation for m in log.worlds[-1].members] == [1, 2]
             assert log.worlds[-1].restarts == 0
-            consistent(log)
+            assert_consecutive_generations(log)
 
 
-async def test_an_outage_of_the_broker_evicts_nobody_and_deaths_in_it_are_found(
-    broker: Broker, endpoint: Endpoint
-) -> None:
+async def test_broker_outage_evicts_only_workers_that_died(broker: Broker, endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
         async with job(endpoint, last_call=60.0) as log:
-            await until(lambda: len(log.members()) == 3, "the first world")
+            await until(lambda: len(log.members()) == 3, "the initial membership")
             await asyncio.sleep(1.0)
             victim = log.pid("c-0")
             broker.kill()
             await asyncio.sleep(2.5)
             broker.start()
-            await until(lambda: log.bus.connected, "the broker's return")
+            await until(lambda: log.bus.connected, "the client to reconnect")
             await asyncio.sleep(3.0)
             assert sorted(log.members()) == ["a-0", "b-0", "c-0"]
             assert len(log.worlds) == 1
@@ -202,18 +205,21 @@ async def test_an_outage_of_the_broker_evicts_nobody_and_deaths_in_it_are_found(
             os.kill(victim, signal.SIGKILL)
             await asyncio.sleep(0.5)
             broker.start()
-            await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the death in the outage")
+            await until(
+                lambda: sorted(log.members()) == ["a-0", "b-0"],
+                "the eviction of the worker that died during the outage",
+            )
             await asyncio.sleep(2.0)
             assert len(log.worlds) == 2
-            consistent(log)
+            assert_consecutive_generations(log)
 
 
 @pytest.mark.slow
-async def test_a_stopped_broker_evicts_nobody(broker: Broker, endpoint: Endpoint) -> None:
-    """Resumed, it throws out clients that did not answer its pings: all of them are dialled and all answer."""
+async def test_stopped_broker_causes_no_evictions(broker: Broker, endpoint: Endpoint) -> None:
+    """On resuming, the broker disconnects clients that missed its pings. All of them answer the TCP probe."""
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"):
         async with job(endpoint, max_nodes=2, last_call=60.0) as log:
-            await until(lambda: len(log.members()) == 2, "the first world")
+            await until(lambda: len(log.members()) == 2, "the initial membership")
             await asyncio.sleep(1.0)
             assert broker.pid is not None
             os.kill(broker.pid, signal.SIGSTOP)
@@ -223,122 +229,125 @@ async def test_a_stopped_broker_evicts_nobody(broker: Broker, endpoint: Endpoint
             assert len(log.worlds) == 1
 
 
-async def test_killed_and_started_again_it_goes_on_where_the_log_is(endpoint: Endpoint) -> None:
+async def test_restarted_service_resumes_from_event_log(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint) as service:
         async with job(endpoint) as log:
-            await paper_ring(log, "a-0", "b-0", "c-0")
+            await start_fake_ring(log, "a-0", "b-0", "c-0")
             service.kill()
             await exited(log, "b-0")
-            await let_in(log, "b-0", 2)
+            await register_fake_worker(log, "b-0", 2)
             await exited(log, "c-0")
             service.start()
-            await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "what happened meanwhile")
-            assert len(log.worlds) == 2, "all of it is one change"
+            await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the missed events to be applied")
+            assert len(log.worlds) == 2, "all missed events must result in one membership change"
             assert log.worlds[-1].restarts == 2
             for round_ in range(3):
                 await exited(log, "b-0", round_ + 2)
                 service.kill()
                 service.start()
-                await until(lambda: log.members() == ["a-0"], "the death")
-                await let_in(log, "b-0", round_ + 3)
-                await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the return")
-            consistent(log)
+                await until(lambda: log.members() == ["a-0"], "the worker to be evicted")
+                await register_fake_worker(log, "b-0", round_ + 3)
+                await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the worker to rejoin")
+            assert_consecutive_generations(log)
             assert len(log.worlds) == 8
 
 
-async def test_newcomers_come_in_once_they_have_caught_up_whoever_was_killed_meanwhile(endpoint: Endpoint) -> None:
+async def test_joining_workers_are_admitted_after_catching_up_across_service_restarts(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint) as service:
         async with job(endpoint) as log:
-            await paper_ring(log, "a-0")
-            await let_in(log, "b-0", learns=False)
-            await let_in(log, "c-0", learns=False)
+            await start_fake_ring(log, "a-0")
+            await register_fake_worker(log, "b-0", catches_up=False)
+            await register_fake_worker(log, "c-0", catches_up=False)
             service.kill()
             await exited(log, "c-0")
             await caught_up(log, "b-0")
-            await caught_up(log, "c-0")  # late words of the dead
+            await caught_up(log, "c-0")  # A late event from a worker that has already exited.
             service.start()
-            await until(lambda: log.members() == ["a-0", "b-0"], "the one that has caught up")
+            await until(lambda: log.members() == ["a-0", "b-0"], "b-0 to be admitted")
             assert [w.planned for w in log.worlds] == [False, True]
-            await let_in(log, "c-0", 2, learns=False)
+            await register_fake_worker(log, "c-0", 2, catches_up=False)
             service.kill()
             service.start()
             await ready(log.bus, "membership", service.pid)
             await exited(log, "b-0")
-            await until(lambda: log.members() == ["a-0"], "the death")
-            assert "c-0 still learns" in log.worlds[-1].reason
+            await until(lambda: log.members() == ["a-0"], "b-0 to be evicted")
+            assert "c-0 is still syncing" in log.worlds[-1].reason
             await caught_up(log, "c-0", 2)
-            await until(lambda: log.members() == ["a-0", "c-0"], "the other one")
+            await until(lambda: log.members() == ["a-0", "c-0"], "c-0 to be admitted")
             assert [w.planned for w in log.worlds] == [False, True, False, True]
-            consistent(log)
+            assert_consecutive_generations(log)
 
 
-async def test_another_number_of_workers_is_told_to_the_nodes_without_a_world(endpoint: Endpoint) -> None:
-    def said() -> list[dict[str, int]]:
+async def test_scaling_publishes_node_targets_without_membership_change(endpoint: Endpoint) -> None:
+    def published_targets() -> list[dict[str, int]]:
         return [r.event.targets for r in log.received if isinstance(r.event, TargetsSet)]
 
     with ServiceProcess("membership", endpoint), ServiceProcess("membership", endpoint):
         async with job(endpoint) as log:
             for node in "ab":
                 await log.bus.publish("j", AgentJoined(node=node, run="r1", host="h", pid=1, nproc=1))
-            await paper_ring(log, "a-0", "b-0")
+            await start_fake_ring(log, "a-0", "b-0")
             for number in (4, 4, 3):
                 await log.bus.publish("j", JobScaled(workers=number))
-            await until(lambda: bool(said()) and said()[-1] == {"a": 2, "b": 1}, "the last number")
-            await let_in(log, "a-1")
+            await until(
+                lambda: bool(published_targets()) and published_targets()[-1] == {"a": 2, "b": 1},
+                "the targets of the last scale request",
+            )
+            await register_fake_worker(log, "a-1")
             await until(lambda: len(log.members()) == 3, "the third worker")
             assert [len(w.members) for w in log.worlds] == [2, 3]
-            assert said() in ([{"a": 2, "b": 2}, {"a": 2, "b": 1}], [{"a": 2, "b": 1}])
+            assert published_targets() in ([{"a": 2, "b": 2}, {"a": 2, "b": 1}], [{"a": 2, "b": 1}])
 
 
-async def test_two_services_make_one_sequence_of_worlds(endpoint: Endpoint) -> None:
+async def test_two_services_produce_single_generation_sequence(endpoint: Endpoint) -> None:
     names = [f"{n}-{i}" for n in "abc" for i in range(2)]
     with ServiceProcess("membership", endpoint) as one, ServiceProcess("membership", endpoint):
         async with job(endpoint, nproc_per_node=2) as log:
-            await paper_ring(log, *names)
+            await start_fake_ring(log, *names)
             for round_ in range(1, 8):
                 for name in names[1:4]:
                     await exited(log, name, round_)
-                await until(lambda: len(log.members()) == 3, "the deaths")
+                await until(lambda: len(log.members()) == 3, "the workers to be evicted")
                 if round_ == 3:
                     one.kill()
                 if round_ == 5:
                     one.start()
                 for name in names[1:4]:
-                    await let_in(log, name, round_ + 1)
-                await until(lambda: len(log.members()) == 6, "the returns")
-            consistent(log)
+                    await register_fake_worker(log, name, round_ + 1)
+                await until(lambda: len(log.members()) == 6, "the workers to rejoin")
+            assert_consecutive_generations(log)
             removed = [name for w in log.worlds for name in w.removed]
-            assert sorted(removed) == sorted(names[1:4] * 7), "every death is taken out exactly once"
+            assert sorted(removed) == sorted(names[1:4] * 7), "every failed worker must be evicted exactly once"
             assert len({w.decided_by for w in log.worlds}) >= 1
 
 
-async def test_a_world_of_somebody_else_is_taken_for_what_it_is(endpoint: Endpoint) -> None:
+async def test_membership_change_from_other_publisher_is_adopted(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint):
         async with job(endpoint) as log:
-            await paper_ring(log, "a-0", "b-0")
+            await start_fake_ring(log, "a-0", "b-0")
             other = WorldChanged(
                 generation=2,
                 run="r1",
                 status="running",
                 members=(log.worlds[-1].members[1], log.worlds[-1].members[0]),
-                reason="by hand",
-                decided_by="somebody",
+                reason="manual change",
+                decided_by="operator",
             )
             seq = next(r.seq for r in log.received if isinstance(r.event, WorldChanged))
             await log.bus.publish("j", other, expect_last=seq)
             await exited(log, "a-0")
-            await until(lambda: log.members() == ["b-0"], "the death")
-            consistent(log)
+            await until(lambda: log.members() == ["b-0"], "the worker to be evicted")
+            assert_consecutive_generations(log)
 
 
-async def test_a_death_begins_a_trace_that_the_world_carries_on(tmp_path: Path, endpoint: Endpoint) -> None:
+async def test_worker_failure_starts_trace_that_membership_change_continues(tmp_path: Path, endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint, REKNIT_TRACE_DIR=str(tmp_path / "traces")) as service:
         async with job(endpoint) as log:
             await ready(log.bus, "membership", service.pid)
-            await paper_ring(log, "a-0", "b-0")
+            await start_fake_ring(log, "a-0", "b-0")
             event = WorkerExited(worker="b-0", incarnation=1, node="b", pid=1, code=-9)
             await log.bus.publish("j", event)
-            await until(lambda: log.members() == ["a-0"], "the death")
+            await until(lambda: log.members() == ["a-0"], "the worker to be evicted")
             world = log.received[-1]
             assert service.terminate() == 0
     spans = [
@@ -351,28 +360,28 @@ async def test_a_death_begins_a_trace_that_the_world_carries_on(tmp_path: Path, 
     assert root["start"] < world.time * 1e9
 
 
-async def test_bad_news_about_one_job_does_not_touch_another(endpoint: Endpoint) -> None:
+async def test_invalid_events_of_one_job_do_not_affect_another(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint) as service:
         async with job(endpoint) as log:
             await log.bus.publish("other", WorkerExited(worker="x", incarnation=1, node="y", pid=1, code=1))
-            nobody = Member(worker="x", incarnation=1, node="y", pid=1, address="nowhere")
-            strange = WorldChanged(generation=7, run="?", status="running", members=(nobody, nobody))
-            await log.bus.publish("other", strange)
+            bogus = Member(worker="x", incarnation=1, node="y", pid=1, address="nowhere")
+            invalid = WorldChanged(generation=7, run="?", status="running", members=(bogus, bogus))
+            await log.bus.publish("other", invalid)
             await log.bus.publish("other", AgentJoined(node="y", run="?", host="h", pid=1, nproc=1))
-            await paper_ring(log, "a-0", "b-0")
-            answer = await ready(log.bus, "membership", service.pid)
-            assert answer["errors"] == 0
+            await start_fake_ring(log, "a-0", "b-0")
+            reply = await ready(log.bus, "membership", service.pid)
+            assert reply["errors"] == 0
             assert service.terminate() == 0
 
 
-async def test_a_run_ends_once_also_with_two_services(endpoint: Endpoint) -> None:
+async def test_job_finishes_once_with_two_services(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint), ServiceProcess("membership", endpoint):
         async with job(endpoint) as log:
-            await paper_ring(log, "a-0", "b-0")
+            await start_fake_ring(log, "a-0", "b-0")
             for name in ("a-0", "b-0"):
                 await log.bus.publish("j", WorkerFinished(worker=name, incarnation=1, generation=1, step=10))
-            await until(lambda: log.worlds[-1].status == "finished", "the last world")
+            await until(lambda: log.worlds[-1].status == "finished", "the final membership change")
             await asyncio.sleep(0.5)
             assert len([r for r in log.received if isinstance(r.event, JobFinished)]) == 1
-            consistent(log)
+            assert_consecutive_generations(log)
             assert len(log.worlds) == 2

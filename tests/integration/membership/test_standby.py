@@ -1,4 +1,4 @@
-"""Two membership services as processes: both decide, and make one log; with either of them gone nothing waits."""
+"""Tests with two active membership services, which write one event log and fail over without delay."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
-from reknit.events import AgentJoined, JobSubmitted, NodeHeld, WorldChanged
+from reknit.events import AgentJoined, JobSubmitted, NodeQuarantined, WorldChanged
 from support.buses import joined, until
 from support.membership.stand_ins import Agent
 from support.services.service_process import ServiceProcess, ready
@@ -22,7 +22,7 @@ NAMES = ("membership", "membership-standby")
 
 
 @contextlib.contextmanager
-def two(endpoint: Endpoint) -> Iterator[tuple[ServiceProcess, ServiceProcess]]:
+def two_services(endpoint: Endpoint) -> Iterator[tuple[ServiceProcess, ServiceProcess]]:
     with (
         ServiceProcess("membership", endpoint) as first,
         ServiceProcess("membership", endpoint, REKNIT_INSTANCE="standby") as second,
@@ -30,7 +30,7 @@ def two(endpoint: Endpoint) -> Iterator[tuple[ServiceProcess, ServiceProcess]]:
         yield first, second
 
 
-class Heard:
+class EventRecorder:
     def __init__(self) -> None:
         self.received: list = []
         self.at: list[float] = []
@@ -48,87 +48,91 @@ class Heard:
 
 
 @contextlib.asynccontextmanager
-async def job(endpoint: Endpoint) -> AsyncIterator[tuple[Bus, Heard]]:
+async def job(endpoint: Endpoint) -> AsyncIterator[tuple[Bus, EventRecorder]]:
     async with joined(endpoint) as bus:
-        heard = Heard()
-        await bus.follow(heard, job="j")
+        recorder = EventRecorder()
+        await bus.follow(recorder, job="j")
         spec = JobSubmitted(run="r1", script="t.py", min_nodes=1, max_nodes=3, max_restarts=1000, last_call=60.0)
         await bus.publish("j", spec)
-        yield bus, heard
+        yield bus, recorder
 
 
-async def test_one_is_killed_while_a_worker_dies(endpoint: Endpoint, record_property: pytest.RecordProperty) -> None:
-    """Exactly one world follows, by the other."""
-    with two(endpoint) as services, Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
-        async with job(endpoint) as (bus, heard):
+async def test_standby_takes_over_when_service_and_worker_die_together(
+    endpoint: Endpoint, record_property: pytest.RecordProperty
+) -> None:
+    """The surviving service publishes exactly one membership change."""
+    with two_services(endpoint) as services, Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
+        async with job(endpoint) as (bus, recorder):
             for name, service in zip(NAMES, services, strict=True):
                 await ready(bus, name, service.pid)
-            await until(lambda: heard.members() == ["a-0", "b-0", "c-0"], "the first world")
-            await asyncio.sleep(0.6)  # a few heartbeats
+            await until(lambda: recorder.members() == ["a-0", "b-0", "c-0"], "the initial membership")
+            await asyncio.sleep(0.6)  # Let the failure detector receive a few heartbeats first.
             first, second = services
-            worlds = len(heard.worlds)
-            victim = next(m.pid for m in heard.worlds[-1].members if m.worker == "b-0")
-            began = time.monotonic()
+            worlds = len(recorder.worlds)
+            victim = next(m.pid for m in recorder.worlds[-1].members if m.worker == "b-0")
+            start_time = time.monotonic()
             os.kill(victim, signal.SIGKILL)
             first.kill()
-            await until(lambda: heard.members() == ["a-0", "c-0"], "the world of the other")
-            took = heard.at[-1] - began
-            record_property("takeover_to_world_ms", round(took * 1000))
-            print(f"service and worker killed together -> world of the other: {took * 1000:.0f} ms")
+            await until(lambda: recorder.members() == ["a-0", "c-0"], "the standby's membership change")
+            elapsed = recorder.at[-1] - start_time
+            record_property("takeover_to_world_ms", round(elapsed * 1000))
+            print(f"failover after killing a service and a worker: {elapsed * 1000:.0f} ms")
             await asyncio.sleep(1.0)
-            assert len(heard.worlds) == worlds + 1
-            assert [w.generation for w in heard.worlds] == list(range(1, worlds + 2))
+            assert len(recorder.worlds) == worlds + 1
+            assert [w.generation for w in recorder.worlds] == list(range(1, worlds + 2))
             first.start()
             await ready(bus, NAMES[0], first.pid)
             second.kill()
-            os.kill(next(m.pid for m in heard.worlds[-1].members if m.worker == "c-0"), signal.SIGKILL)
-            await until(lambda: heard.members() == ["a-0"], "the world of the one that came back")
+            os.kill(next(m.pid for m in recorder.worlds[-1].members if m.worker == "c-0"), signal.SIGKILL)
+            await until(lambda: recorder.members() == ["a-0"], "the restarted service's membership change")
 
 
-async def test_one_that_stands_still_is_replaced_and_does_no_harm_when_it_goes_on(endpoint: Endpoint) -> None:
-    with two(endpoint) as services, Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
-        async with job(endpoint) as (bus, heard):
+async def test_stopped_service_publishes_nothing_stale_after_sigcont(endpoint: Endpoint) -> None:
+    with two_services(endpoint) as services, Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
+        async with job(endpoint) as (bus, recorder):
             for name, service in zip(NAMES, services, strict=True):
                 await ready(bus, name, service.pid)
-            await until(lambda: heard.members() == ["a-0", "b-0", "c-0"], "the first world")
+            await until(lambda: recorder.members() == ["a-0", "b-0", "c-0"], "the initial membership")
             await asyncio.sleep(0.6)
             stopped = services[0]
             os.kill(stopped.pid, signal.SIGSTOP)
             try:
-                began = time.monotonic()
-                os.kill(next(m.pid for m in heard.worlds[-1].members if m.worker == "b-0"), signal.SIGKILL)
-                await until(lambda: heard.members() == ["a-0", "c-0"], "the world of the other")
-                print(f"one of two stands still -> world of the other: {time.monotonic() - began:.1f} s")
+                start_time = time.monotonic()
+                os.kill(next(m.pid for m in recorder.worlds[-1].members if m.worker == "b-0"), signal.SIGKILL)
+                await until(lambda: recorder.members() == ["a-0", "c-0"], "the standby's membership change")
+                print(f"failover with one service stopped: {time.monotonic() - start_time:.1f} s")
             finally:
                 os.kill(stopped.pid, signal.SIGCONT)
             await ready(bus, NAMES[0], stopped.pid)
             await asyncio.sleep(1.0)
-            assert [w.generation for w in heard.worlds] == list(range(1, len(heard.worlds) + 1))
-            assert heard.members() == ["a-0", "c-0"]
+            assert [w.generation for w in recorder.worlds] == list(range(1, len(recorder.worlds) + 1))
+            assert recorder.members() == ["a-0", "c-0"]
 
 
-async def test_a_node_that_flaps_is_held_down_and_both_services_say_it_once(endpoint: Endpoint) -> None:
-    with two(endpoint), Agent(endpoint, "a"):
-        async with job(endpoint) as (_, heard):
+async def test_flapping_node_is_quarantined_once_by_two_services(endpoint: Endpoint) -> None:
+    with two_services(endpoint), Agent(endpoint, "a"):
+        async with job(endpoint) as (_, recorder):
             for round_ in range(5):
                 with Agent(endpoint, "b", incarnation=round_ + 1):
-                    comings = round_ + 1
+                    joins = round_ + 1
                     await until(
-                        lambda comings=comings: (
-                            comings
-                            <= sum(isinstance(r.event, AgentJoined) and r.event.node == "b" for r in heard.received)
+                        lambda joins=joins: (
+                            joins
+                            <= sum(isinstance(r.event, AgentJoined) and r.event.node == "b" for r in recorder.received)
                         ),
-                        "its coming",
+                        "the node to join",
                     )
-            held = [r.event for r in heard.received if isinstance(r.event, NodeHeld)]
+            quarantines = [r.event for r in recorder.received if isinstance(r.event, NodeQuarantined)]
 
-            def said() -> list[NodeHeld]:
-                return [r.event for r in heard.received if isinstance(r.event, NodeHeld)]
+            def quarantine_events() -> list[NodeQuarantined]:
+                return [r.event for r in recorder.received if isinstance(r.event, NodeQuarantined)]
 
-            await until(lambda: bool(said()), "the hold-down")
+            await until(lambda: bool(quarantine_events()), "the node to be quarantined")
             await asyncio.sleep(0.5)
-            held = said()
-            assert {(e.node, e.cause) for e in held} == {("b", "flapping")}
-            assert len({e.until for e in held}) == len(held), "once each"
-            assert abs(held[-1].until - time.time() - held[-1].seconds) < 30.0, "by the broker's clock, which is ours"
-            assert "b-0" not in heard.members()
+            quarantines = quarantine_events()
+            assert {(e.node, e.cause) for e in quarantines} == {("b", "flapping")}
+            assert len({e.until for e in quarantines}) == len(quarantines), "each quarantine must be published once"
+            assert abs(quarantines[-1].until - time.time() - quarantines[-1].seconds) < 30.0, (
+                "the expiry must use the broker's clock"
+            )
+            assert "b-0" not in recorder.members()

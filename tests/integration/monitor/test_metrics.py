@@ -1,11 +1,9 @@
-"""What Prometheus scrapes: counted from the log, as its own tools want it, and as the docs say."""
+"""Tests that the Prometheus metrics match the event log, the exposition format and the documentation."""
 
 from __future__ import annotations
 
-import re
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -26,38 +24,37 @@ from reknit.services.monitor.counters import Histogram
 from reknit.services.monitor.exporter import MetricsCollector, ProcessStatsPoller
 from reknit.services.monitor.metrics import Process, services_in
 from reknit.services.monitor.notifications.delivery import recipients
-from support.services.watched import Watched
+from support.reference_pages import documented_metrics
+from support.services.watched import MonitoredJob
 
-DOCS = Path(__file__).parents[3] / "docs"
 
-
-def rich() -> Watched:
-    """A job of which each figure has something to tell."""
-    job = Watched("w1-0", "w2-0", max_restarts=3)
-    job.beat(5)
+def job_with_all_metrics() -> MonitoredJob:
+    """Return a job whose history gives every metric a value."""
+    job = MonitoredJob("w1-0", "w2-0", max_restarts=3)
+    job.advance(5)
     job.publish(WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="T stopped"))
     job.publish(WorkerExited(worker="w2-0", incarnation=1, node="w2", pid=9, code=-9))
     job.change("w1-0", reason="w2-0 died", removed=("w2-0",))
     job.publish(RingRecovered(worker="w1-0", generation=2, step=21, seconds=0.14))
     job.publish(CheckpointCommitted(checkpoint="c", step=20, path="/c", bytes=1000, seconds=0.3))
     job.publish(CheckpointFailed(checkpoint="d", reason="disk full"))
-    job.beat(2)
+    job.advance(2)
     return job
 
 
-def scrape(job: Watched) -> str:
+def scrape(job: MonitoredJob) -> str:
     senders = recipients(MonitorSettings(alert_webhook="http://x/", alert_command="true"))
     services = [Process("shards", "h", 1, 2.0)]
     store = {"stats": {"storage": 5}, "config": {"max_storage": 9}}
     brokers = [{"name": "b", "mem": 1, "connections": 2, "slow_consumers": 0, "jetstream": store}]
     others = ProcessStatsPoller()
     others.services, others.brokers = services, brokers
-    figures = MetricsCollector(lambda: {"j": job.state}, lambda: job.now, others, senders)
-    return figures.page("")[0].decode()
+    collector = MetricsCollector(lambda: {"j": job.state}, lambda: job.now, others, senders)
+    return collector.render("")[0].decode()
 
 
 def samples(text: str) -> dict[str, float]:
-    """`name{label=value,…}` -> figure."""
+    """Parse a scrape into a mapping from the metric name and its label values to the sample value."""
     return {
         s.name + "".join(f" {v}" for k, v in sorted(s.labels.items()) if k != "job_name"): s.value
         for family in text_string_to_metric_families(text)
@@ -65,8 +62,8 @@ def samples(text: str) -> dict[str, float]:
     }
 
 
-def test_the_log_is_counted_and_counted_alike_by_a_monitor_that_starts_again() -> None:
-    job = rich()
+def test_counters_match_event_log_and_survive_monitor_restart() -> None:
+    job = job_with_all_metrics()
     found = samples(scrape(job))
     assert found["reknit_steps_total"] == job.step
     assert found["reknit_samples_total"] == job.step * 8
@@ -82,8 +79,8 @@ def test_the_log_is_counted_and_counted_alike_by_a_monitor_that_starts_again() -
     assert job.state.totals == totals
 
 
-def test_steps_are_counted_once_though_two_workers_tell_of_them_and_again_after_a_restore() -> None:
-    job = Watched("w1-0", "w2-0")
+def test_steps_are_counted_once_per_commit_and_again_after_restore() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
 
     def commit(first: int, last: int, generation: int = 1) -> None:
         times = {3: last + 1 - first}
@@ -97,55 +94,56 @@ def test_steps_are_counted_once_though_two_workers_tell_of_them_and_again_after_
     commit(5, 14, 1)
     commit(5, 14, 1)
     assert (job.state.totals.steps, job.state.totals.samples) == (15, 120)
-    assert sum(job.state.totals.step_times.counts) == 10, "of records that overlap nobody knows which step took what"
+    assert sum(job.state.totals.step_times.counts) == 10, (
+        "step times of overlapping records cannot be attributed and must be skipped"
+    )
     job.publish(CheckpointRestored(run="r1", checkpoint="c", step=10, worker="w1-0", generation=2))
     commit(10, 14, 2)
     assert job.state.totals.steps == 20
 
 
-def test_a_histogram_adds_up_and_says_it_as_prometheus_wants_it() -> None:
+def test_histogram_buckets_are_cumulative() -> None:
     histogram = Histogram().observe(0.0009).observe(0.1).merge({7: 3, 99: 1}, 5000.0)
     buckets = dict(histogram.buckets())
     assert (buckets["0.001"], buckets["0.064"], buckets["0.128"], buckets["+Inf"]) == (1, 1, 5, 6)
     assert list(buckets.values()) == sorted(buckets.values())
 
 
-def test_services_tell_of_their_processes_and_strangers_are_left_out() -> None:
+def test_process_stats_are_summed_and_foreign_services_ignored() -> None:
     one = {"name": "reknit-shards", "metadata": {"node": "h"}, "endpoints": [{"data": {"rss": 5, "cpu_seconds": 1.5}}]}
     found = services_in([one, one, {"name": "other"}, {"name": "x", "endpoints": []}])
     assert found == [Process("shards", "h", 10, 3.0)]
 
 
-def test_each_figure_is_in_the_docs_and_each_in_the_docs_exists() -> None:
-    found = text_string_to_metric_families(scrape(rich()))
+def test_documented_metrics_match_scraped_metrics() -> None:
+    found = text_string_to_metric_families(scrape(job_with_all_metrics()))
     families = {f.name + ("_total" if f.type == "counter" else "") for f in found}
-    table = (DOCS / "monitor.md").read_text().partition("## Figures")[2].partition("\n\nCounters")[0]
-    assert set(re.findall(r"`(reknit_\w+)", table)) == families
+    assert documented_metrics() == families
 
 
-def test_the_number_of_series_does_not_grow_with_deaths() -> None:
-    job = rich()
+def test_series_count_does_not_grow_with_worker_failures() -> None:
+    job = job_with_all_metrics()
     before = samples(scrape(job)).keys()
     for incarnation in range(2, 6):
         job.incarnations["w1-0"] = incarnation
         job.change("w1-0", reason="again", removed=("w1-0",))
-        job.beat(1)
+        job.advance(1)
         job.publish(WorkerExited(worker="w1-0", incarnation=incarnation, node="w1", pid=incarnation, code=-9))
     states = {name for name in samples(scrape(job)).keys() - before if not name.startswith("reknit_alerts")}
     assert all(name.startswith("reknit_workers ") for name in states)
 
 
-def test_a_thousand_workers_are_a_few_thousand_series() -> None:
+def test_series_count_is_linear_in_worker_count() -> None:
     names = [f"w{i}-0" for i in range(1000)]
-    job = Watched(*names)
-    job.pulse(*(WorkerHeartbeat(worker=w, incarnation=1, generation=1, step=1, committed=1) for w in names))
+    job = MonitoredJob(*names)
+    job.heartbeat(*(WorkerHeartbeat(worker=w, incarnation=1, generation=1, step=1, committed=1) for w in names))
     assert len(samples(scrape(job))) < 6 * len(names)
 
 
-def test_promtool_finds_nothing_to_say() -> None:
+def test_promtool_accepts_metrics() -> None:
     program = shutil.which("promtool")
     if program is None:
         pytest.skip("promtool is not installed (apt install prometheus)")
-    said = scrape(rich())
-    found = subprocess.run([program, "check", "metrics"], input=said, capture_output=True, text=True, check=False)
+    exposition = scrape(job_with_all_metrics())
+    found = subprocess.run([program, "check", "metrics"], input=exposition, capture_output=True, text=True, check=False)
     assert (found.returncode, found.stdout + found.stderr) == (0, "")

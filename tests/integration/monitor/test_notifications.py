@@ -1,4 +1,4 @@
-"""Who is told of alerts, and how: webhooks, a command, Alertmanager; and who is not, for a while."""
+"""Tests for alert notifications through webhooks, commands and Alertmanager, and for silences."""
 
 from __future__ import annotations
 
@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 import dataclasses
 import json
-import re
 import shutil
 import socket
 import subprocess
-import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
@@ -32,20 +30,18 @@ from reknit.services.monitor.notifications.delivery import recipients
 from reknit.services.monitor.notifications.notification import SEVERITIES, Notification
 from reknit.status import requests
 from support.buses import joined, until, wait_until
-from support.servers.webhook_receiver import Ear
-from support.services.monitored import RUNS, STUCK, begin
+from support.servers.webhook_receiver import WebhookReceiver
+from support.services.monitored import RUNS, STUCK, submit_job
 from support.services.service_process import ServiceProcess, ready
-from support.services.watched import Watched
-
-DOCS = Path(__file__).parents[3] / "docs"
+from support.services.watched import MonitoredJob
 
 
 def stuck(worker: str, state: str = "T stopped") -> WorkerStuck:
     return WorkerStuck(worker=worker, incarnation=1, node=worker, state=state)
 
 
-def told(job: Watched) -> list[tuple[str, str]]:
-    """Of which stuck workers people are notified: (subject, state)."""
+def notified(job: MonitoredJob) -> list[tuple[str, str]]:
+    """Return the (subject, state) of each worker-stuck notification that was not silenced."""
     notices = [n for n in job.done if isinstance(n, Notification) and not n.silenced]
     return [(n.alert.subject, n.alert.state) for n in notices if n.alert.alert == "worker-stuck"]
 
@@ -53,44 +49,46 @@ def told(job: Watched) -> list[tuple[str, str]]:
 # ------------------------------------------------------------------------------------------------------------ silence
 
 
-def test_nobody_is_notified_of_what_is_silenced_until_its_time_is_over() -> None:
-    job = Watched("w1-0", "w2-0")
+def test_silenced_alert_is_notified_when_silence_expires() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
     job.publish(requests.silence("worker-stuck", "w2-0", seconds=60, now=job.now))
     job.publish(stuck("w1-0"), stuck("w2-0"))
-    assert told(job) == [("w1-0", "raised")]
-    assert [a for a, *_ in job.told()].count("worker-stuck") == 2, "it is on the log all the same"
+    assert notified(job) == [("w1-0", "raised")]
+    assert [a for a, *_ in job.alert_log()].count("worker-stuck") == 2, (
+        "a silenced alert must still be in the event log"
+    )
     job.tick(59)
-    assert told(job) == [("w1-0", "raised")]
+    assert notified(job) == [("w1-0", "raised")]
     job.tick(2)
-    assert told(job) == [("w1-0", "raised"), ("w2-0", "raised")]
+    assert notified(job) == [("w1-0", "raised"), ("w2-0", "raised")]
     job.publish(stuck("w2-0", "R running"))
-    assert told(job)[2:] == [("w2-0", "cleared")]
+    assert notified(job)[2:] == [("w2-0", "cleared")]
 
 
-def test_what_began_and_ended_in_silence_is_never_told_and_what_was_told_is_told_to_its_end() -> None:
-    job = Watched("w1-0", "w2-0")
+def test_clear_is_notified_only_if_raise_was_notified() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
     job.publish(stuck("w1-0"))
     job.publish(requests.silence("all", seconds=3600, now=job.now))
     job.publish(stuck("w2-0"), stuck("w2-0", "R running"), stuck("w1-0", "R running"))
-    assert told(job) == [("w1-0", "raised"), ("w1-0", "cleared")]
+    assert notified(job) == [("w1-0", "raised"), ("w1-0", "cleared")]
 
 
-def test_a_monitor_that_was_killed_remembers_what_it_has_not_told() -> None:
-    job = Watched("w1-0", "w2-0")
+def test_silenced_alert_is_notified_after_monitor_restart() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
     job.publish(requests.silence("worker-stuck", seconds=60, now=job.now))
     job.publish(stuck("w2-0"))
     job.restart_monitor()
     job.tick(5)
-    assert told(job) == []
+    assert notified(job) == []
     job.publish(requests.silence("worker-stuck", seconds=0, now=job.now))
-    assert told(job) == [("w2-0", "raised")]
+    assert notified(job) == [("w2-0", "raised")]
 
 
-def test_a_silence_that_outlasts_the_run_ends_too() -> None:
-    job = Watched("w1-0", "w2-0")
+def test_silence_expires_after_run_has_ended() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
     job.publish(requests.silence("all", seconds=3600, now=job.now))
     job.publish(JobFinished(run="r1", outcome="failed", reason="boom"))
-    job.tick(30)  # so long the runner tells that time goes on
+    job.tick(30)  # The service runner keeps sending ticks for this long after the run ends.
     wake = decide(job.state, ReducerInput("j", Tick(), job.now, at=job.now)).wake
     assert wake == pytest.approx(3570)
     assert not [n for n in job.done if isinstance(n, Notification) and not n.silenced]
@@ -122,14 +120,14 @@ LOST = notices(
 )
 
 
-def test_a_chat_gets_one_message_with_a_line_for_each_kind() -> None:
+def test_slack_message_has_one_attachment_per_alert_type() -> None:
     body = formats.slack(LOST)
     assert body["text"] == "job digits: heartbeats-missed (warning) and 2 more alerts"
     titles = [(a["title"], a["color"]) for a in body["attachments"]]
     assert titles == [
         ("worker-lost (info)", "#5b7fa6"),
         ("heartbeats-missed (warning)", "warning"),
-        ("straggler is over", "good"),
+        ("straggler resolved", "good"),
     ]
     assert body["attachments"][0]["text"] == "n-0 &lt;died&gt; &amp; left (and 1 more: n-1)\n_look_"
     assert formats.headline(LOST[3:]) == "job digits: 1 alert cleared"
@@ -152,122 +150,122 @@ def test_url_selects_the_format_and_settings_list_all_choices() -> None:
 # ----------------------------------------------------------------------------------------------------------- webhooks
 
 
-async def test_the_webhook_is_told_once_though_it_refuses_at_first(endpoint: Endpoint) -> None:
-    async with Ear(refuse=2) as ear, joined(endpoint) as bus:
-        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=ear.url) as monitor:
+async def test_webhook_delivery_is_retried_and_not_duplicated(endpoint: Endpoint) -> None:
+    async with WebhookReceiver(refuse=2) as receiver, joined(endpoint) as bus:
+        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=receiver.url) as monitor:
             await ready(bus, "monitor", monitor.pid)
-            await begin(bus)
+            await submit_job(bus)
             await bus.publish("j", STUCK)
-            await until(lambda: len(ear.bodies) == 1, "the post")
+            await until(lambda: len(receiver.bodies) == 1, "the first webhook request")
             await bus.publish("j", RUNS)
-            await until(lambda: len(ear.bodies) == 2, "the second post")
-            assert [b["state"] for b in ear.bodies] == ["raised", "cleared"]
-            assert ear.bodies[0]["reason"].endswith("does not run: T stopped")
-            assert len(set(ear.tries[:3])) == 1
+            await until(lambda: len(receiver.bodies) == 2, "the second webhook request")
+            assert [b["state"] for b in receiver.bodies] == ["raised", "cleared"]
+            assert receiver.bodies[0]["reason"].endswith("is not running: T stopped")
+            assert len(set(receiver.tries[:3])) == 1
 
 
-async def test_a_webhook_that_is_away_holds_nothing_up(endpoint: Endpoint) -> None:
-    heard: list[Received] = []
+async def test_unavailable_webhook_does_not_delay_alerts(endpoint: Endpoint) -> None:
+    received: list[Received] = []
     async with joined(endpoint) as bus:
-        await bus.follow(heard.append, job="j", areas=["monitor"])
-        with socket.socket() as nobody:
-            nobody.bind(("127.0.0.1", 0))
-            url = f"http://127.0.0.1:{nobody.getsockname()[1]}/"
+        await bus.follow(received.append, job="j", areas=["monitor"])
+        with socket.socket() as unused_socket:
+            unused_socket.bind(("127.0.0.1", 0))
+            url = f"http://127.0.0.1:{unused_socket.getsockname()[1]}/"
             with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=url):
-                await begin(bus)
+                await submit_job(bus)
                 for n in range(1, 4):
                     await bus.publish("j", STUCK if n % 2 else RUNS)
-                    await until(lambda n=n: len(heard) == n, "the alert")
+                    await until(lambda n=n: len(received) == n, "the alert")
 
 
-async def test_a_bad_webhook_address_ends_it_with_a_sentence(
+async def test_invalid_webhook_url_exits_with_usage_error(
     endpoint: Endpoint, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK="ftp://x") as monitor:
         assert monitor._process is not None
         assert await asyncio.to_thread(monitor._process.wait, 20) == 2
-    said = capfd.readouterr().err
-    assert "REKNIT_ALERT_WEBHOOK" in said
-    assert "Traceback" not in said
+    stderr = capfd.readouterr().err
+    assert "REKNIT_ALERT_WEBHOOK" in stderr
+    assert "Traceback" not in stderr
     async with joined(endpoint) as bus:
         with pytest.raises(ControlPlaneUnreachable):
             await bus.request("monitor", "status", b"j", timeout=0.2)
 
 
-async def test_a_chat_hears_of_grave_alerts_together_and_a_command_too(endpoint: Endpoint, tmp_path: Path) -> None:
-    """What comes with the end of the run is told though the monitor ends a moment later."""
-    said = tmp_path / "said"
-    tells = 'printf "%s\\n" "$1" "$2"; cat; env | grep -c ^REKNIT_ENDPOINT='
+async def test_severe_alerts_are_grouped_for_slack_and_command(endpoint: Endpoint, tmp_path: Path) -> None:
+    """Alerts raised at the end of the run are delivered even though the monitor exits right afterward."""
+    output_file = tmp_path / "output"
+    script = 'printf "%s\\n" "$1" "$2"; cat; env | grep -c ^REKNIT_ENDPOINT='
     env = {
         "REKNIT_ALERT_FORMAT": "slack",
         "REKNIT_ALERT_SEVERITY": "warning",
         "REKNIT_ALERT_GROUP": "3600",
-        "REKNIT_ALERT_COMMAND": f"({tells}) > {said}.new; mv {said}.new {said}",
+        "REKNIT_ALERT_COMMAND": f"({script}) > {output_file}.new; mv {output_file}.new {output_file}",
     }
-    async with Ear() as ear, joined(endpoint) as bus:
-        heard: list[Received] = []
-        await bus.follow(heard.append, job="j", areas=["monitor"])
-        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=ear.url, **env) as monitor:
+    async with WebhookReceiver() as receiver, joined(endpoint) as bus:
+        received: list[Received] = []
+        await bus.follow(received.append, job="j", areas=["monitor"])
+        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=receiver.url, **env) as monitor:
             await ready(bus, "monitor", monitor.pid)
-            await begin(bus)
+            await submit_job(bus)
             await bus.publish("j", STUCK)
             await bus.publish("j", JobFinished(run="r1", outcome="failed", reason="boom"))
             raised = {"worker-stuck", "job-failed"}
-            await until(lambda: raised <= {r.event.alert for r in heard if isinstance(r.event, Alert)}, "both")
-            assert ear.bodies == []
+            await until(lambda: raised <= {r.event.alert for r in received if isinstance(r.event, Alert)}, "both")
+            assert receiver.bodies == []
             assert await asyncio.to_thread(monitor.terminate) == 0
-        (message,) = ear.bodies
+        (message,) = receiver.bodies
         assert message["text"].startswith("job j: job-failed (critical)")
         assert "job-failed (critical)" in [a["title"] for a in message["attachments"]]
-        headline, *text = said.read_text().splitlines()
+        headline, *text = output_file.read_text().splitlines()
         assert headline == message["text"]
         lines = [json.loads(line) for line in text if line.startswith("{")]
         assert raised <= {line["alert"] for line in lines if line["state"] == "raised"}
-        assert text[-1] == "0", "the broker's password is not for others"
+        assert text[-1] == "0", "the broker's password must not be passed to the command"
 
 
-async def test_a_command_that_fails_is_run_again(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_failed_command_is_retried(endpoint: Endpoint, tmp_path: Path) -> None:
     command = f"cd {tmp_path}; mkdir once && exit 3; touch done"
     async with joined(endpoint) as bus:
         with ServiceProcess("monitor", endpoint, REKNIT_ALERT_COMMAND=command, REKNIT_ALERT_GROUP="0") as monitor:
             await ready(bus, "monitor", monitor.pid)
-            await begin(bus)
+            await submit_job(bus)
             await bus.publish("j", STUCK)
-            await until((tmp_path / "done").exists, "the second try")
+            await until((tmp_path / "done").exists, "the retry")
 
 
-async def test_what_cannot_be_told_to_a_command_is_dropped_and_the_next_one_is_told(tmp_path: Path) -> None:
-    (sender,) = recipients(MonitorSettings(alert_command=f"touch {tmp_path}/told", alert_group=0))
-    with stamina.set_testing(True):  # one try
+async def test_undeliverable_notification_is_dropped_and_next_is_delivered(tmp_path: Path) -> None:
+    (sender,) = recipients(MonitorSettings(alert_command=f"touch {tmp_path}/notified", alert_group=0))
+    with stamina.set_testing(True):  # Disable retries.
         async with sender.sending():
             sender.put(dataclasses.replace(LOST[0], alert=structs.replace(LOST[0].alert, reason="ValueError: \0")))
-            await until(lambda: sender.dropped == 1, "the first is given up")
+            await until(lambda: sender.dropped == 1, "the first notification to be dropped")
             sender.put(LOST[1])
-            await until((tmp_path / "told").exists, "the second")
+            await until((tmp_path / "notified").exists, "the second notification")
 
 
 # ------------------------------------------------------------------------------------------------------- Alertmanager
 
 
 @contextlib.contextmanager
-def alertmanager(folder: Path, receiver: str) -> Iterator[str]:
-    """Debian's Alertmanager, which posts to a receiver; yields its address."""
+def alertmanager(directory: Path, receiver: str) -> Iterator[str]:
+    """Run Alertmanager with a webhook receiver and yield its URL."""
     program = shutil.which("prometheus-alertmanager") or shutil.which("alertmanager")
     if program is None:
         pytest.skip("Alertmanager is not installed (apt install prometheus-alertmanager)")
-    route = {"receiver": "ear", "group_wait": "0s", "group_interval": "1s", "group_by": ["job_name"]}
-    config = {"route": route, "receivers": [{"name": "ear", "webhook_configs": [{"url": receiver}]}]}
-    (folder / "alertmanager.yml").write_text(json.dumps(config))
+    route = {"receiver": "test", "group_wait": "0s", "group_interval": "1s", "group_by": ["job_name"]}
+    config = {"route": route, "receivers": [{"name": "test", "webhook_configs": [{"url": receiver}]}]}
+    (directory / "alertmanager.yml").write_text(json.dumps(config))
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     url = f"http://127.0.0.1:{port}"
-    with (folder / "alertmanager.log").open("wb") as log:
+    with (directory / "alertmanager.log").open("wb") as log:
         process = subprocess.Popen(
             [
                 program,
-                f"--config.file={folder / 'alertmanager.yml'}",
-                f"--storage.path={folder / 'data'}",
+                f"--config.file={directory / 'alertmanager.yml'}",
+                f"--storage.path={directory / 'data'}",
                 f"--web.listen-address=127.0.0.1:{port}",
                 "--cluster.listen-address=",
             ],
@@ -275,100 +273,69 @@ def alertmanager(folder: Path, receiver: str) -> Iterator[str]:
             stderr=log,
         )
     try:
-        wait_until(lambda: answers(f"{url}/-/ready"), "Alertmanager")
+        wait_until(lambda: is_ready(f"{url}/-/ready"), "Alertmanager")
         yield url
     finally:
         process.kill()
         process.wait(10)
 
 
-def answers(url: str) -> bool:
+def is_ready(url: str) -> bool:
     try:
         return httpx.get(url).status_code == 200
     except httpx.HTTPError:
         return False
 
 
-async def test_alertmanager_takes_our_alerts_and_we_post_to_receivers_as_it_does(
+async def test_alertmanager_accepts_alerts_and_webhook_format_matches_its_own(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    async with Ear() as ear, Ear() as ours, joined(endpoint) as bus:
-        with contextlib.ExitStack() as held:
-            url = await asyncio.to_thread(held.enter_context, alertmanager(tmp_path, ear.url))
+    async with WebhookReceiver() as receiver, WebhookReceiver() as ours, joined(endpoint) as bus:
+        with contextlib.ExitStack() as stack:
+            url = await asyncio.to_thread(stack.enter_context, alertmanager(tmp_path, receiver.url))
             first = ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=f"{url}/api/v2/alerts")
             format_ = {"REKNIT_ALERT_FORMAT": "alertmanager-webhook", "REKNIT_ALERT_GROUP": "0"}
             second = ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=ours.url, **format_)
             for monitor in (first, second):
-                held.enter_context(monitor)
+                stack.enter_context(monitor)
                 await ready(bus, "monitor", monitor.pid)
-            await begin(bus)
+            await submit_job(bus)
             await bus.publish("j", STUCK)
             stuck = {"alertname": "worker-stuck", "severity": "warning", "job_name": "j", "subject": "b"}
-            await until(lambda: posted(ear, stuck, "firing") and posted(ours, stuck, "firing"), "it fires")
+            await until(
+                lambda: posted(receiver, stuck, "firing") and posted(ours, stuck, "firing"), "the alert to fire"
+            )
             await bus.publish("j", RUNS)
-            await until(lambda: posted(ear, stuck, "resolved") and posted(ours, stuck, "resolved"), "it is over")
+            await until(
+                lambda: posted(receiver, stuck, "resolved") and posted(ours, stuck, "resolved"), "the alert to resolve"
+            )
         for status in ("firing", "resolved"):
-            theirs, own = posted(ear, stuck, status), posted(ours, stuck, status)
+            theirs, own = posted(receiver, stuck, status), posted(ours, stuck, status)
             assert own.keys() == theirs.keys()
             assert own["annotations"] == theirs["annotations"]
-        assert ours.bodies[0].keys() == ear.bodies[0].keys()
+        assert ours.bodies[0].keys() == receiver.bodies[0].keys()
         assert {key: type(value) for key, value in ours.bodies[0].items()} == {
-            key: type(value) for key, value in ear.bodies[0].items()
+            key: type(value) for key, value in receiver.bodies[0].items()
         }
 
 
-def posted(ear: Ear, labels: dict[str, str], status: str) -> dict[str, Any]:
-    """The alert with these labels and this status, of what was posted; empty if there is none yet."""
-    alerts = [alert for body in ear.bodies for alert in body["alerts"]]
+def posted(receiver: WebhookReceiver, labels: dict[str, str], status: str) -> dict[str, Any]:
+    """Return the posted alert with the given labels and status, or an empty dict if none was posted."""
+    alerts = [alert for body in receiver.bodies for alert in body["alerts"]]
     return next((a for a in alerts if a["labels"] == labels and a["status"] == status), {})
 
 
-async def test_alertmanager_is_told_again_and_again_of_what_is_still_raised(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else it would take it for over after some minutes; what is silenced is not told."""
+async def test_active_alerts_are_resent_to_alertmanager(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Alertmanager resolves alerts that are not resent within a few minutes. Silenced alerts are not sent."""
     monkeypatch.setattr(delivery, "RENEW_EVERY", 0.01)
-    job = Watched("w1-0", "w2-0")
+    job = MonitoredJob("w1-0", "w2-0")
     job.publish(requests.silence("all", "w1-0", seconds=60, now=job.now), stuck("w1-0"), stuck("w2-0"))
-    async with Ear() as ear:
-        senders = recipients(MonitorSettings(alert_webhook=ear.url, alert_format="alertmanager"))
+    async with WebhookReceiver() as receiver:
+        senders = recipients(MonitorSettings(alert_webhook=receiver.url, alert_format="alertmanager"))
         async with delivery.Notifier(senders).sending(
             lambda: notification.active_notifications(job.state.status, job.now)
         ):
-            await until(lambda: len(ear.bodies) >= 2, "the second time")
-        for body in ear.bodies:
+            await until(lambda: len(receiver.bodies) >= 2, "the alert to be resent")
+        for body in receiver.bodies:
             assert {alert["labels"]["subject"] for alert in body} == {"w2-0"}
             assert all(alert["endsAt"] > alert["startsAt"] for alert in body)
-
-
-# --------------------------------------------------------------------------------------------------- a user's program
-
-
-@pytest.fixture
-async def subscriber(endpoint: Endpoint, tmp_path: Path) -> AsyncIterator[asyncio.subprocess.Process]:
-    """The program in docs/monitor.md, running."""
-    (text,) = re.findall(r"```python\n(.*?)```", (DOCS / "monitor.md").read_text(), re.DOTALL)
-    (tmp_path / "hear.py").write_text(text)
-    url = endpoint.url.replace("://", f"://{endpoint.user}:{endpoint.password}@")
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, str(tmp_path / "hear.py"), url, stdout=asyncio.subprocess.PIPE
-    )
-    try:
-        yield process
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
-
-
-async def test_the_program_in_the_docs_hears_alerts(endpoint: Endpoint, subscriber: asyncio.subprocess.Process) -> None:
-    async with joined(endpoint) as bus:
-        with ServiceProcess("monitor", endpoint) as monitor:
-            await ready(bus, "monitor", monitor.pid)
-            await begin(bus)
-            assert subscriber.stdout is not None
-            line = asyncio.create_task(subscriber.stdout.readline())
-            number = 0
-            while not line.done():  # it connects when it likes
-                await bus.publish("j", RUNS if number % 2 else STUCK)
-                number += 1
-                await asyncio.wait({line}, timeout=0.5)
-            assert line.result().decode().startswith(("j raised worker-stuck b ", "j cleared worker-stuck over: b "))

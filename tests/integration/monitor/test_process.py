@@ -1,4 +1,4 @@
-"""The monitor as a process over a real broker: alerts, status answer, page, figures, webhook."""
+"""Tests for the monitor as a process with a real broker: alerts, status requests, dashboard and metrics."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from reknit.events import Alert, CheckpointFailed, StepsCommitted
 from reknit.sampling.micro_batch_assignment import split
 from reknit.services.monitor.dashboard import server
 from support.buses import Broker, joined, until
-from support.services.monitored import RUNS, STUCK, beating, begin
+from support.services.monitored import RUNS, STUCK, sending_heartbeats, submit_job
 from support.services.service_process import ServiceProcess, ready
 
 
-async def answers(http: httpx.AsyncClient, code: int) -> None:
-    """Return once `/readyz` answers with this code."""
+async def wait_for_readyz(http: httpx.AsyncClient, code: int) -> None:
+    """Wait until `/readyz` returns the given status code."""
     for _ in range(1000):
         if (await http.get("/readyz")).status_code == code:
             return
         await asyncio.sleep(0.02)
-    raise AssertionError(f"/readyz did not answer {code}")
+    raise AssertionError(f"/readyz never returned status {code}")
 
 
-async def told(stream: httpx.Response) -> AsyncIterator[tuple[str, dict[str, Any]]]:
-    """What the page is sent: kind and content."""
+async def server_sent_events(stream: httpx.Response) -> AsyncIterator[tuple[str, dict[str, Any]]]:
+    """Yield the type and data of each server-sent event in the dashboard's stream."""
     kind = ""
     async for line in stream.aiter_lines():
         if line.startswith("event: "):
@@ -44,21 +44,21 @@ async def told(stream: httpx.Response) -> AsyncIterator[tuple[str, dict[str, Any
             yield kind, json.loads(line.removeprefix("data: "))
 
 
-async def test_killed_in_the_middle_it_raises_and_clears_once(endpoint: Endpoint) -> None:
-    heard: list[Received] = []
+async def test_alert_is_raised_and_cleared_once_across_monitor_kills(endpoint: Endpoint) -> None:
+    received: list[Received] = []
     async with joined(endpoint) as bus:
-        await bus.follow(heard.append, job="j", areas=["monitor"])
+        await bus.follow(received.append, job="j", areas=["monitor"])
 
         def states() -> list[tuple[str, str, int]]:
-            return [(a.alert, a.state, a.number) for r in heard if isinstance(a := r.event, Alert)]
+            return [(a.alert, a.state, a.number) for r in received if isinstance(a := r.event, Alert)]
 
         raised, cleared = ("worker-stuck", "raised", 1), ("worker-stuck", "cleared", 1)
         with ServiceProcess("monitor", endpoint) as monitor:
-            await begin(bus)
-            async with beating(bus):
+            await submit_job(bus)
+            async with sending_heartbeats(bus):
                 await bus.publish("j", STUCK)
                 await until(lambda: states() == [raised], "the alert")
-                assert heard[0].id == "alert/j/worker-stuck/b/1/raised"
+                assert received[0].id == "alert/j/worker-stuck/b/1/raised"
                 for _ in range(2):
                     monitor.kill()
                     monitor.start()
@@ -67,27 +67,27 @@ async def test_killed_in_the_middle_it_raises_and_clears_once(endpoint: Endpoint
                 monitor.kill()
                 await bus.publish("j", RUNS)
                 monitor.start()
-                await until(lambda: states() == [raised, cleared], "that it is over")
+                await until(lambda: states() == [raised, cleared], "the alert to clear")
                 await bus.publish("j", CheckpointFailed(checkpoint="c", reason="disk full"))
                 await until(lambda: len(states()) == 3, "the next alert")
                 assert states() == [raised, cleared, ("checkpoint-failed", "raised", 1)]
                 assert monitor.terminate() == 0
 
 
-async def test_two_monitors_say_each_thing_once(endpoint: Endpoint) -> None:
-    heard: list[Received] = []
+async def test_two_monitors_publish_each_alert_once(endpoint: Endpoint) -> None:
+    received: list[Received] = []
     async with joined(endpoint) as bus:
-        await bus.follow(heard.append, job="j", areas=["monitor"])
+        await bus.follow(received.append, job="j", areas=["monitor"])
         with ServiceProcess("monitor", endpoint) as one, ServiceProcess("monitor", endpoint) as two:
-            await begin(bus)
+            await submit_job(bus)
             for monitor in (one, two):
                 await ready(bus, "monitor", monitor.pid)
             for n in range(1, 3):
                 await bus.publish("j", STUCK)
-                await until(lambda n=n: len(heard) == 2 * n - 1, "raised")
+                await until(lambda n=n: len(received) == 2 * n - 1, "raised")
                 await bus.publish("j", RUNS)
-                await until(lambda n=n: len(heard) == 2 * n, "cleared")
-        assert [(r.event.state, r.event.number) for r in heard] == [
+                await until(lambda n=n: len(received) == 2 * n, "cleared")
+        assert [(r.event.state, r.event.number) for r in received] == [
             ("raised", 1),
             ("cleared", 1),
             ("raised", 2),
@@ -95,14 +95,14 @@ async def test_two_monitors_say_each_thing_once(endpoint: Endpoint) -> None:
         ]
 
 
-async def test_status_page_figures_and_health(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_monitor_serves_status_dashboard_metrics_and_health(endpoint: Endpoint, tmp_path: Path) -> None:
     port_file = tmp_path / "port"
     with ServiceProcess("monitor", endpoint, REKNIT_MONITOR_PORT_FILE=str(port_file)) as monitor:
-        async with joined(endpoint) as bus, beating(bus):
-            await begin(bus)
-            answer = await ready(bus, "monitor", monitor.pid)
+        async with joined(endpoint) as bus, sending_heartbeats(bus):
+            await submit_job(bus)
+            reply = await ready(bus, "monitor", monitor.pid)
             await until(port_file.exists, "the port file")
-            assert int(port_file.read_text()) == answer["port"]
+            assert int(port_file.read_text()) == reply["port"]
             await bus.publish(
                 "j",
                 StepsCommitted(run="r1", first=0, last=2, generation=1, ranges=split(4, ["a", "b"]), slots=4, loss=0.5),
@@ -119,7 +119,7 @@ async def test_status_page_figures_and_health(endpoint: Endpoint, tmp_path: Path
             unknown = json.loads(await bus.request("monitor", "status", b"other"))
             assert unknown == {"job": "other", "state": "unknown", "known": ["j"]}
 
-            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{answer['port']}") as http:
+            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{reply['port']}") as http:
                 assert (await http.get("/livez")).status_code == 200
                 assert (await http.get("/readyz")).status_code == 200
                 page = await http.get("/")
@@ -130,44 +130,43 @@ async def test_status_page_figures_and_health(endpoint: Endpoint, tmp_path: Path
                 assert library.headers["content-type"].startswith("text/javascript")
                 assert (await http.get("/else")).status_code == 404
                 async with http.stream("GET", "/stream?job=j") as stream:
-                    said = told(stream)
-                    kind, whole = await anext(said)
+                    updates = server_sent_events(stream)
+                    kind, whole = await anext(updates)
                     assert (kind, whole["jobs"], whole["state"]) == ("whole", {"j": "degraded"}, "degraded")
                     assert whole["workers"]["b"]["stuck"] == "T stopped"
                     await bus.publish("j", RUNS)
-                    async for kind, patch in said:
+                    async for kind, patch in updates:
                         assert kind == "patch"
-                        assert "node" not in patch.get("workers", {}).get("b", {})  # only what is new
+                        # A patch contains only changed fields.
+                        assert "node" not in patch.get("workers", {}).get("b", {})
                         if patch.get("state") == "running":
                             break
-                    # an open stream does not hold up the end
+                    # An open stream must not delay shutdown.
                     assert await asyncio.to_thread(monitor.terminate) == 0
-            monitor.start()  # pages that are open find the next one where this one was
-            assert (await ready(bus, "monitor", monitor.pid))["port"] == answer["port"]
+            monitor.start()  # The restarted monitor reuses the port, so open dashboards can reconnect.
+            assert (await ready(bus, "monitor", monitor.pid))["port"] == reply["port"]
 
 
-async def test_it_is_not_ready_while_the_broker_is_away_and_hears_again_afterwards(
-    endpoint: Endpoint, broker: Broker
-) -> None:
-    heard: list[Received] = []
+async def test_monitor_is_not_ready_during_broker_outage_and_recovers(endpoint: Endpoint, broker: Broker) -> None:
+    received: list[Received] = []
     with ServiceProcess("monitor", endpoint) as monitor:
         async with joined(endpoint) as bus:
-            await bus.follow(heard.append, job="j", areas=["monitor"])
-            answer = await ready(bus, "monitor", monitor.pid)
-            await begin(bus)
-            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{answer['port']}") as http:
-                await answers(http, 200)
+            await bus.follow(received.append, job="j", areas=["monitor"])
+            reply = await ready(bus, "monitor", monitor.pid)
+            await submit_job(bus)
+            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{reply['port']}") as http:
+                await wait_for_readyz(http, 200)
                 broker.kill()
-                await answers(http, 503)
+                await wait_for_readyz(http, 503)
                 assert (await http.get("/livez")).status_code == 200
                 assert (await http.get("/")).status_code == 200
                 await asyncio.to_thread(broker.start)
-                await answers(http, 200)
+                await wait_for_readyz(http, 200)
             await bus.publish("j", STUCK)
-            await until(lambda: any(r.event.alert == "worker-stuck" for r in heard), "the alert")
+            await until(lambda: any(r.event.alert == "worker-stuck" for r in received), "the alert")
 
 
-async def test_a_taken_port_is_named_and_the_monitor_works_without_a_page(
+async def test_monitor_runs_without_dashboard_when_port_is_in_use(
     endpoint: Endpoint, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with socket.socket() as holder:
@@ -176,35 +175,35 @@ async def test_a_taken_port_is_named_and_the_monitor_works_without_a_page(
         port = holder.getsockname()[1]
         async with joined(endpoint) as bus:
             with ServiceProcess("monitor", endpoint, REKNIT_MONITOR_PORT=str(port)) as monitor:
-                answer = await ready(bus, "monitor", monitor.pid)
-                assert "port" not in answer
-                await begin(bus)
+                reply = await ready(bus, "monitor", monitor.pid)
+                assert "port" not in reply
+                await submit_job(bus)
                 assert json.loads(await bus.request("monitor", "status", b"j"))["job"] == "j"
-    assert f"cannot listen on 127.0.0.1:{port}" in (said := capfd.readouterr().err)
-    assert "REKNIT_MONITOR_PORT" in said
+    assert f"cannot listen on 127.0.0.1:{port}" in (stderr := capfd.readouterr().err)
+    assert "REKNIT_MONITOR_PORT" in stderr
 
 
-async def test_a_taken_port_is_said_once_and_served_when_it_is_free(
+async def test_port_in_use_is_logged_once_and_bound_when_free(
     endpoint: Endpoint, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said: list[str] = []
-    told = tmp_path / "port"
-    tries = iter(range(1000))
+    errors: list[str] = []
+    port_file = tmp_path / "port"
+    attempts = iter(range(1000))
     monkeypatch.setattr(server, "BIND_AGAIN", 0.001)
     monkeypatch.setattr(
-        server, "_log", SimpleNamespace(error=lambda *_, **about: said.append(about["reason"]), info=print)
+        server, "_log", SimpleNamespace(error=lambda *_, **fields: errors.append(fields["reason"]), info=print)
     )
-    monkeypatch.setattr(server, "listen", lambda *place, listen=server.listen: (next(tries), listen(*place))[1])
-    heard: list[int] = []
+    monkeypatch.setattr(server, "listen", lambda *place, listen=server.listen: (next(attempts), listen(*place))[1])
+    bound_ports: list[int] = []
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
-        settings = MonitorSettings(monitor_port=port, monitor_port_file=str(told))
-        async with server.serving(Starlette(), settings, lambda _address, port: heard.append(port)):
-            await until(lambda: next(tries) > 20, "many tries")
-            assert len(said) == 1
-            assert told.read_text().startswith(f"cannot listen on 127.0.0.1:{port}: Address already in use; set ")
+        settings = MonitorSettings(monitor_port=port, monitor_port_file=str(port_file))
+        async with server.serving(Starlette(), settings, lambda _address, port: bound_ports.append(port)):
+            await until(lambda: next(attempts) > 20, "repeated bind attempts")
+            assert len(errors) == 1
+            assert port_file.read_text().startswith(f"cannot listen on 127.0.0.1:{port}: Address already in use; set ")
             holder.close()
-            await until(lambda: heard == [port], "the page")
-            assert told.read_text() == f"{port}\n"
+            await until(lambda: bound_ports == [port], "the dashboard to start")
+            assert port_file.read_text() == f"{port}\n"

@@ -1,4 +1,4 @@
-"""Where further nodes come from: each provider is told a number, and has so many."""
+"""Tests for the node providers, which scale a job to a requested number of nodes."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from support.servers.api_server import TOKEN, ApiServer
 SPEC = JobSubmitted(run="r1", script="/w/train.py", args=("--lr", "1"), min_nodes=1, max_nodes=4, nproc_per_node=2)
 
 
-def wanted(nodes: int, *there: str, spec: JobSubmitted = SPEC) -> Wanted:
-    return Wanted("digits", nodes, there, spec)
+def wanted(nodes: int, *existing: str, spec: JobSubmitted = SPEC) -> Wanted:
+    return Wanted("digits", nodes, existing, spec)
 
 
 @pytest.fixture
@@ -35,37 +35,41 @@ def api() -> Iterator[ApiServer]:
 
 @pytest.fixture
 def account(tmp_path: Path) -> Path:
-    """What Kubernetes mounts into each pod."""
+    """A directory with the service account files that Kubernetes mounts into each pod."""
     (tmp_path / "token").write_text(TOKEN)
     (tmp_path / "namespace").write_text("train")
     return tmp_path
 
 
-async def test_a_statefulset_is_scaled_by_its_scale_subresource(api: ApiServer, account: Path) -> None:
+async def test_statefulset_is_scaled_through_scale_subresource(api: ApiServer, account: Path) -> None:
     provider = Kubernetes(f"statefulset/{{job}}@{api.url}", account)
     for nodes in (3, 3, 1):
         assert await provider.provide(wanted(nodes, "a")) == ()
         assert api.replicas == nodes
 
 
-async def test_of_an_indexed_job_both_numbers_are_changed_together(api: ApiServer, account: Path) -> None:
+async def test_indexed_job_updates_parallelism_and_completions(api: ApiServer, account: Path) -> None:
     await Kubernetes(f"job/digits@{api.url}", account).provide(wanted(4, "a"))
     assert (api.job["parallelism"], api.job["completions"]) == (4, 4)
 
 
-@pytest.mark.parametrize(("token", "what", "said"), [("wrong", "job/digits", "401"), (TOKEN, "job/other", "not found")])
-async def test_what_kubernetes_refuses_is_said(api: ApiServer, account: Path, token: str, what: str, said: str) -> None:
+@pytest.mark.parametrize(
+    ("token", "target", "message"), [("wrong", "job/digits", "401"), (TOKEN, "job/other", "not found")]
+)
+async def test_kubernetes_api_error_is_reported(
+    api: ApiServer, account: Path, token: str, target: str, message: str
+) -> None:
     (account / "token").write_text(token)
-    with pytest.raises(OSError, match=said):
-        await Kubernetes(f"{what}@{api.url}", account).provide(wanted(2))
+    with pytest.raises(OSError, match=message):
+        await Kubernetes(f"{target}@{api.url}", account).provide(wanted(2))
 
 
-async def test_a_command_is_told_job_and_number(tmp_path: Path) -> None:
+async def test_command_receives_job_and_node_count(tmp_path: Path) -> None:
     out = tmp_path / "out"
     script = tmp_path / "more nodes.sh"
     script.write_text(
         f"""#!/bin/sh
-        echo "$1 $2 ($REKNIT_NODES_THERE)" >> {out}
+        echo "$1 $2 ($REKNIT_NODES_CURRENT)" >> {out}
         [ "$2" -lt 9 ] || {{ echo full >&2; exit 3; }}
         """
     )
@@ -73,11 +77,11 @@ async def test_a_command_is_told_job_and_number(tmp_path: Path) -> None:
     provider = Command(f"'{script}'")
     assert await provider.provide(wanted(3, "a", "b")) == ()
     assert out.read_text() == "digits 3 (a b)\n"
-    with pytest.raises(OSError, match="ended with 3: full"):
+    with pytest.raises(OSError, match="exited with code 3: full"):
         await provider.provide(wanted(9))
 
 
-async def test_a_command_is_over_though_the_node_that_it_has_started_goes_on(tmp_path: Path) -> None:
+async def test_command_returns_while_its_background_process_runs(tmp_path: Path) -> None:
     node = tmp_path / "node"
     script = tmp_path / "start.sh"
     script.write_text(f"#!/bin/sh\nsleep 60 &\necho $! > {node}\n")
@@ -90,16 +94,16 @@ async def test_a_command_is_over_though_the_node_that_it_has_started_goes_on(tmp
         os.kill(int(node.read_text()), signal.SIGKILL)
 
 
-async def test_local_nodes_are_started_and_those_too_many_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_local_provider_starts_missing_nodes_and_returns_surplus(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[str] = []
 
-    class Living:
+    class RunningProcess:
         def poll(self) -> None:
             return None
 
-    def start(_wanted: Wanted, node: str) -> Living:
+    def start(_wanted: Wanted, node: str) -> RunningProcess:
         started.append(node)
-        return Living()
+        return RunningProcess()
 
     monkeypatch.setattr(local, "start", start)
     provider = Local()
@@ -107,15 +111,17 @@ async def test_local_nodes_are_started_and_those_too_many_are_named(monkeypatch:
     assert started == ["local-1", "local-2"]
     assert await provider.provide(wanted(3, "box", "local-2")) == ()
     assert started == ["local-1", "local-2", "local-1"]
-    there = ("box", "local-1", "local-2", "local-10")
-    assert await provider.provide(wanted(2, *there)) == ("local-10", "local-2")
-    assert await provider.provide(wanted(1, "box", "other")) == (), "what others have started is theirs"
+    existing = ("box", "local-1", "local-2", "local-10")
+    assert await provider.provide(wanted(2, *existing)) == ("local-10", "local-2")
+    assert await provider.provide(wanted(1, "box", "other")) == (), (
+        "nodes that the provider did not start must not be removed"
+    )
 
 
-def test_a_local_node_is_started_as_a_person_would() -> None:
-    words = command(wanted(2), "local-1")
+def test_local_node_command_line() -> None:
+    argv = command(wanted(2), "local-1")
     flags = ["--job", "digits", "--node", "local-1", "--nnodes", "1:4", "--nproc-per-node", "2", "--run-id", "r1"]
-    assert words[words.index("run") + 1 :] == [*flags, "/w/train.py", "--lr", "1"]
+    assert argv[argv.index("run") + 1 :] == [*flags, "/w/train.py", "--lr", "1"]
     module = JobSubmitted(run="r1", script="pack.train")
     assert command(wanted(2, spec=module), "local-1")[-2:] == ["-m", "pack.train"]
 
@@ -127,15 +133,15 @@ def test_a_local_node_is_started_as_a_person_would() -> None:
         *("kubernetes:digits", "kubernetes:pod/x", "kubernetes:job/x@127.0.0.1:8001"),
     ],
 )
-def test_a_provider_that_there_is_not(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_provider_is_rejected(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
     with pytest.raises(UsageError):
         provider_of(text)
 
 
-def test_outside_of_kubernetes_its_address_must_be_given(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kubernetes_provider_requires_address_outside_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    with pytest.raises(UsageError, match="does not run in a pod"):
+    with pytest.raises(UsageError, match="not running in a pod"):
         provider_of("kubernetes:job/digits")
     assert isinstance(provider_of("kubernetes:job/digits@http://127.0.0.1:8001"), Kubernetes)
     assert provider_of("") is None

@@ -91,8 +91,8 @@ def test_torch_pin_accepts_the_default_build_and_prefers_the_cpu_build(tmp_path:
             wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: torch\nVersion: {version}\n")
             wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
             wheel.writestr(f"{info}/RECORD", "")
-        folder = ["--no-index", "--find-links", str(tmp_path), "--ignore-installed"]
-        result = pip("install", "--dry-run", *folder, "-c", str(ROOT / "constraints.txt"), "torch>=2.9")
+        directory = ["--no-index", "--find-links", str(tmp_path), "--ignore-installed"]
+        result = pip("install", "--dry-run", *directory, "-c", str(ROOT / "constraints.txt"), "torch>=2.9")
         assert f"Would install torch-{version}\n" in result.stdout, result.stderr
 
 

@@ -1,4 +1,4 @@
-"""The two links make one import tree, and nothing beside a user's script can take its place."""
+"""Tests that the two symlinks form one package, which files next to a user's script cannot shadow."""
 
 import subprocess
 import sys
@@ -21,13 +21,13 @@ def test_link_is_committed_as_a_relative_link(name: str) -> None:
 
 @pytest.fixture
 def script(tmp_path: Path) -> Path:
-    """A training script with folders and files beside it named like every folder of ours."""
+    """A training script next to modules and packages that have the same names as reknit's subpackages."""
     trap = 'raise RuntimeError(f"the user\'s {__name__} was imported")\n'
     for name in ("worker", "runtime", "cli"):
         (tmp_path / f"{name}.py").write_text(trap)
-    for folder in ("services", "services/membership", "ring"):
-        (tmp_path / folder).mkdir()
-        (tmp_path / folder / "__init__.py").write_text(trap)
+    for directory in ("services", "services/membership", "ring"):
+        (tmp_path / directory).mkdir()
+        (tmp_path / directory / "__init__.py").write_text(trap)
     train = tmp_path / "train.py"
     train.write_text(
         "import importlib, sys\nfor name in sys.argv[1:]:\n    print(importlib.import_module(name).__file__)\n"
@@ -36,7 +36,7 @@ def script(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("launch", ["as a script", "as a module"])
-def test_files_beside_the_script_shadow_nothing(script: Path, launch: str) -> None:
+def test_files_next_to_script_do_not_shadow_reknit(script: Path, launch: str) -> None:
     names = ["reknit.runtime", "reknit.worker", "reknit.worker.ring", "reknit.services.membership"]
     how = [str(script)] if launch == "as a script" else ["-m", script.stem]
 
@@ -47,7 +47,7 @@ def test_files_beside_the_script_shadow_nothing(script: Path, launch: str) -> No
     assert str(script.parent) not in run.stdout
 
 
-def test_the_users_own_files_stay_importable_to_the_user(script: Path) -> None:
+def test_user_modules_remain_importable(script: Path) -> None:
     (script.parent / "worker.py").write_text("")
 
     run = subprocess.run(

@@ -1,4 +1,4 @@
-"""Traces: stories with a root and what follows, a file of spans, collectors, OpenTelemetry's own variables."""
+"""Tests for tracing: root and child spans, the span file, collectors and OpenTelemetry's environment variables."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ import os, signal, sys, time
 from reknit.runtime import telemetry
 telemetry.setup("reknit-test", instance="me", job="j", node="")
 telemetry.setup("reknit-other")
-root = telemetry.Root("happened", error="it broke", attributes={"n": 1})
-telemetry.add(root.trace, "followed", time.time_ns(), time.time_ns() + 5_000_000)
-telemetry.add(sys.argv[1], "elsewhere", time.time_ns(), 0)
-telemetry.add("", "nowhere", time.time_ns(), time.time_ns())
-telemetry.Root("taken back")
+root = telemetry.Root("root", error="test error", attributes={"n": 1})
+telemetry.add(root.trace, "child", time.time_ns(), time.time_ns() + 5_000_000)
+telemetry.add(sys.argv[1], "remote", time.time_ns(), 0)
+telemetry.add("", "orphan", time.time_ns(), time.time_ns())
+telemetry.Root("unsent")
 root.send()
 print(root.trace, flush=True)
 if sys.argv[2] == "kill":
     os.kill(os.getpid(), signal.SIGKILL)
 telemetry.flush()
 """
-NAMES = ["elsewhere", "followed", "happened"]
+NAMES = ["child", "remote", "root"]
 
 
 def run(tmp: Path, how: str = "end", **env: str) -> subprocess.CompletedProcess[str]:
@@ -52,7 +52,7 @@ def run(tmp: Path, how: str = "end", **env: str) -> subprocess.CompletedProcess[
     )
 
 
-def test_without_setup_it_does_nothing() -> None:
+def test_tracing_is_no_op_without_setup() -> None:
     root = telemetry.Root("x")
     root.send()
     assert root.trace == ""
@@ -64,87 +64,92 @@ def test_without_setup_it_does_nothing() -> None:
     "bad",
     ["", "x", PARENT[:-1], PARENT + "0", PARENT.upper(), PARENT + "\n", "00-" + "0" * 32 + "-" + "0" * 16 + "-01"],
 )
-def test_a_traceparent_that_is_none_is_no_parent(bad: str) -> None:
+def test_invalid_traceparent_is_ignored(bad: str) -> None:
     assert not trace.get_current_span(telemetry.context_from(bad)).get_span_context().is_valid
     assert not telemetry.context_from(bad)
 
 
 @pytest.mark.parametrize("how", ["end", "kill"])
-def test_spans_are_in_the_file_also_after_a_kill(tmp_path: Path, how: str) -> None:
+def test_spans_are_written_to_file_even_after_sigkill(tmp_path: Path, how: str) -> None:
     done = run(tmp_path, how, REKNIT_TRACE_DIR=str(tmp_path / "traces"))
     assert done.returncode == (-signal.SIGKILL if how == "kill" else 0), done.stderr
     (file,) = (tmp_path / "traces").iterdir()
     assert file.name.startswith("reknit-test-")
     spans = {(plain := json.loads(line))["name"]: plain for line in file.read_text().splitlines()}
     assert sorted(spans) == NAMES
-    root, followed, elsewhere = spans["happened"], spans["followed"], spans["elsewhere"]
-    assert (root["parent"], root["status"], root["reason"]) == ("", "error", "it broke")
-    assert root["start"] == root["end"] <= followed["start"]
+    root, child, remote = spans["root"], spans["child"], spans["remote"]
+    assert (root["parent"], root["status"], root["reason"]) == ("", "error", "test error")
+    assert root["start"] == root["end"] <= child["start"]
     assert root["attributes"] == {"reknit.n": 1}
     assert (root["service"], root["instance"]) == ("reknit-test", "me")
-    assert (followed["trace"], followed["parent"]) == (root["trace"], root["span"])
-    assert followed["end"] - followed["start"] > 4_000_000
-    assert (elsewhere["trace"], elsewhere["parent"]) == (PARENT.split("-")[1], PARENT.split("-")[2])
-    assert elsewhere["end"] > elsewhere["start"]
+    assert (child["trace"], child["parent"]) == (root["trace"], root["span"])
+    assert child["end"] - child["start"] > 4_000_000
+    assert (remote["trace"], remote["parent"]) == (PARENT.split("-")[1], PARENT.split("-")[2])
+    assert remote["end"] > remote["start"]
     assert done.stdout.startswith(f"00-{root['trace']}-{root['span']}-")
 
 
-def test_a_trace_directory_that_cannot_be_is_said_and_no_reason_to_fail(tmp_path: Path) -> None:
+def test_unusable_trace_directory_is_logged_and_not_fatal(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     done = run(tmp_path, REKNIT_TRACE_DIR=str(tmp_path / "file" / "x"))
     assert done.returncode == 0
-    assert "no trace file" in done.stderr
+    assert "failed to open the trace file" in done.stderr
 
 
-def test_spans_reach_a_collector_and_say_where_they_are_from(tmp_path: Path) -> None:
-    with collector() as one:
-        done = run(tmp_path, OTEL_EXPORTER_OTLP_ENDPOINT=one.url)
+def test_spans_reach_collector_with_resource_attributes(tmp_path: Path) -> None:
+    with collector() as otlp:
+        done = run(tmp_path, OTEL_EXPORTER_OTLP_ENDPOINT=otlp.url)
         assert done.returncode == 0, done.stderr
-        assert sorted(s.name for s in one.spans) == NAMES
-        assert {s.error for s in one.spans} == {"", "it broke"}
-        about = one.spans[0].resource
-    kind = (about["service.name"], about["service.namespace"], about["service.instance.id"])
+        assert sorted(s.name for s in otlp.spans) == NAMES
+        assert {s.error for s in otlp.spans} == {"", "test error"}
+        attributes = otlp.spans[0].resource
+    kind = (attributes["service.name"], attributes["service.namespace"], attributes["service.instance.id"])
     assert kind == ("reknit-test", "reknit", "me")
-    assert about["service.version"] == importlib.metadata.version("reknit")
-    assert (about["host.name"], about["host.ip"][0]) == (socket.gethostname(), about["ip"])
-    assert about["host.id"]
-    assert {key for key in about if key.startswith("reknit.")} == {"reknit.job"}
+    assert attributes["service.version"] == importlib.metadata.version("reknit")
+    assert (attributes["host.name"], attributes["host.ip"][0]) == (socket.gethostname(), attributes["ip"])
+    assert attributes["host.id"]
+    assert {key for key in attributes if key.startswith("reknit.")} == {"reknit.job"}
 
 
-def test_the_standards_variables_change_the_kind_and_the_host_but_not_which_process_it_is(tmp_path: Path) -> None:
-    said = {"OTEL_SERVICE_NAME": "training", "OTEL_RESOURCE_ATTRIBUTES": "host.name=h,service.instance.id=pod,team=a"}
-    with collector() as one:
-        run(tmp_path, OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=f"{one.url}/v1/traces", **said)
-        about = one.spans[0].resource
-    assert (about["service.name"], about["host.name"], about["team"]) == ("training", "h", "a")
-    assert about["service.instance.id"] == "me"
+def test_otel_variables_override_service_name_and_host_but_not_instance_id(tmp_path: Path) -> None:
+    variables = {
+        "OTEL_SERVICE_NAME": "training",
+        "OTEL_RESOURCE_ATTRIBUTES": "host.name=h,service.instance.id=pod,team=a",
+    }
+    with collector() as otlp:
+        run(tmp_path, OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=f"{otlp.url}/v1/traces", **variables)
+        attributes = otlp.spans[0].resource
+    assert (attributes["service.name"], attributes["host.name"], attributes["team"]) == ("training", "h", "a")
+    assert attributes["service.instance.id"] == "me"
 
 
 @pytest.mark.parametrize(
-    ("said", "sent", "written"),
+    ("variables", "sent", "written"),
     [
         ({"OTEL_TRACES_SAMPLER": "always_off"}, [], NAMES),
-        # whoever opened the trace elsewhere has decided that it is sampled
-        ({"OTEL_TRACES_SAMPLER": "parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG": "0"}, ["elsewhere"], NAMES),
+        # The remote parent span is already marked as sampled.
+        ({"OTEL_TRACES_SAMPLER": "parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG": "0"}, ["remote"], NAMES),
         ({"OTEL_TRACES_EXPORTER": "none"}, [], NAMES),
         ({"OTEL_TRACES_EXPORTER": "otlp"}, NAMES, NAMES),
         ({"OTEL_TRACES_EXPORTER": "no-such"}, [], NAMES),
         ({"OTEL_SDK_DISABLED": "true"}, [], []),
     ],
 )
-def test_our_file_has_what_is_neither_sampled_nor_exported(
-    tmp_path: Path, said: dict[str, str], sent: list[str], written: list[str]
+def test_span_file_ignores_sampler_and_exporter_settings(
+    tmp_path: Path, variables: dict[str, str], sent: list[str], written: list[str]
 ) -> None:
-    with collector() as one:
-        done = run(tmp_path, OTEL_EXPORTER_OTLP_ENDPOINT=one.url, REKNIT_TRACE_DIR=str(tmp_path / "traces"), **said)
+    with collector() as otlp:
+        done = run(
+            tmp_path, OTEL_EXPORTER_OTLP_ENDPOINT=otlp.url, REKNIT_TRACE_DIR=str(tmp_path / "traces"), **variables
+        )
         assert done.returncode == 0, done.stderr
-        assert sorted(s.name for s in one.spans) == sent
+        assert sorted(s.name for s in otlp.spans) == sent
     lines = [line for file in (tmp_path / "traces").glob("*") for line in file.read_text().splitlines()]
     assert sorted(json.loads(line)["name"] for line in lines) == written
 
 
-def test_the_scripts_random_numbers_are_left_alone(tmp_path: Path) -> None:
-    """Workers seed them alike: they would have the same ids, and train with other numbers than without traces."""
+def test_tracing_does_not_use_global_rng(tmp_path: Path) -> None:
+    """Workers seed the global RNG identically, so using it would duplicate trace IDs and change training results."""
     code = """
 import random
 from reknit.runtime import telemetry
@@ -153,23 +158,23 @@ random.seed(1)
 before = random.getstate()
 ids = {telemetry.Root("x").trace}
 telemetry.Root("y").send()
-telemetry.flush()  # tries again after a while: how long, is drawn
+telemetry.flush()  # The retry delay has random jitter.
 print(random.getstate() == before)
 random.seed(1)
 print(len(ids | {telemetry.Root("x").trace}))
 """
-    with collector(busy=True) as one:
-        env = {"PATH": "/usr/bin:/bin", "OTEL_EXPORTER_OTLP_ENDPOINT": one.url}
+    with collector(busy=True) as otlp:
+        env = {"PATH": "/usr/bin:/bin", "OTEL_EXPORTER_OTLP_ENDPOINT": otlp.url}
         assert subprocess.check_output([sys.executable, "-c", code], env=env, text=True) == "True\n2\n"
-        assert len(one.refused) > 1  # it was tried again
+        assert len(otlp.refused) > 1  # The export was retried.
 
 
-def test_the_console_is_an_exporter_too(tmp_path: Path) -> None:
+def test_console_exporter(tmp_path: Path) -> None:
     done = run(tmp_path, OTEL_TRACES_EXPORTER="console")
-    assert '"name": "happened"' in done.stdout
+    assert '"name": "root"' in done.stdout
 
 
-def test_spans_reach_a_collector_that_speaks_grpc(tmp_path: Path) -> None:
+def test_spans_reach_grpc_collector(tmp_path: Path) -> None:
     grpc = pytest.importorskip("grpc", reason="reknit[grpc] is not installed")
     from opentelemetry.proto.collector.trace.v1 import trace_service_pb2_grpc as service
     from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceResponse
@@ -177,7 +182,7 @@ def test_spans_reach_a_collector_that_speaks_grpc(tmp_path: Path) -> None:
     names: list[str] = []
 
     class Collector(service.TraceServiceServicer):
-        def Export(self, request: Any, context: Any) -> ExportTraceServiceResponse:  # noqa: N802 - its name there
+        def Export(self, request: Any, context: Any) -> ExportTraceServiceResponse:  # noqa: N802 - name defined by gRPC
             names.extend(s.name for r in request.resource_spans for scope in r.scope_spans for s in scope.spans)
             return ExportTraceServiceResponse()
 
@@ -193,11 +198,11 @@ def test_spans_reach_a_collector_that_speaks_grpc(tmp_path: Path) -> None:
     assert sorted(names) == NAMES, done.stderr
 
 
-def test_a_collector_that_is_away_does_not_hold_up_the_end(tmp_path: Path) -> None:
-    began = time.monotonic()
+def test_unavailable_collector_does_not_block_exit(tmp_path: Path) -> None:
+    start_time = time.monotonic()
     done = run(tmp_path, OTEL_EXPORTER_OTLP_ENDPOINT="http://127.0.0.1:1")
     assert done.returncode == 0
-    assert time.monotonic() - began < 30.0
+    assert time.monotonic() - start_time < 30.0
 
 
 _FORK = """
@@ -215,7 +220,7 @@ print(type(trace.get_tracer_provider()).__name__)
 """
 
 
-def test_a_fork_has_a_file_of_its_own_and_the_scripts_provider_is_left_alone(tmp_path: Path) -> None:
+def test_forked_child_has_own_span_file_and_global_provider_is_unchanged(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", _FORK],
         env={"PATH": "/usr/bin:/bin", "REKNIT_TRACE_DIR": str(tmp_path)},

@@ -1,4 +1,4 @@
-"""Each forbidden thing is tried on the real server, beside the same thing where it is allowed."""
+"""Tests broker permissions against a real server, checking both forbidden and allowed operations."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from reknit import events
 from reknit.bus.connection import Connection, Forbidden
 from reknit.bus.jetstream import Refused, call
 from reknit.config.child_process_env import Endpoint
-from reknit.events import Event, JobScaled, JobStopAsked, WorkerHeartbeat, WorkerLeaving, kind_of
+from reknit.events import Event, JobScaled, JobStopRequested, WorkerHeartbeat, WorkerLeaving, kind_of
 from reknit.events.subjects import subject_of
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime import msgpack_codec
@@ -30,7 +30,14 @@ from support.proxy import Proxy
 
 KINDS = Event.__subclasses__()
 USERS = [("any", "worker"), ("node", "worker"), ("any", "agent"), ("node", "agent"), ("reader", "reader")]
-DECISIONS = {"shards.planned", "world.targets", "lease.granted", "checkpoint.committed", "node.held", "monitor.alert"}
+DECISIONS = {
+    "shards.planned",
+    "world.targets",
+    "lease.granted",
+    "checkpoint.committed",
+    "node.quarantined",
+    "monitor.alert",
+}
 
 
 def user(broker: Broker, key: str, role: str, job: str = JOB) -> Endpoint:
@@ -38,30 +45,30 @@ def user(broker: Broker, key: str, role: str, job: str = JOB) -> Endpoint:
 
 
 async def may_publish(connection: Connection, subject: str) -> bool:
-    with connection._inbox.question(subject) as (_, answer):
+    with connection._inbox.pending_request(subject) as (_, reply):
         await connection.publish(subject)
-        await connection.round_trip(30)  # a refusal comes before
-        return not answer.done()
+        await connection.round_trip(30)  # A permission error arrives before the round trip completes.
+        return not reply.done()
 
 
 @pytest.mark.parametrize(("key", "role"), USERS)
-async def test_what_a_role_may_do(broker: Broker, keys: Keys, key: str, role: str) -> None:
-    async with joined(broker.endpoint), connected(user(broker, keys[key], role)) as mine:
-        said = {kind_of(kind) for kind in KINDS if await may_publish(mine, subject_of(JOB, kind))}
+async def test_role_permissions(broker: Broker, keys: Keys, key: str, role: str) -> None:
+    async with joined(broker.endpoint), connected(user(broker, keys[key], role)) as client:
+        allowed = {kind_of(kind) for kind in KINDS if await may_publish(client, subject_of(JOB, kind))}
         # With `reknit.State`, rank 0 commits the checkpoints and its agent publishes them.
-        assert said & DECISIONS == ({"checkpoint.committed"} if role == "agent" else set())
-        assert bool(said) == (role != "reader") == await may_publish(mine, f"reknit.{JOB}.heartbeat.me")
+        assert allowed & DECISIONS == ({"checkpoint.committed"} if role == "agent" else set())
+        assert bool(allowed) == (role != "reader") == await may_publish(client, f"reknit.{JOB}.heartbeat.me")
         for kind in ("world.changed", "job.stop", "job.finished", "worker.exited", "node.left"):
-            assert (kind in said) == (role == "agent"), kind
-        assert ("shards.committed" in said) == (role == "worker")
+            assert (kind in allowed) == (role == "agent"), kind
+        assert ("shards.committed" in allowed) == (role == "worker")
         for subject in (
             *(subject_of(OTHER, kind) for kind in KINDS),
             *(
-                f"$JS.API.STREAM.{verb}.REKNIT"
-                for verb in ("DELETE", "PURGE", "UPDATE", "MSG.GET", "MSG.DELETE", "SNAPSHOT")
+                f"$JS.API.STREAM.{operation}.REKNIT"
+                for operation in ("DELETE", "PURGE", "UPDATE", "MSG.GET", "MSG.DELETE", "SNAPSHOT")
             ),
             *(f"$JS.API.CONSUMER.CREATE.REKNIT.c{rest}" for rest in ("", ".>", ".reknit.*.>", f".reknit.{OTHER}.>")),
-            *(f"$JS.API.{verb}.REKNIT" for verb in ("DIRECT.GET", "CONSUMER.LIST", "CONSUMER.NAMES")),
+            *(f"$JS.API.{operation}.REKNIT" for operation in ("DIRECT.GET", "CONSUMER.LIST", "CONSUMER.NAMES")),
             "$JS.API.STREAM.CREATE.MIRROR",
             "$JS.API.CONSUMER.MSG.NEXT.REKNIT.c",
             f"reknit.{JOB}.heartbeat.another",
@@ -71,16 +78,16 @@ async def test_what_a_role_may_do(broker: Broker, keys: Keys, key: str, role: st
             "reknit-svc.monitor.status",
             "$SYS.REQ.ACCOUNT.PING.CONNZ",
         ):
-            assert not await may_publish(mine, subject), subject
-        await mine.subscribe(f"live.reknit.{JOB}.>", print)
+            assert not await may_publish(client, subject), subject
+        await client.subscribe(f"live.reknit.{JOB}.>", print)
         theirs = (f"live.reknit.{OTHER}.>", f"reknit.{OTHER}.>", f"reknit-svc.run-{OTHER}.*", "reknit-svc.monitor.ping")
         for subject in (*theirs, ">", "live.>", "live.*.*.>", "_INBOX.>", "_INBOX.*.>", "$JS.>", "$SYS.>"):
             with pytest.raises(Forbidden):
-                await mine.subscribe(subject, print)
+                await client.subscribe(subject, print)
 
 
-def test_workers_and_agents_may_publish_all_that_their_code_makes() -> None:
-    """A new event that is missing in the permissions would be dropped in secured clusters only."""
+def test_permissions_cover_all_events_that_workers_and_agents_create() -> None:
+    """An event type that is missing from the permissions would be dropped, but only in secured clusters."""
     root = Path(__file__).parents[3]
     for file in (
         *root.glob("worker/**/*.py"),
@@ -92,15 +99,15 @@ def test_workers_and_agents_may_publish_all_that_their_code_makes() -> None:
         text = file.read_text()
         for node in ast.walk(ast.parse(text if "reknit.events" in text else "")):
             kind = getattr(events, getattr(node.func, "id", ""), None) if isinstance(node, ast.Call) else None
-            if kind in KINDS and kind is not events.WorldChanged:  # workers make some for themselves
+            if kind in KINDS and kind is not events.WorldChanged:  # Workers construct WorldChanged only for local use.
                 assert subject_of(JOB, kind) in permissions(role, JOB)[0], file
 
 
-async def test_a_key_gives_no_more_whatever_its_user_claims(broker, keys, monkeypatch) -> None:
+async def test_client_cannot_escalate_beyond_its_credentials(broker, keys, monkeypatch) -> None:
     monkeypatch.setattr(Key, "check", lambda *_: "")
     for job in (OTHER, "*", ">"):
-        async with connected(user(broker, keys["node"], "agent", job)) as mine:
-            assert not await may_publish(mine, f"reknit.{OTHER}.job.stop")
+        async with connected(user(broker, keys["node"], "agent", job)) as client:
+            assert not await may_publish(client, f"reknit.{OTHER}.job.stop")
     issue = NKey.issue
     monkeypatch.setattr(NKey, "issue", lambda *args, **claims: issue(*args, **claims, pub={"allow": [">"]}))
     with pytest.raises(Unauthorized):
@@ -108,13 +115,13 @@ async def test_a_key_gives_no_more_whatever_its_user_claims(broker, keys, monkey
             pass
 
 
-async def test_a_consumer_reads_no_other_job_and_stores_nothing_again(broker: Broker, keys: Keys) -> None:
+async def test_consumer_cannot_read_other_jobs_or_republish_events(broker: Broker, keys: Keys) -> None:
     own = f"reknit.{JOB}.>"
-    async with joined(broker.endpoint), connected(user(broker, keys["reader"], "reader")) as mine:
+    async with joined(broker.endpoint), connected(user(broker, keys["reader"], "reader")) as client:
 
         async def create(**config: object) -> None:
             body = {"stream_name": "REKNIT", "config": {"name": "c", "ack_policy": "none", **config}}
-            await call(mine, f"CONSUMER.CREATE.REKNIT.c.{own}", body, timeout=30)
+            await call(client, f"CONSUMER.CREATE.REKNIT.c.{own}", body, timeout=30)
 
         for config in (
             {},
@@ -128,78 +135,78 @@ async def test_a_consumer_reads_no_other_job_and_stores_nothing_again(broker: Br
         await create(filter_subject=own)
 
 
-async def test_nobody_is_made_to_publish_for_another(broker: Broker, keys: Keys) -> None:
-    """NATS checks the subject of a message, not the one that its answer goes to, nor its headers."""
-    heard, asked, beats = [], [], []
+async def test_client_cannot_publish_through_reply_subjects_or_headers(broker: Broker, keys: Keys) -> None:
+    """NATS checks permissions on a message's subject, but not on its reply subject or headers."""
+    received, payloads, heartbeat_senders = [], [], []
 
-    async def answer(question: bytes) -> bytes:
-        asked.append(question)
+    async def handler(payload: bytes) -> bytes:
+        payloads.append(payload)
         return b"{}"
 
-    async with joined(broker.endpoint) as bus, connected(user(broker, keys["node"], "agent")) as mine:
-        await bus.serve("monitor", "ping", answer)
-        await bus.follow(heard.append)
-        await bus.pulses(lambda _, pulse: beats.append(pulse.worker))
+    async with joined(broker.endpoint) as bus, connected(user(broker, keys["node"], "agent")) as client:
+        await bus.serve("monitor", "ping", handler)
+        await bus.follow(received.append)
+        await bus.subscribe_heartbeats(lambda _, heartbeat: heartbeat_senders.append(heartbeat.worker))
         await bus.publish(OTHER, numbered(1))
-        await mine.publish("reknit-svc.monitor.ping", b"purge", reply="$JS.API.STREAM.PURGE.REKNIT")
-        await mine.request("reknit-svc.monitor.ping", b"plain", timeout=30)
-        assert asked == [b"plain"]
+        await client.publish("reknit-svc.monitor.ping", b"purge", reply="$JS.API.STREAM.PURGE.REKNIT")
+        await client.request("reknit-svc.monitor.ping", b"plain", timeout=30)
+        assert payloads == [b"plain"]
 
         for name in ("another", "me"):
-            pulse = WorkerHeartbeat(worker=name, incarnation=1, generation=1, step=1, committed=1)
-            await mine.publish(f"reknit.{JOB}.heartbeat.me", msgpack_codec.encode(pulse))
-        await until(lambda: "me" in beats)
-        assert beats == ["me"]
+            heartbeat = WorkerHeartbeat(worker=name, incarnation=1, generation=1, step=1, committed=1)
+            await client.publish(f"reknit.{JOB}.heartbeat.me", msgpack_codec.encode(heartbeat))
+        await until(lambda: "me" in heartbeat_senders)
+        assert heartbeat_senders == ["me"]
 
         theirs, own, live = f"reknit.{OTHER}.job.scaled", f"reknit.{JOB}.node.left", f"live.reknit.{JOB}.job.stop"
-        await mine.publish("$JS.API.STREAM.INFO.REKNIT", reply=theirs)
+        await client.publish("$JS.API.STREAM.INFO.REKNIT", reply=theirs)
         await until(lambda: bus.unreadable[theirs])
         assert (await bus.last(OTHER, JobScaled)).event == numbered(1)
 
         headers = {"Nats-Subject": theirs, "Nats-Sequence": "99", "Nats-Last-Sequence": "0", "Reknit-Copy-Of": "x"}
-        await mine.request(own, msgpack_codec.encode(numbered(666)), headers=headers, timeout=30)
-        await mine.subscribe(live, asked.append)
+        await client.request(own, msgpack_codec.encode(numbered(666)), headers=headers, timeout=30)
+        await client.subscribe(live, payloads.append)
         config = {"name": "c", "ack_policy": "none", "filter_subject": own, "deliver_subject": live}
-        await call(mine, f"CONSUMER.CREATE.REKNIT.c.{own}", {"stream_name": "REKNIT", "config": config}, timeout=30)
-        await until(lambda: len(asked) == 2)
+        await call(client, f"CONSUMER.CREATE.REKNIT.c.{own}", {"stream_name": "REKNIT", "config": config}, timeout=30)
+        await until(lambda: len(payloads) == 2)
         last = await bus.publish(OTHER, numbered(2))
-        await until(lambda: len(heard) > 1)
-        assert (numbers(heard), bus._journal._newest) == ([1, 2], last)
+        await until(lambda: len(received) > 1)
+        assert (numbers(received), bus._event_log._latest) == ([1, 2], last)
 
 
-async def test_a_node_reads_its_log_as_a_service_does(broker: Broker, keys: Keys) -> None:
-    async with joined(broker.endpoint) as bus, joined(user(broker, keys["node"], "agent")) as mine:
-        assert await mine.last(JOB, JobScaled) is None
-        first = await mine.publish(JOB, numbered(1), id="a", expect_last=0)
-        for _ in range(12):  # more than the broker sends without being told to go on
+async def test_node_and_service_read_same_event_log(broker: Broker, keys: Keys) -> None:
+    async with joined(broker.endpoint) as bus, joined(user(broker, keys["node"], "agent")) as client:
+        assert await client.last(JOB, JobScaled) is None
+        first = await client.publish(JOB, numbered(1), id="a", expect_last=0)
+        for _ in range(12):  # Exceed the broker's flow control window.
             await bus._connection.request(f"reknit.{JOB}.ring.broken", bytes(1 << 20), timeout=30)
         for job in (JOB, OTHER):
-            for event in (numbered(2), WorkerLeaving(worker="w", incarnation=1), JobStopAsked()):
+            for event in (numbered(2), WorkerLeaving(worker="w", incarnation=1), JobStopRequested()):
                 await bus.publish(job, event)
         for areas in (None, ["job"], ["node", "worker"], ["job", "results"]):
-            assert await mine.backlog(job=JOB, areas=areas) == await bus.backlog(job=JOB, areas=areas) != []
-        assert (await mine.last(JOB, JobScaled)).event == numbered(2)
-        assert await mine.publish(JOB, numbered(1), id="a", expect_last=0) == first
+            assert await client.backlog(job=JOB, areas=areas) == await bus.backlog(job=JOB, areas=areas) != []
+        assert (await client.last(JOB, JobScaled)).event == numbered(2)
+        assert await client.publish(JOB, numbered(1), id="a", expect_last=0) == first
         with pytest.raises(StaleWorld):
-            await mine.publish(JOB, numbered(3), expect_last=first)
+            await client.publish(JOB, numbered(3), expect_last=first)
 
 
-async def test_a_lost_log_is_lifted_by_a_service_that_never_knew_it(broker: Broker, keys: Keys) -> None:
+async def test_new_service_advances_sequence_of_lost_event_log(broker: Broker, keys: Keys) -> None:
     async with joined(broker.endpoint):
         pass
-    async with joined(user(broker, keys["node"], "agent")) as mine:
+    async with joined(user(broker, keys["node"], "agent")) as client:
         lost = asyncio.Event()
-        mine.on_loss.append(lost.set)
-        before = await mine.publish(JOB, numbered(1))
+        client.on_loss.append(lost.set)
+        before = await client.publish(JOB, numbered(1))
         broker.kill()
         shutil.rmtree(broker.store / "jetstream")
         async with joined(broker.start()):
             await until(lost.is_set)
-            assert await mine.publish(JOB, numbered(2)) > before
+            assert await client.publish(JOB, numbered(2)) > before
 
 
-async def test_the_log_stays_when_a_home_is_secured_and_when_that_is_undone(keys: Keys, tmp_path: Path) -> None:
-    for number, secure in enumerate((None, keys.folder, None), 1):
+async def test_event_log_survives_enabling_and_disabling_security(keys: Keys, tmp_path: Path) -> None:
+    for number, secure in enumerate((None, keys.directory, None), 1):
         broker = Broker(tmp_path / "store", secure=secure, die_with_parent=True)
         try:
             async with joined(broker.start()) as bus:
@@ -209,10 +216,10 @@ async def test_the_log_stays_when_a_home_is_secured_and_when_that_is_undone(keys
             broker.stop()
 
 
-async def test_a_rotation_puts_out_who_has_an_old_key_until_the_new_one_is_there(broker, keys, tmp_path) -> None:
+async def test_key_rotation_disconnects_client_until_it_has_new_credentials(broker, keys, tmp_path) -> None:
     copy = shutil.copy(keys["node"], tmp_path / "copy.json")
     async with joined(broker.endpoint), joined(user(broker, str(copy), "agent")) as late:
-        with authority.editing(keys.folder) as changed:
+        with authority.editing(keys.directory) as changed:
             changed.rotate()
             changed.finish()
         broker.reload()
@@ -224,31 +231,31 @@ async def test_a_rotation_puts_out_who_has_an_old_key_until_the_new_one_is_there
 
 
 @pytest.mark.slow
-async def test_a_broker_that_falls_silent_is_left_without_waiting_for_its_goodbye(broker: Broker, keys: Keys) -> None:
+async def test_client_disconnects_from_unresponsive_broker_without_tls_shutdown(broker: Broker, keys: Keys) -> None:
     async with (
         Proxy(broker._port) as proxy,
-        connected(Endpoint(url=f"nats://127.0.0.1:{proxy.port}", key=keys["any"])) as mine,
+        connected(Endpoint(url=f"nats://127.0.0.1:{proxy.port}", key=keys["any"])) as client,
     ):
-        proxy.deaf = True
-        await until(lambda: not mine.connected)
-        proxy.deaf = False
-        await until(lambda: mine.connected)
+        proxy.drop_replies = True
+        await until(lambda: not client.connected)
+        proxy.drop_replies = False
+        await until(lambda: client.connected)
 
 
 @pytest.mark.slow
-async def test_three_servers_of_somebody_elses_as_the_page_says(keys: Keys, tmp_path: Path, monkeypatch) -> None:
-    shutil.copytree(keys.folder / "broker", tmp_path, dirs_exist_ok=True)
+async def test_documented_setup_works_on_external_three_server_cluster(keys: Keys, tmp_path: Path, monkeypatch) -> None:
+    shutil.copytree(keys.directory / "broker", tmp_path, dirs_exist_ok=True)
     text = re.sub(r"(?s)\naccounts \{.*system_account: SYS", "\ninclude security.conf", clusters.CONFIG.read_text())
     (tmp_path / "all.conf").write_text(text)
     monkeypatch.setattr(clusters, "CONFIG", tmp_path / "all.conf")
     monkeypatch.chdir(tmp_path)
     with clusters.Cluster(tmp_path) as cluster:
         service = Endpoint(url=cluster.endpoint.url, key=keys["control"], replicas=3)
-        async with joined(service, timeout=60), joined(user(cluster, keys["node"], "agent"), timeout=60) as mine:
-            heard = []
-            await mine.follow(heard.append, job=JOB, areas=["job", "world"])
-            await mine.publish(JOB, numbered(1), deadline=60)
-            cluster.kill(cluster.names.index(mine._connection._server["server_name"]))
-            await mine.publish(JOB, numbered(2), deadline=60)
-            await until(lambda: numbers(heard) == [1, 2], timeout=90)
-            assert (await mine.last(JOB, JobScaled, 60)).event == numbered(2)
+        async with joined(service, timeout=60), joined(user(cluster, keys["node"], "agent"), timeout=60) as client:
+            received = []
+            await client.follow(received.append, job=JOB, areas=["job", "world"])
+            await client.publish(JOB, numbered(1), deadline=60)
+            cluster.kill(cluster.names.index(client._connection._server["server_name"]))
+            await client.publish(JOB, numbered(2), deadline=60)
+            await until(lambda: numbers(received) == [1, 2], timeout=90)
+            assert (await client.last(JOB, JobScaled, 60)).event == numbered(2)

@@ -7,27 +7,27 @@ import shutil
 
 import pytest
 
-from support.launchers import Place
+from support.launchers import Sandbox
 
 pytestmark = pytest.mark.slow
 
 
-def test_secure_init_is_rejected_while_an_unsecured_broker_runs(place: Place) -> None:
-    place.call("up")
-    place.call("secure", "init", code=2)
-    assert "reknit secure init" in place.call("secure", "node", "a", code=2).shown
+def test_secure_init_is_rejected_while_an_unsecured_broker_runs(sandbox: Sandbox) -> None:
+    sandbox.call("up")
+    sandbox.call("secure", "init", code=2)
+    assert "reknit secure init" in sandbox.call("secure", "node", "a", code=2).shown
 
 
-def test_invalid_keys_and_key_names_are_rejected(place: Place) -> None:
-    place.script("s.py", "")
-    place.call("secure", "init")
+def test_invalid_keys_and_key_names_are_rejected(sandbox: Sandbox) -> None:
+    sandbox.script("s.py", "")
+    sandbox.call("secure", "init")
     for args in (["a", "--job=j"], ["r", "--role=reader"]):
-        for file in place.call("secure", "node", *args, "--nats=127.0.0.1:1").out:
-            shutil.copy(file, place.folder)
+        for file in sandbox.call("secure", "node", *args, "--nats=127.0.0.1:1").out:
+            shutil.copy(file, sandbox.directory)
     for name in ("public.json", "truncated.json"):
-        shutil.copy(place.folder / "r.json", place.folder / name)
-    (place.folder / "public.json").chmod(0o644)
-    os.truncate(place.folder / "truncated.json", 900)
+        shutil.copy(sandbox.directory / "r.json", sandbox.directory / name)
+    (sandbox.directory / "public.json").chmod(0o644)
+    os.truncate(sandbox.directory / "truncated.json", 900)
     for command, code, token in (
         ("secure node b", 2, "reknit up --host"),
         ("secure node ../b --nats x", 2, "../b"),
@@ -41,4 +41,4 @@ def test_invalid_keys_and_key_names_are_rejected(place: Place) -> None:
         ("status --nats public.json", 2, "chmod 600"),
         ("status --nats truncated.json", 2, "truncated.json"),
     ):
-        assert token in place.call(*command.split(), code=code).shown, command
+        assert token in sandbox.call(*command.split(), code=code).shown, command

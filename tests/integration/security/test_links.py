@@ -1,4 +1,4 @@
-"""What is on the wire between two workers, and what becomes of it when somebody in between has a hand in it."""
+"""Tests for TLS between workers: confidentiality, tampering and credential checks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from reknit.runtime import msgpack_codec
 from reknit.security import authority
 from reknit.worker.agent.gossip_transport import GossipTransport
 from reknit.worker.links import listener, peer_connection
-from reknit.worker.links.connect_neighbours import link_next, take_previous
+from reknit.worker.links.connect_neighbors import link_next, take_previous
 from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import Link, LinkBroken
 from reknit.worker.links.mutual_tls import MAX_SEND, MutualTls
@@ -28,12 +28,12 @@ from reknit.worker.links.peer_authentication import Hello
 from support.keys import JOB, Keys, Tap
 from support.parsers import SEEDS
 
-WORDS = b"the weights of the model "
+PLAINTEXT = b"the weights of the model "
 
 
 @contextlib.contextmanager
 def linked(
-    a: MutualTls, b: MutualTls, *, share_memory: bool = False, held: int = 0
+    a: MutualTls, b: MutualTls, *, share_memory: bool = False, idle_connections: int = 0
 ) -> Iterator[tuple[Link, Link, Tap]]:
     with contextlib.ExitStack() as stack:
 
@@ -42,7 +42,7 @@ def linked(
 
         arrived = threading.Event()
         server = closed(listener.Listener(JOB, "b", "s", "127.0.0.1", arrived.set, tls=b))
-        for _ in range(held):
+        for _ in range(idle_connections):
             closed(socket.create_connection(split(server.address)))
         tap, hello = closed(Tap(server.address)), Hello(JOB, "ring", 1, "a", 1, "b")
         left = closed(link_next(tap.address, hello, "s", lambda: None, lambda: False, share_memory=share_memory, tls=a))
@@ -54,10 +54,10 @@ def linked(
 
 
 @pytest.mark.parametrize(("a", "b", "share_memory"), [(1, 1, 0), (1, 1, 1), (1, 0, 0), (0, 1, 0), (0, 0, 0)])
-def test_frames_arrive_and_can_be_read_on_the_wire_only_if_both_want_that(keys: Keys, a, b, share_memory) -> None:
-    # all are sent before one is read: more than the kernel takes, so sends stop in the middle of records
+def test_frames_are_encrypted_unless_both_sides_opt_out(keys: Keys, a, b, share_memory) -> None:
+    # Send all frames before reading any. This overflows the socket buffer and forces partial writes of TLS records.
     sizes = (MAX_SEND - 40, MAX_SEND + 1, 40 * MAX_SEND, 1)
-    payloads = [b"", WORDS, WORDS * 4000, *map(os.urandom, sizes)]
+    payloads = [b"", PLAINTEXT, PLAINTEXT * 4000, *map(os.urandom, sizes)]
     with linked(MutualTls(keys["node"], JOB, a), MutualTls(keys["any"], JOB, b), share_memory=share_memory) as (
         left,
         right,
@@ -66,7 +66,7 @@ def test_frames_arrive_and_can_be_read_on_the_wire_only_if_both_want_that(keys: 
         for payload in payloads:
             left.send(Kind.TOKEN, 0, 0, 0, payload)
         assert all(right.receive_payload(right.receive_header()) == payload for payload in payloads)
-        assert (WORDS in tap.sent) == (not a and not b)
+        assert (PLAINTEXT in tap.sent) == (not a and not b)
         assert (right._incoming is not None) == share_memory
 
 
@@ -120,16 +120,16 @@ def test_modified_replayed_dropped_or_reflected_record_is_rejected(keys: Keys) -
 
 
 def test_file_is_encrypted_and_may_arrive_byte_by_byte(keys: Keys, tmp_path) -> None:
-    (tmp_path / "file").write_bytes(WORDS)
+    (tmp_path / "file").write_bytes(PLAINTEXT)
     with tls_pair(keys) as (client, server), (tmp_path / "file").open("rb") as file:
         client.sendfile(file)
         sent = intercept(server)
-        assert WORDS not in sent
+        assert PLAINTEXT not in sent
         for byte in sent:
             with pytest.raises(BlockingIOError):
                 server.recv(1, socket.MSG_DONTWAIT)
             inject(client, bytes([byte]))
-        assert server.recv(3) + server.recv(99) == WORDS
+        assert server.recv(3) + server.recv(99) == PLAINTEXT
 
 
 def test_pending_reports_input_that_tls_has_buffered(keys: Keys) -> None:
@@ -144,8 +144,8 @@ def test_pending_reports_input_that_tls_has_buffered(keys: Keys) -> None:
 
 def test_link_reports_a_frame_that_tls_has_buffered(keys: Keys) -> None:
     with linked(MutualTls(keys["node"], JOB), MutualTls(keys["node"], JOB)) as (left, right, _):
-        left.send_with_next(Kind.TOKEN, 0, 0, 0, memoryview(WORDS))
-        left.send_with_next(Kind.TOKEN, 0, 1, 0, memoryview(WORDS))  # Both frames are in one TLS record.
+        left.send_with_next(Kind.TOKEN, 0, 0, 0, memoryview(PLAINTEXT))
+        left.send_with_next(Kind.TOKEN, 0, 1, 0, memoryview(PLAINTEXT))  # Both frames are in one TLS record.
         left.send(Kind.TOKEN, 0, 2, 0)
         right.receive_payload(right.receive_header())
         assert right.has_buffered_input
@@ -189,27 +189,30 @@ def test_forked_child_cannot_send_and_its_close_does_not_affect_the_parent(keys:
                 os._exit(status)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == errno.EBADF
         assert not peer_connection.pending(server)
-        client.sendall(WORDS)
-        assert server.recv(99) == WORDS
+        client.sendall(PLAINTEXT)
+        assert server.recv(99) == PLAINTEXT
 
 
 @pytest.mark.parametrize("key", ["expired", "neighbour", "reader", "foreign", "revoked"])
 def test_nothing_is_sent_to_a_listener_with_a_bad_key(keys: Keys, key: str) -> None:
-    with pytest.raises(LinkBroken, match="the key"), linked(MutualTls(keys["node"], JOB), MutualTls(keys[key], JOB)):
+    with (
+        pytest.raises(LinkBroken, match="the credentials"),
+        linked(MutualTls(keys["node"], JOB), MutualTls(keys[key], JOB)),
+    ):
         pass
 
 
-def test_who_holds_connections_open_keeps_no_peer_out(keys: Keys, monkeypatch) -> None:
+def test_idle_connections_do_not_block_peers(keys: Keys, monkeypatch) -> None:
     monkeypatch.setattr(listener, "HELLO_SECONDS", 1000)
-    with linked(MutualTls(keys["node"], JOB), MutualTls(keys["node"], JOB), held=100):
+    with linked(MutualTls(keys["node"], JOB), MutualTls(keys["node"], JOB), idle_connections=100):
         pass
 
 
-def test_nodes_half_a_rotation_apart_link_and_gossip_and_those_a_whole_one_apart_do_not(keys: Keys, tmp_path) -> None:
+def test_nodes_interoperate_only_within_one_rotation_phase(keys: Keys, tmp_path) -> None:
     files = [str(shutil.copy(keys["node"], tmp_path / "0"))]
-    for half in (authority.Authority.rotate, authority.Authority.finish):
-        with authority.editing(keys.folder) as changed:
-            half(changed)
+    for phase in (authority.Authority.rotate, authority.Authority.finish):
+        with authority.editing(keys.directory) as changed:
+            phase(changed)
         files.append(str(shutil.copy(keys["any"], tmp_path / str(len(files)))))
     packet = msgpack_codec.decode(SEEDS["gossip"][0], Packet)
     for i, a in enumerate(files):

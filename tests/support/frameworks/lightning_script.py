@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from reknit.lightning import Trainer
 
-folder, epochs, died = sys.argv[1], 12, Path("died")
+directory, epochs, died = sys.argv[1], 12, Path("died")
 
 
 class Module(lightning.LightningModule):
@@ -91,13 +91,13 @@ lightning.seed_everything(0, verbose=False)
 x = torch.randn(62, 8)
 data = TensorDataset(x, (x.sum(1) > 0).long())
 average = Average()
-best = ModelCheckpoint(folder, "{epoch}", monitor="val_loss", save_top_k=-1)
+best = ModelCheckpoint(directory, "{epoch}", monitor="val_loss", save_top_k=-1)
 trainer = Trainer(
     max_epochs=epochs,
     accumulate_grad_batches=4,
     accelerator="cpu",
-    default_root_dir=folder,
-    logger=CSVLogger(folder),
+    default_root_dir=directory,
+    logger=CSVLogger(directory),
     log_every_n_steps=1,
     callbacks=[best, EarlyStopping("val_loss", patience=1000), average],
 )
@@ -111,4 +111,4 @@ if trainer.is_global_zero:
         "history": dict(enumerate(module.history)),
         "best": float(best.best_model_score),
     }
-    torch.save(results, f"{folder}/end")
+    torch.save(results, f"{directory}/end")

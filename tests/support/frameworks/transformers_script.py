@@ -16,7 +16,7 @@ from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArgumen
 
 from reknit.transformers import Trainer
 
-folder, epochs, died = sys.argv[1], 12, Path("died")
+directory, epochs, died = sys.argv[1], 12, Path("died")
 generator = torch.Generator().manual_seed(1)
 texts = [torch.randint(0, 32, (6 + number % 7,), generator=generator) for number in range(61)]
 
@@ -39,7 +39,7 @@ class Counts(TrainerCallback):
             model, multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn()
         )
         if state.is_world_process_zero:
-            self.log = open(f"{folder}/log", "a")  # noqa: PTH123, SIM115 - Users' callbacks do this.
+            self.log = open(f"{directory}/log", "a")  # noqa: PTH123, SIM115 - Users' callbacks do this.
 
     def on_step_end(self, args, state, control, model=None, **_):
         self.steps += 1
@@ -58,7 +58,7 @@ class Model(transformers.GPT2LMHeadModel):
 
 
 def wait_for_replacement(module, _inputs):
-    if module.training and died.exists() and trainer.ring.size < 2:
+    if module.training and died.exists() and trainer.state.global_step > 0 and trainer.ring.size < 2:
         time.sleep(0.75)
 
 
@@ -72,7 +72,7 @@ torch.manual_seed(0)
 config = transformers.GPT2Config(vocab_size=32, n_positions=16, n_embd=16, n_layer=1, n_head=2)  # with dropout
 config.bos_token_id = config.eos_token_id = 0
 args = TrainingArguments(
-    folder,
+    directory,
     num_train_epochs=epochs,
     per_device_train_batch_size=4,
     gradient_accumulation_steps=4,
@@ -95,13 +95,13 @@ trainer = Trainer(
 )
 trainer.model.register_forward_pre_hook(wait_for_replacement)
 trainer.train()
-trainer.save_model(f"{folder}/final")
-assert Path(folder, "final", "model.safetensors").exists()  # All workers wait for the main process.
+trainer.save_model(f"{directory}/final")
+assert Path(directory, "final", "model.safetensors").exists()  # All workers wait for the main process.
 print("RESULT finished", flush=True)
 if trainer.is_world_process_zero():
     average = counts.average.state_dict()
     history = [row["eval_loss"] for row in trainer.state.log_history if "eval_loss" in row]
     torch.save(
         {"model": trainer.model.state_dict(), "average": average, "log": history, "steps": counts.steps},
-        f"{folder}/end",
+        f"{directory}/end",
     )

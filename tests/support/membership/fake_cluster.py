@@ -1,7 +1,8 @@
-"""A town without a broker: a log with compare-and-set, one or more membership reducers, workers that beat, one clock.
+"""A deterministic in-memory cluster for testing the membership reducer without a broker.
 
-Everything is deterministic. `town.say(event)` appends to the log and every service hears it; `town.run(seconds)` lets
-time pass: ticks at 10 Hz, early ticks that a reducer asks for, heartbeats at 4 Hz of all that beat, answers to dials.
+`cluster.publish(event)` appends to the event log and delivers the event to every membership service.
+`cluster.run(seconds)` advances the virtual clock, which delivers ticks at 10 Hz, wake-ups requested by a reducer,
+heartbeats at 4 Hz, and the results of TCP probes.
 """
 
 from __future__ import annotations
@@ -23,70 +24,70 @@ from reknit.events import (
 )
 from reknit.service_runner.reducer_types import TraceStart
 from reknit.service_runner.service import Disconnected, Publication, ReducerInput, Tick
-from reknit.services.membership.decide import Dial, decide
-from reknit.services.membership.state import View
-from support.membership.fake_processes import TERMS, Body, Townsfolk
+from reknit.services.membership.decide import TcpProbe, decide
+from reknit.services.membership.state import MembershipState
+from support.membership.fake_processes import TERMS, FakeProcesses, FakeWorker
 from support.simulation.clock import Clock
 
-__all__ = ["JOB", "TERMS", "Body", "House", "Town"]
+__all__ = ["JOB", "TERMS", "FakeCluster", "FakeService", "FakeWorker"]
 
 JOB = "job"
 EPOCH = 1.7e9
-"""What the broker's clock is ahead of the services'."""
+"""Offset of the broker's clock from the services' clock, in seconds."""
 
 
 @dataclasses.dataclass
-class House:
-    """One running membership service."""
+class FakeService:
+    """The state of one running membership service instance."""
 
-    view: View
+    view: MembershipState
     alarm: float | None = None
 
 
-class Town(Townsfolk):
-    """See the module."""
+class FakeCluster(FakeProcesses):
+    """An event log, membership services, fake agents and fake workers that share a virtual clock."""
 
-    def __init__(self, houses: int = 1, **spec: Any) -> None:
+    def __init__(self, services: int = 1, **spec: Any) -> None:
         super().__init__()
         self._clock = Clock()
         self._clock.run(1000.0)
         self.log: list[tuple[int, Event, str]] = []
         self.epoch = EPOCH
         self.stored: list[float] = []
-        """When each event of the log was stored, by the broker's clock, which is not that of the services."""
+        """Time at which each event was stored, on the broker's clock."""
         self.ids: set[tuple[str, str]] = set()
-        self.houses = [House(View(JOB, f"m{i}")) for i in range(houses)]
+        self.services = [FakeService(MembershipState(JOB, f"m{i}")) for i in range(services)]
         self.lag = 0.0
-        """Seconds by which every service but the first hears the log later."""
+        """Delay in seconds before events reach every service except the first."""
         self.ring: int | None = None
-        """Generation that all beat with, None: the newest."""
+        """Generation that workers report in heartbeats, or None for the latest generation."""
         self.misses: dict[str, tuple[str, ...]] = {}
-        """Node -> nodes that its agent gets no answer from, as its heartbeats tell."""
-        self.sick: set[str] = set()
-        """Nodes whose agents say so of themselves."""
-        self.muted = False
-        """The broker is away: no heartbeat gets through."""
-        self.lost = False
-        """Publications of the services do not get through."""
-        self.asked = 0
-        """Publications asked for."""
+        """Maps each node to the nodes that its heartbeats report as unreachable."""
+        self.isolated: set[str] = set()
+        """Nodes whose agents report themselves as locally unhealthy."""
+        self.broker_down = False
+        """Whether the broker is down, in which case no heartbeats are delivered."""
+        self.drop_publications = False
+        """Whether events that the services publish are dropped."""
+        self.publish_attempts = 0
+        """Number of publications that the services have requested."""
         self.stale = 0
-        self.dials: list[Dial] = []
+        self.probes: list[TcpProbe] = []
         self.reasons: list[str] = []
-        self.stories: list[tuple[str, TraceStart | None]] = []
-        """Of each world, the trace that it is told in: one that goes on, or one that begins with it."""
+        self.traces: list[tuple[str, TraceStart | None]] = []
+        """For each membership change, the trace that it continues or the trace that it starts."""
         self._worlds: list[WorldChanged] = []
         self._suspended_until = 0.0
         self._clock.after(0.0, self._every, 0.1, self._tick_services)
-        self._clock.after(0.05, self._every, 0.25, self._beat)
+        self._clock.after(0.05, self._every, 0.25, self._send_heartbeats)
         if spec.pop("submit", True):
             self.submit(**spec)
 
     def disconnect(self, client_id: int, name: str = "") -> None:
-        for house in self.houses:
-            self._tell(house, Disconnected(client_id, name))
+        for service in self.services:
+            self._deliver_input(service, Disconnected(client_id, name))
 
-    # ------------------------------------------------------------------------------------------------------ looked at
+    # Inspection
 
     @property
     def worlds(self) -> list[WorldChanged]:
@@ -116,7 +117,7 @@ class Town(Townsfolk):
     def end(self) -> JobFinished | None:
         return next((e for _, e, _ in reversed(self.log) if isinstance(e, JobFinished)), None)
 
-    # ---------------------------------------------------------------------------------------------------------- time
+    # Virtual time
 
     @property
     def now(self) -> float:
@@ -130,16 +131,16 @@ class Town(Townsfolk):
         self._clock.after(seconds, call)
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance the virtual clock."""
         self._clock.run(self.now + seconds)
 
-    def until(self, holds: Callable[[], bool], limit: float = 30.0) -> float:
-        """Let time pass until it holds; return the seconds it took."""
-        begin = self.now
-        while not holds():
-            assert self.now - begin < limit, f"not within {limit} s"
+    def until(self, condition: Callable[[], bool], limit: float = 30.0) -> float:
+        """Advance the virtual clock until `condition` is true, and return the elapsed seconds."""
+        start = self.now
+        while not condition():
+            assert self.now - start < limit, f"condition not met within {limit} s"
             self.run(0.001)
-        return self.now - begin
+        return self.now - start
 
     def _every(self, seconds: float, call: Callable[[], None]) -> None:
         self._clock.after(seconds, self._every, seconds, call)
@@ -147,45 +148,47 @@ class Town(Townsfolk):
             call()
 
     def _tick_services(self) -> None:
-        for house in self.houses:
-            self._tell(house, Tick())
+        for service in self.services:
+            self._deliver_input(service, Tick())
 
-    def _on_alarm(self, house: House) -> None:
-        if house.alarm == self.now and any(house is running for running in self.houses):
-            house.alarm = None
-            self._tell(house, Tick())
+    def _on_alarm(self, service: FakeService) -> None:
+        if service.alarm == self.now and any(service is running for running in self.services):
+            service.alarm = None
+            self._deliver_input(service, Tick())
 
-    def _beat(self) -> None:
-        if self.muted:
+    def _send_heartbeats(self) -> None:
+        if self.broker_down:
             return
-        newest = self.worlds[-1].generation if self.worlds else 0
+        latest = self.worlds[-1].generation if self.worlds else 0
         for node, up in self.nodes.items():
             if up:
-                self.pulse(NodeHeartbeat(node=node, silent=self.misses.get(node, ()), sick=node in self.sick))
-        for body in self.bodies.values():
-            if body.beats:
-                self.pulse(
+                self.send_heartbeat(
+                    NodeHeartbeat(node=node, silent=self.misses.get(node, ()), isolated=node in self.isolated)
+                )
+        for proc in self.workers.values():
+            if proc.sends_heartbeats:
+                self.send_heartbeat(
                     WorkerHeartbeat(
-                        worker=body.worker,
-                        incarnation=body.incarnation,
-                        generation=newest if self.ring is None else self.ring,
-                        step=body.step,
-                        committed=body.step,
-                        phase=body.phase,
-                        in_phase=body.in_phase,
-                        step_seconds=body.step_seconds,
+                        worker=proc.worker,
+                        incarnation=proc.incarnation,
+                        generation=latest if self.ring is None else self.ring,
+                        step=proc.step,
+                        committed=proc.step,
+                        phase=proc.phase,
+                        in_phase=proc.in_phase,
+                        step_seconds=proc.step_seconds,
                     )
                 )
-                body.in_phase += 0.25
+                proc.in_phase += 0.25
 
-    def pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
-        for house in self.houses:
-            self._tell(house, pulse)
+    def send_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
+        for service in self.services:
+            self._deliver_input(service, heartbeat)
 
-    # ----------------------------------------------------------------------------------------------------- plumbing
+    # Event delivery
 
-    def say(self, event: Event, id_: str = "", expect_last: int | None = None) -> bool:
-        """Append and deliver; False if compare-and-set or the id refuses it."""
+    def publish(self, event: Event, id_: str = "", expect_last: int | None = None) -> bool:
+        """Append and deliver an event. Return False on a duplicate ID or a compare-and-set conflict."""
         kind = kind_of(event)
         if id_ and (kind, id_) in self.ids:
             return False
@@ -199,58 +202,63 @@ class Town(Townsfolk):
         self.stored.append(self.now + self.epoch)
         if isinstance(event, WorldChanged):
             self._worlds.append(event)
-            if event.status == "running" and not self.teachers():  # they begin together
-                self.holders |= self.lives_of(event)
+            # On a cold start, all members begin with the same state.
+            if event.status == "running" and not self.state_sources():
+                self.holders |= self.incarnations_of(event)
         self.ids.add((kind, id_ or f"#{seq}"))
-        for i, house in enumerate(self.houses):
+        for i, service in enumerate(self.services):
             if i and self.lag:
-                self.later(self.lag, lambda house=house: self._tell(house, event, seq))
+                self.later(self.lag, lambda service=service: self._deliver_input(service, event, seq))
             else:
-                self._tell(house, event, seq)
+                self._deliver_input(service, event, seq)
         return True
 
-    def _tell(self, house: House, what: Any, seq: int = 0) -> None:
+    def _deliver_input(self, service: FakeService, message: Any, seq: int = 0) -> None:
         at = self.stored[seq - 1] if seq else self.now + self.epoch
         trace = f"00-{seq}-b-01" if seq else ""
         decision = decide(
-            house.view, ReducerInput(JOB, what, self.now, seq=seq, trace=trace, at=at, wall=at if seq else 0.0)
+            service.view, ReducerInput(JOB, message, self.now, seq=seq, trace=trace, at=at, wall=at if seq else 0.0)
         )
-        house.view = decision.state
+        service.view = decision.state
         if decision.reason:
             self.reasons.append(decision.reason)
         if decision.wake is not None:
             at = self.now + decision.wake
-            if house.alarm is None or at < house.alarm:
-                house.alarm = at
-                self._clock.at(at, self._on_alarm, house)
+            if service.alarm is None or at < service.alarm:
+                service.alarm = at
+                self._clock.at(at, self._on_alarm, service)
         for out in decision.out:
             self.later(0.001, lambda out=out: self._publish(out))
-        for dial in decision.do:
-            self.dials.append(dial)
-            self._answer(dial)
+        for probe in decision.do:
+            self.probes.append(probe)
+            self._run_probe(probe)
 
     def _publish(self, out: Publication) -> None:
-        self.asked += 1
-        if not self.lost and self.say(out.event, out.id, out.expect_last) and isinstance(out.event, WorldChanged):
-            self.stories.append((out.trace, out.opens))
+        self.publish_attempts += 1
+        if (
+            not self.drop_publications
+            and self.publish(out.event, out.id, out.expect_last)
+            and isinstance(out.event, WorldChanged)
+        ):
+            self.traces.append((out.trace, out.opens))
 
-    def _answer(self, dial: Dial) -> None:
-        body = self.bodies.get(dial.worker)
-        answer = body.dial if body is not None and body.address == dial.address else "refused"
+    def _run_probe(self, probe: TcpProbe) -> None:
+        proc = self.workers.get(probe.worker)
+        answer = proc.probe_result if proc is not None and proc.address == probe.address else "refused"
         if answer == "open":
             return
         refused = answer == "refused"
         event = WorkerUnreachable(
-            worker=dial.worker, incarnation=dial.incarnation, address=dial.address, refused=refused, error=answer
+            worker=probe.worker, incarnation=probe.incarnation, address=probe.address, refused=refused, error=answer
         )
         unique = "refused" if refused else str(next(self._numbers))
-        name = f"{dial.worker}/{dial.incarnation}/{unique}"
-        seconds = (body.dial_seconds if body else 0.002) if refused else 0.5
-        self.later(seconds, lambda: self.say(event, name) and None)
+        name = f"{probe.worker}/{probe.incarnation}/{unique}"
+        seconds = (proc.probe_seconds if proc else 0.002) if refused else 0.5
+        self.later(seconds, lambda: self.publish(event, name) and None)
 
-    def replay(self) -> View:
-        """A fresh service reads the log from its beginning."""
-        view = View(JOB, self.houses[0].view.proposer)
+    def replay(self) -> MembershipState:
+        """Return the state that a new service instance reaches by replaying the whole event log."""
+        view = MembershipState(JOB, self.services[0].view.proposer)
         for seq, event, _ in self.log:
             view = decide(view, ReducerInput(JOB, event, self.now, seq=seq, live=False, at=self.stored[seq - 1])).state
         return view

@@ -1,4 +1,4 @@
-"""The people of a town: worker processes and agents, what they do and say, who of them has the state."""
+"""Fake workers and agents that publish the same events as real ones."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Any
 from reknit.events import (
     AgentJoined,
     AgentLeft,
-    DrainAsked,
+    DrainRequested,
     Event,
     JobScaled,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
     RingBroken,
     StepsCommitted,
@@ -33,8 +33,8 @@ TERMS = Terms(slots=8, micro_batch=4, samples=320, epochs=1, seed=0, parameters=
 
 
 @dataclasses.dataclass
-class Body:
-    """One worker process as the world sees it."""
+class FakeWorker:
+    """The observable state of one fake worker process."""
 
     worker: str
     node: str
@@ -42,45 +42,46 @@ class Body:
     pid: int
     address: str
     client_id: int
-    beats: bool = True
+    sends_heartbeats: bool = True
     phase: str = "compute"
     step: int = 0
     in_phase: float = 0.0
     step_seconds: float = 0.1
-    dial: str = "open"
-    """How its address answers: open, refused, silent."""
-    dial_seconds: float = 0.002
-    """How long a refusal takes to be on the log."""
+    probe_result: str = "open"
+    """Result of a TCP probe of the worker's address: "open", "refused" or "silent"."""
+    probe_seconds: float = 0.002
+    """Delay in seconds before a refused probe appears in the event log."""
 
 
-class Townsfolk:
-    """What happens in a town; `Town` adds the log, the services and the clock.
+class FakeProcesses:
+    """Worker and agent actions for tests. `FakeCluster` adds the event log, the services and the clock.
 
     Attributes:
-        bodies: worker -> its newest process.
-        nodes: node -> is its agent there?
-        learn: seconds that a newcomer takes to learn, once it has registered and somebody can teach it; None: for ever.
-        holders: lives that really have the state, whatever the service believes.
+        workers: Maps each worker ID to its latest process.
+        nodes: Maps each node name to whether its agent is running.
+        sync_seconds: Time that a joining worker takes to sync state after it registers. If None, the worker does not
+            sync until the test calls `caught_up`.
+        holders: Incarnations that actually have the training state, regardless of what the service believes.
     """
 
     log: list[tuple[int, Event, str]]
     worlds: list[WorldChanged]
     world: WorldChanged
-    say: Callable[..., bool]
+    publish: Callable[..., bool]
     later: Callable[..., None]
     run: Callable[[float], None]
 
     def __init__(self) -> None:
-        self.bodies: dict[str, Body] = {}
+        self.workers: dict[str, FakeWorker] = {}
         self.nodes: dict[str, bool] = {}
-        self.learn: float | None = 0.0
+        self.sync_seconds: float | None = 0.0
         self.holders: set[tuple[str, int]] = set()
         self._numbers = itertools.count(1)
         self._client = itertools.count(101)
 
     def submit(self, run: str = "run1", **spec: Any) -> None:
         values: dict[str, Any] = {"max_nodes": 8, "last_call": 3.0, "script": "train.py", **spec}
-        self.say(JobSubmitted(run=run, **values))
+        self.publish(JobSubmitted(run=run, **values))
 
     @property
     def run_id(self) -> str:
@@ -88,7 +89,7 @@ class Townsfolk:
 
     def node(self, name: str, nproc: int = 1) -> None:
         self.nodes[name] = True
-        self.say(
+        self.publish(
             AgentJoined(
                 node=name,
                 run=self.run_id,
@@ -100,79 +101,79 @@ class Townsfolk:
             )
         )
 
-    def start(self, worker: str, incarnation: int = 1, node: str | None = None) -> Body:
+    def start(self, worker: str, incarnation: int = 1, node: str | None = None) -> FakeWorker:
         node = node or worker.rpartition("-")[0] or f"node-{worker}"
         if node not in self.nodes:
             self.node(node)
         number = next(self._numbers)
-        body = Body(worker, node, incarnation, 100 + number, f"127.0.0.1:{4000 + number}", next(self._client))
-        self.say(WorkerStarted(worker=worker, incarnation=incarnation, node=node, pid=body.pid))
-        return body
+        proc = FakeWorker(worker, node, incarnation, 100 + number, f"127.0.0.1:{4000 + number}", next(self._client))
+        self.publish(WorkerStarted(worker=worker, incarnation=incarnation, node=node, pid=proc.pid))
+        return proc
 
-    def register(self, worker: str, incarnation: int = 1, node: str | None = None, **changes: Any) -> Body:
-        body = self.start(worker, incarnation, node)
-        self.bodies[worker] = body
-        self.again(worker, **changes)
-        return body
+    def register(self, worker: str, incarnation: int = 1, node: str | None = None, **changes: Any) -> FakeWorker:
+        proc = self.start(worker, incarnation, node)
+        self.workers[worker] = proc
+        self.reregister(worker, **changes)
+        return proc
 
-    def study(self, body: Body) -> None:
-        """The body learns: from members of a ring that runs, beside the ring or in it."""
-        life = (body.worker, body.incarnation)
-        if self.bodies.get(body.worker) is not body or not body.beats or life in self.holders:
+    def sync(self, proc: FakeWorker) -> None:
+        """Sync a worker's state as soon as a running ring contains a state source."""
+        worker_key = (proc.worker, proc.incarnation)
+        if self.workers.get(proc.worker) is not proc or not proc.sends_heartbeats or worker_key in self.holders:
             return
-        if self.teachers():
-            self.caught_up(body.worker)
+        if self.state_sources():
+            self.caught_up(proc.worker)
         else:
-            self.later(0.05, lambda: self.study(body))
+            self.later(0.05, lambda: self.sync(proc))
 
-    def teachers(self) -> set[tuple[str, int]]:
-        """Lives that have the state and are in a ring that runs."""
+    def state_sources(self) -> set[tuple[str, int]]:
+        """Return the live incarnations that have the training state and are members of a running ring."""
         if not self.worlds or self.world.status != "running":
             return set()
-        alive = {(b.worker, b.incarnation) for b in self.bodies.values() if b.beats}
-        return self.lives_of(self.world) & self.holders & alive
+        alive = {(b.worker, b.incarnation) for b in self.workers.values() if b.sends_heartbeats}
+        return self.incarnations_of(self.world) & self.holders & alive
 
     @staticmethod
-    def lives_of(world: WorldChanged) -> set[tuple[str, int]]:
+    def incarnations_of(world: WorldChanged) -> set[tuple[str, int]]:
         return {(m.worker, m.incarnation) for m in world.members}
 
     def caught_up(self, worker: str) -> None:
-        """The body has received the state and all results since."""
-        body = self.bodies[worker]
-        self.holders.add((worker, body.incarnation))
+        """Publish that a worker has received the training state and all step results since."""
+        proc = self.workers[worker]
+        self.holders.add((worker, proc.incarnation))
         generation = self.world.generation if self.worlds else 0
-        self.say(
+        self.publish(
             WorkerCaughtUp(
-                worker=worker, incarnation=body.incarnation, generation=generation, step=self.step, seconds=0.1
+                worker=worker, incarnation=proc.incarnation, generation=generation, step=self.step, seconds=0.1
             )
         )
 
     @property
     def step(self) -> int:
-        """Steps committed."""
+        """The number of committed steps."""
         return max((e.last + 1 for _, e, _ in self.log if isinstance(e, StepsCommitted)), default=0)
 
-    def again(self, worker: str, **changes: Any) -> None:
-        """The body registers (once more)."""
-        body = self.bodies[worker]
+    def reregister(self, worker: str, **changes: Any) -> None:
+        """Publish a registration for an existing worker process, with optional field overrides."""
+        proc = self.workers[worker]
         values: dict[str, Any] = {
             "worker": worker,
-            "incarnation": body.incarnation,
-            "node": body.node,
+            "incarnation": proc.incarnation,
+            "node": proc.node,
             "run": self.run_id,
-            "pid": body.pid,
-            "address": body.address,
+            "pid": proc.pid,
+            "address": proc.address,
             "terms": TERMS,
-            "client_id": body.client_id,
+            "client_id": proc.client_id,
             **changes,
         }
-        body.incarnation = values["incarnation"]
-        self.say(WorkerRegistered(**values))
-        if self.learn is not None:
-            self.later(self.learn, lambda: self.study(body))
+        proc.incarnation = values["incarnation"]
+        self.publish(WorkerRegistered(**values))
+        if self.sync_seconds is not None:
+            self.later(self.sync_seconds, lambda: self.sync(proc))
 
-    def begin(self, *workers: str) -> WorldChanged:
-        """Register these and let the first world be made."""
+    def start_run(self, *workers: str) -> WorldChanged:
+        """Register the given workers and wait for the first running membership."""
         for worker in workers:
             self.register(worker)
         self.run(4.0)
@@ -180,48 +181,48 @@ class Townsfolk:
         return self.world
 
     def kill(self, worker: str, *, signal: int = 9, silent: bool = False) -> None:
-        """The process dies; its agent says so unless `silent`."""
-        body = self.bodies[worker]
-        body.beats, body.dial = False, "refused"
+        """Kill a worker process. Its agent reports the exit unless `silent` is set."""
+        proc = self.workers[worker]
+        proc.sends_heartbeats, proc.probe_result = False, "refused"
         if not silent:
             self.exited(worker, code=-signal)
 
     def exited(self, worker: str, code: int = -9, **more: Any) -> None:
-        body = self.bodies[worker]
-        body.beats, body.dial = False, "refused"
-        self.say(
-            WorkerExited(worker=worker, incarnation=body.incarnation, node=body.node, pid=body.pid, code=code, **more)
+        proc = self.workers[worker]
+        proc.sends_heartbeats, proc.probe_result = False, "refused"
+        self.publish(
+            WorkerExited(worker=worker, incarnation=proc.incarnation, node=proc.node, pid=proc.pid, code=code, **more)
         )
 
     def dies(
         self, worker: str, exit_after: float | None = 0.03, *, expected: bool = False, others: tuple[str, ...] = ()
     ) -> None:
-        """The kernel begins to end the process, which is told at once; it is reaped a while later, or never."""
-        body = self.bodies[worker]
-        body.beats, body.dial = False, "refused"
+        """Report that a worker is exiting, and report its exit after `exit_after` seconds (never if None)."""
+        proc = self.workers[worker]
+        proc.sends_heartbeats, proc.probe_result = False, "refused"
         dying = WorkerDying(
             worker=worker,
-            incarnation=body.incarnation,
-            node=body.node,
-            pid=body.pid,
+            incarnation=proc.incarnation,
+            node=proc.node,
+            pid=proc.pid,
             expected=expected,
-            others={other: self.bodies[other].pid for other in others},
+            others={other: self.workers[other].pid for other in others},
         )
-        self.say(dying)
+        self.publish(dying)
         if exit_after is not None:
             exited = WorkerExited(
-                worker=worker, incarnation=body.incarnation, node=body.node, pid=body.pid, code=-9, expected=expected
+                worker=worker, incarnation=proc.incarnation, node=proc.node, pid=proc.pid, code=-9, expected=expected
             )
-            self.later(exit_after, lambda: self.say(exited) and None)
+            self.later(exit_after, lambda: self.publish(exited) and None)
 
     def failed(self, worker: str, error: str = "ValueError: boom", step: int = 0) -> None:
         """Fail a worker with an exception, given as the last line of its traceback."""
-        body = self.bodies[worker]
+        proc = self.workers[worker]
         error_type = error.partition(":")[0].rpartition(".")[2]
-        self.say(
+        self.publish(
             WorkerFailed(
                 worker=worker,
-                incarnation=body.incarnation,
+                incarnation=proc.incarnation,
                 error=error,
                 traceback=f"Traceback:\n  x\n{error}\n",
                 step=step,
@@ -232,27 +233,27 @@ class Townsfolk:
         self.exited(worker, code=1)
 
     def leaving(self, worker: str) -> None:
-        self.say(WorkerLeaving(worker=worker, incarnation=self.bodies[worker].incarnation))
+        self.publish(WorkerLeaving(worker=worker, incarnation=self.workers[worker].incarnation))
 
     def idle(self, worker: str) -> None:
-        self.say(WorkerLeaving(worker=worker, incarnation=self.bodies[worker].incarnation, idle=True))
+        self.publish(WorkerLeaving(worker=worker, incarnation=self.workers[worker].incarnation, idle=True))
 
     def scale(self, workers: int) -> None:
-        self.say(JobScaled(workers=workers))
+        self.publish(JobScaled(workers=workers))
 
     def drain(self, target: str) -> None:
-        self.say(DrainAsked(target=target))
+        self.publish(DrainRequested(target=target))
 
     def stop(self, *, at_once: bool = False) -> None:
-        self.say(JobStopAsked(at_once=at_once))
+        self.publish(JobStopRequested(at_once=at_once))
 
     def finished(self, worker: str, step: int = 9, generation: int | None = None) -> None:
-        body = self.bodies[worker]
-        body.beats = False
-        self.say(
+        proc = self.workers[worker]
+        proc.sends_heartbeats = False
+        self.publish(
             WorkerFinished(
                 worker=worker,
-                incarnation=body.incarnation,
+                incarnation=proc.incarnation,
                 generation=self.world.generation if generation is None else generation,
                 step=step,
                 state_hash="h",
@@ -269,10 +270,10 @@ class Townsfolk:
         unmade: bool = False,
         diverged: bool = False,
     ) -> None:
-        self.say(
+        self.publish(
             RingBroken(
                 worker=worker,
-                incarnation=self.bodies[worker].incarnation,
+                incarnation=self.workers[worker].incarnation,
                 generation=self.world.generation if generation is None else generation,
                 step=0,
                 peer=peer,
@@ -284,7 +285,7 @@ class Townsfolk:
         )
 
     def committed(self, last: int, first: int = 0) -> None:
-        self.say(
+        self.publish(
             StepsCommitted(
                 run=self.run_id, first=first, last=last, generation=self.world.generation, ranges=(), slots=8
             )
@@ -292,4 +293,4 @@ class Townsfolk:
 
     def node_left(self, node: str) -> None:
         self.nodes[node] = False
-        self.say(AgentLeft(node=node))
+        self.publish(AgentLeft(node=node))

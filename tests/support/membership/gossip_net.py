@@ -1,4 +1,4 @@
-"""A network of gossip cores in virtual time: packets as objects or sealed, delay, loss, cuts. Seeded."""
+"""A seeded virtual-time network of gossip nodes with packet delay, loss and partitions."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from reknit.config.address import Address
-from reknit.gossip.config import TRAIN, Preset, Self
-from reknit.gossip.dissemination import Happening
-from reknit.gossip.members import Roster, Rumour, shared
+from reknit.gossip.config import TRAIN, LocalNode, Preset
+from reknit.gossip.dissemination import GossipEvent
+from reknit.gossip.members import MemberUpdate, Roster, shared
 from reknit.gossip.messages import Packet
 from reknit.gossip.protocol import Gossip
 from support.simulation.clock import Clock
@@ -19,37 +19,37 @@ PORT = 7000
 
 
 def address(name: str) -> Address:
-    """Where a node listens in this network: the host has its name."""
+    """Return a node's gossip address, which uses the node name as the host name."""
     return name, PORT
 
 
 def roster(names: Iterable[str]) -> Roster:
-    """Nodes that all know each other from the start."""
-    entries = {n: Rumour(n, 1, 0, 0, *address(n), n) for n in names}
+    """Build a roster in which all the given nodes are alive."""
+    entries = {n: MemberUpdate(n, 1, 0, 0, *address(n), n) for n in names}
     digest = 0
-    for rumour in entries.values():
-        digest ^= rumour.digest()
+    for update in entries.values():
+        digest ^= update.digest()
     return shared(entries, digest)
 
 
 @dataclass
 class Net:
-    """Nodes by name, all driven by one queue of virtual events."""
+    """A set of named gossip nodes driven by one virtual clock."""
 
     seed: int = 0
     preset: Preset = TRAIN
     loss: float = 0.0
     nodes: dict[str, Gossip] = field(default_factory=dict)
-    happened: list[tuple[float, str, Happening]] = field(default_factory=list)
+    events: list[tuple[float, str, GossipEvent]] = field(default_factory=list)
     passes: Callable[[str, str], bool] = lambda _a, _b: True
-    """May a packet go from one node to the other?"""
+    """Returns whether a packet can travel from the first node to the second."""
     stopped: set[str] = field(default_factory=set)
     sent: int = 0
 
     def __post_init__(self) -> None:
-        self._chance = random.Random(self.seed)
+        self._rng = random.Random(self.seed)
         self._clock = Clock()
-        self._network = Network(self._chance)
+        self._network = Network(self._rng)
         self._network.loss = self.loss
         self._wakes: dict[str, float] = {}
 
@@ -58,11 +58,11 @@ class Net:
         return self._clock.now
 
     def add(self, name: str, *, epoch: int = 1, known: Roster | None = None, seeds: Iterable[str] = ()) -> Gossip:
-        """Start a node."""
+        """Start a gossip node."""
         node = Gossip(
-            Self(name, epoch, address(name)),
+            LocalNode(name, epoch, address(name)),
             preset=self.preset,
-            seed=self._chance.randrange(2**32),
+            seed=self._rng.randrange(2**32),
             now=self.now,
             seeds=[address(s) for s in seeds],
             roster=known,
@@ -72,8 +72,8 @@ class Net:
         self._flush(name)
         return node
 
-    def crowd(self, size: int) -> list[str]:
-        """Start so many nodes that know each other."""
+    def add_many(self, size: int) -> list[str]:
+        """Start `size` nodes that already know each other."""
         names = [f"n{i}" for i in range(size)]
         known = roster(names)
         for name in names:
@@ -81,31 +81,31 @@ class Net:
         return names
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance the virtual clock."""
         self._clock.run(self.now + seconds)
 
-    def until(self, true: Callable[[], bool], most: float = 120.0) -> float:
-        """Let time pass until something holds; returns how long that took, fails if it takes longer than that."""
-        began = self.now
-        while not true():
-            assert self.now - began < most, "it never came true"
+    def until(self, condition: Callable[[], bool], timeout: float = 120.0) -> float:
+        """Advance the virtual clock until `condition` is true, and return the elapsed seconds."""
+        start = self.now
+        while not condition():
+            assert self.now - start < timeout, f"condition not met within {timeout} s"
             self.run(0.05)
-        return self.now - began
+        return self.now - start
 
     def crash(self, *names: str) -> None:
-        """End nodes without a word."""
+        """Remove nodes without notifying their peers."""
         for name in names:
             del self.nodes[name]
 
     def agree(self) -> bool:
-        """Do all who run hold the same view, of exactly those who run?"""
+        """Return whether all running nodes have the same view and that view lists exactly the running nodes."""
         return len({n.view.digest for n in self.nodes.values()}) == 1 and all(
             set(n.view.names()) == set(self.nodes) for n in self.nodes.values()
         )
 
-    def said(self, what: str) -> list[tuple[str, str]]:
-        """Who said that of whom, in order."""
-        return [(who, h.name) for _, who, h in self.happened if h.what == what]
+    def events_of(self, kind: str) -> list[tuple[str, str]]:
+        """Return the (reporter, subject) pair of each gossip event of the given kind, in order."""
+        return [(reporter, h.name) for _, reporter, h in self.events if h.what == kind]
 
     def _flush(self, name: str) -> None:
         node = self.nodes[name]
@@ -114,7 +114,7 @@ class Net:
             if self.passes(name, to):
                 for delay in self._network.datagram(0, 0):  # All paths are alike; `passes` does the partitioning.
                     self._clock.after(delay, self._deliver, to, packet, name)
-        self.happened += [(self.now, name, h) for h in node.happened()]
+        self.events += [(self.now, name, h) for h in node.take_events()]
         self._wake(name, max(node.due(), self.now))
 
     def _wake(self, name: str, at: float) -> None:

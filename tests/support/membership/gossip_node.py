@@ -1,7 +1,7 @@
-"""A process that gossips: `python -m support.membership.gossip_node NAME HOST PRESET [SEED…]`.
+"""A standalone gossip node: `python -m support.membership.gossip_node NAME HOST PRESET [SEED…]`.
 
-It tells its address and what it sees.
-One JSON line on stdout whenever something changed, which each round of pings does; ends when stdin is closed.
+The process prints its address and its view as a JSON line whenever they change, and at least once per ping round. It
+exits when stdin is closed.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from reknit.worker.agent.gossip_transport import GossipTransport
 
 
 async def main(name: str, host: str, preset: str, seeds: list[str]) -> None:
-    """Gossip until stdin is closed."""
+    """Run the gossip protocol until stdin is closed."""
     node = GossipTransport(name, PRESETS[preset], secret="s", changed=lambda _: None)
-    trouble = await node.open(host)
-    if trouble:
-        sys.exit(trouble)
-    node.begin(1)
+    error = await node.open(host)
+    if error:
+        sys.exit(error)
+    node.start(1)
     node.meet([split(seed) for seed in seeds])
-    ended = asyncio.Event()
-    asyncio.get_running_loop().add_reader(sys.stdin.fileno(), ended.set)
-    said = ""
-    while not ended.is_set():
+    stdin_closed = asyncio.Event()
+    asyncio.get_running_loop().add_reader(sys.stdin.fileno(), stdin_closed.set)
+    last_line = ""
+    while not stdin_closed.is_set():
         assert node.core is not None
         report = node.report()
         line = json.dumps(
@@ -34,13 +34,13 @@ async def main(name: str, host: str, preset: str, seeds: list[str]) -> None:
                 "name": name,
                 "address": node.address,
                 "silent": report["silent"],
-                "sick": report["sick"],
+                "isolated": report["isolated"],
                 "rounds": node.core.rounds,
                 "alive": sorted(node.core.view.names()),
             }
         )
-        if line != said:
-            said = line
+        if line != last_line:
+            last_line = line
             print(line, flush=True)
         await asyncio.sleep(0.02)
 

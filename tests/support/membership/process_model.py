@@ -1,4 +1,4 @@
-"""One worker process of the ring's model: what it holds, and what it was told."""
+"""The state of a worker process in the ring model."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ GRACE = 30.0
 
 @dataclasses.dataclass(frozen=True)
 class Copy:
-    """The state after so many steps, copied to be written."""
+    """A snapshot of the training state after `step` steps, taken for a checkpoint."""
 
     checkpoint: str
     step: int
@@ -23,14 +23,14 @@ class Copy:
 
 
 class Process:
-    """One worker process: what it holds, and what it was told."""
+    """A modeled worker process with its training progress and its pending checkpoint and leave requests."""
 
     def __init__(self, node: str, incarnation: int, run: str, total: int) -> None:
         self.run = run
         self.node, self.name, self.incarnation = node, f"{node}-0", incarnation
         self.step, self.total = 0, total
         self.last: Copy | None = None
-        self.whole = self.taught = False
+        self.has_state = self.synced = False
         self.owners: tuple[Range, ...] = ()
         self.leaving = ""
         self.stays_until = 0.0
@@ -45,22 +45,22 @@ class Process:
         self.out_of_loop = self.gone = self.killed = False
 
     @property
-    def life(self) -> tuple[str, int]:
+    def worker_key(self) -> tuple[str, int]:
         return self.name, self.incarnation
 
     def entry(self, restorable: int) -> Report:
-        whole = self.whole
+        has_state = self.has_state
         return Report(
             worker=self.name,
             incarnation=self.incarnation,
             role="active",
             held=self.step - 1,
-            current=whole,
-            result=whole and self.step > 0,
+            current=has_state,
+            result=has_state and self.step > 0,
             owners=self.owners,
             chain=self.step,
-            digest=1 if self.step == 0 and not self.taught and restorable < 0 else 0,
-            memory=self.step - 1 if whole else -1,
+            digest=1 if self.step == 0 and not self.synced and restorable < 0 else 0,
+            memory=self.step - 1 if has_state else -1,
             restorable=restorable,
             leaving=bool(self.leaving),
             finished=self.step >= self.total,

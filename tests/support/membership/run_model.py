@@ -1,6 +1,7 @@
-"""A job from its first launcher to its end, on a platform that gives nodes, tells them to leave, and kills them.
+"""A model of a job's whole lifecycle on a scheduler that starts, terminates and kills nodes.
 
-What decides is real: `run_life`, membership (`Town`), the checkpoint service, and what `ring_model` says of workers.
+The run lifecycle, the membership reducer and the checkpoint reducer are the production code. The workers are modeled by
+`ring_model`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from reknit.events import (
     CheckpointRequested,
     Event,
     JobFinished,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
     NodeHeartbeat,
     WorkerHeartbeat,
@@ -29,7 +30,7 @@ from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
 from reknit.runtime.errors import UsageError
 from reknit.service_runner.service import ReducerInput, Tick
 from reknit.services.checkpoint.decide import Commit, decide
-from reknit.services.checkpoint.state import View as Saving
+from reknit.services.checkpoint.state import CheckpointState as Saving
 from support.membership.fake_cluster import JOB
 from support.membership.fake_processes import TERMS
 from support.membership.process_model import GRACE, Process
@@ -38,33 +39,33 @@ from support.membership.ring_model import Workers
 
 @dataclasses.dataclass
 class Node:
-    """A launcher with its agent; `polite`: somebody asked it to leave, `done`: it knows that the run is over."""
+    """A launcher and its agent. `terminating` is set by SIGTERM, and `done` once the run is known to be over."""
 
     name: str
     process: Process | None = None
-    polite: bool = False
+    terminating: bool = False
     done: bool = False
     joined: int = 0
 
 
 class Job(Workers):
-    """One job.
+    """A modeled job with its launchers, its workers and the checkpoint service.
 
     Args:
-        chance: decides how long things take.
-        nnodes: (fewest, most) nodes.
-        epochs: of ten steps each.
-        identity: what the platform calls the run; "" if it does not.
-        every: steps between two checkpoints, 0: only last ones.
+        rng: Source of random delays.
+        nnodes: Minimum and maximum number of nodes.
+        epochs: Number of epochs, of ten steps each.
+        identity: Scheduler-assigned run ID, or an empty string if there is none.
+        every: Checkpoint interval in steps. With 0, only final checkpoints are written.
 
     Attributes:
-        launchers: by node, those that live.
-        late: nodes that heard that there is nothing left to do.
-        disk: checkpoints that can be restored: run, id, step.
+        launchers: Running launchers by node name.
+        late: Nodes that exited because the run had already finished.
+        disk: Restorable checkpoints as (run, checkpoint ID, step).
     """
 
     def __init__(
-        self, chance: random.Random, nnodes: tuple[int, int], *, epochs: int = 3, identity: str = "", every: int = 0
+        self, rng: random.Random, nnodes: tuple[int, int], *, epochs: int = 3, identity: str = "", every: int = 0
     ) -> None:
         self.launchers: dict[str, Node] = {}
         spec = JobSubmitted(
@@ -76,76 +77,76 @@ class Job(Workers):
             checkpoint_dir="/ck",
             checkpoint_every_steps=every,
         )
-        super().__init__(chance, spec, epochs)
+        super().__init__(rng, spec, epochs)
         self.identity = identity
         self.late: list[str] = []
         self.disk: list[tuple[str, str, int]] = []
         self._terms = msgspec.structs.replace(TERMS, epochs=epochs)
         self._service = Saving(JOB)
-        self._lives: list[lifecycle.Stored] = []
+        self._lifecycle_events: list[LogEntry] = []
         self._last_to_go: Process | None = None
-        """Of those that had all steps."""
+        """The last process to exit among those that had the latest step."""
         self._incarnations: dict[str, int] = {}
         self._runs = 0
         self.later(0.1, self._tick)
 
-    # -------------------------------------------------------------------------------------------- what a platform does
+    # Scheduler actions
 
-    def give(self, node: str) -> None:
-        """Start a launcher, by the same command as ever."""
+    def launch(self, node: str) -> None:
+        """Start a launcher on a node. Every launcher uses the same command line."""
         if node not in self.launchers:
             self.launchers[node] = Node(node)
-            self.later(self.chance.uniform(0.0, 0.05), lambda: self._enter(node))
+            self.later(self.rng.uniform(0.0, 0.05), lambda: self._enter(node))
 
     def sigterm(self, node: str) -> None:
-        """Tell a node to leave; the second time it ends at once."""
+        """Request a graceful shutdown of a node. A second request kills the node."""
         launcher = self.launchers.get(node)
         if launcher is None:
             return
-        if launcher.polite:
+        if launcher.terminating:
             self.sigkill(node)
             return
-        launcher.polite = True
+        launcher.terminating = True
         process = launcher.process
         if process is None:
             self._launcher_ends(launcher)
             return
-        self.later(self.chance.uniform(0.0, 0.02), lambda: self._leave(process))
+        self.later(self.rng.uniform(0.0, 0.02), lambda: self._leave(process))
         self.later(GRACE, lambda: None if process.gone else self._kill(launcher, in_time=True))
 
     def sigkill(self, node: str) -> None:
-        """All processes of a node end without a word; its guard says so."""
+        """Kill all processes of a node. Its subreaper reports the loss."""
         launcher = self.launchers.get(node)
         if launcher is not None:
             self._kill(launcher)
 
     def stop(self, *, at_once: bool = False) -> None:
-        """`reknit stop`."""
-        self.say(JobStopAsked(at_once=at_once))
+        """Request a stop, like `reknit stop`."""
+        self.publish(JobStopRequested(at_once=at_once))
 
     def over(self) -> bool:
-        """Nobody is there any more."""
+        """Return whether all launchers have exited."""
         return not self.launchers
 
-    def look(self) -> None:
-        """Nobody is there: what did not hold?"""
+    def check_saved(self) -> None:
+        """Record a violation if the last worker exited gracefully without saving all steps."""
         saved = max((step for _, _, step in self.disk), default=0)
         last = self._last_to_go
         if saved < self.furthest and last is not None and not last.killed:
-            self.broken.append(f"{last.name} left as asked, and {self.furthest - saved} steps are lost")
+            self.violations.append(f"{last.name} left gracefully, but {self.furthest - saved} steps were lost")
 
-    # ------------------------------------------------------------------------------------------------------- launchers
+    # Launchers
 
     def _enter(self, node: str) -> None:
         launcher = self.launchers.get(node)
         if launcher is None or launcher.process is not None:
             return
-        life = lifecycle.life_of(self._lives)
+        state = lifecycle.run_state_of(self._lifecycle_events)
         alive = {other.name for other in self.launchers.values() if other.joined or other.process is not None}
         self._runs += 1
-        mine = msgspec.structs.replace(self.spec, run=f"r{self._runs}")
+        spec = msgspec.structs.replace(self.spec, run=f"r{self._runs}")
         try:
-            decision = lifecycle.come(JOB, life, JoiningNode(mine, node, True, self.identity), alive)
+            decision = lifecycle.decide_join(JOB, state, JoiningNode(spec, node, True, self.identity), alive)
         except UsageError:
             del self.launchers[node]
             return
@@ -154,19 +155,19 @@ class Job(Workers):
             del self.launchers[node]
             return
         if isinstance(decision, Begin):
-            before = resume.run_to_resume(JOB, mine, resume.previous_run(life, None), {run for run, _, _ in self.disk})
+            before = resume.run_to_resume(JOB, spec, resume.previous_run(state, None), {run for run, _, _ in self.disk})
             if before:
-                mine = msgspec.structs.replace(mine, resume=True, resume_run=before)
-            if not self.say(mine, mine.run, expect_last=decision.expect_last):
+                spec = msgspec.structs.replace(spec, resume=True, resume_run=before)
+            if not self.publish(spec, spec.run, expect_last=decision.expect_last):
                 self.later(0.01, lambda: self._enter(node))
                 return
-            if not mine.resume:
+            if not spec.resume:
                 self.furthest = self.reported = 0
         assert isinstance(decision, Begin | Join)
-        run = mine.run if isinstance(decision, Begin) else decision.spec.run
+        run = spec.run if isinstance(decision, Begin) else decision.spec.run
         incarnation = self._incarnations[node] = self._incarnations.get(node, 0) + 1
         launcher.process = Process(node, incarnation, run, self.total)
-        self.later(self.chance.uniform(0.01, 0.05), lambda: self._agent(launcher, run))
+        self.later(self.rng.uniform(0.01, 0.05), lambda: self._agent(launcher, run))
 
     def _agent(self, launcher: Node, run: str) -> None:
         process = launcher.process
@@ -174,7 +175,7 @@ class Job(Workers):
         if process.gone:
             return
         self.nodes[launcher.name] = True
-        self.say(
+        self.publish(
             AgentJoined(
                 node=launcher.name,
                 run=run,
@@ -186,12 +187,12 @@ class Job(Workers):
             )
         )
         launcher.joined = len(self.log)
-        self.later(self.chance.uniform(0.1, 0.4), lambda: self._boots(process))
+        self.later(self.rng.uniform(0.1, 0.4), lambda: self._register(process))
 
-    def _boots(self, process: Process) -> None:
+    def _register(self, process: Process) -> None:
         if process.gone:
             return
-        if process.leaving:  # asked before it was there: it ends before it takes part
+        if process.leaving:  # The leave request arrived during startup, so the worker exits without registering.
             self._exit(process)
             return
         self.register(process.name, process.incarnation, process.node, terms=self._terms)
@@ -200,67 +201,67 @@ class Job(Workers):
         if self.launchers.get(launcher.name) is launcher:
             del self.launchers[launcher.name]
 
-    # ----------------------------------------------------------------------------------------------- ends of processes
+    # Process exits
 
     def _exit(self, process: Process) -> None:
-        """The process ends by itself, and its node with it."""
-        self._goes(process)
-        if process.name in self.bodies and self.bodies[process.name].incarnation == process.incarnation:
+        """Make a worker process exit normally, followed by its node."""
+        self._mark_gone(process)
+        if process.name in self.workers and self.workers[process.name].incarnation == process.incarnation:
             self.exited(process.name, code=0, expected=True)
         launcher = self.launchers[process.node]
-        done = not launcher.polite and not process.stopping
+        done = not launcher.terminating and not process.stopping
         self.later(0.01, lambda: self._node_leaves(launcher, AgentLeft(node=process.node, done=done)))
 
     def _kill(self, launcher: Node, *, in_time: bool = False) -> None:
         process = launcher.process
         if process is not None and not process.gone:
             process.killed = not in_time
-            self._goes(process)
-            body = self.bodies.get(process.name)
-            if body is not None and body.incarnation == process.incarnation:
+            self._mark_gone(process)
+            proc = self.workers.get(process.name)
+            if proc is not None and proc.incarnation == process.incarnation:
                 self.dies(process.name, None)
         if launcher.joined:
             left = AgentLeft(node=launcher.name, arrival=launcher.joined, swept=True, reason="its agent was killed")
-            self.later(self.chance.uniform(0.005, 0.05), lambda: self.say(left) and None)
+            self.later(self.rng.uniform(0.005, 0.05), lambda: self.publish(left) and None)
         self._launcher_ends(launcher)
 
-    def _goes(self, process: Process) -> None:
+    def _mark_gone(self, process: Process) -> None:
         process.gone = True
-        if process.whole and process.step == self.furthest:
+        if process.has_state and process.step == self.furthest:
             self._last_to_go = process
 
     def _node_leaves(self, launcher: Node, left: AgentLeft) -> None:
         if self.launchers.get(launcher.name) is launcher:
             if launcher.joined:
                 self.nodes[launcher.name] = False
-                self.say(left)
-            self.later(self.chance.uniform(0.0, 0.1), lambda: self._launcher_ends(launcher))
+                self.publish(left)
+            self.later(self.rng.uniform(0.0, 0.1), lambda: self._launcher_ends(launcher))
 
-    # --------------------------------------------------------------------------------------- the log, and who hears it
+    # Event delivery
 
-    def say(self, event: Event, id_: str = "", expect_last: int | None = None) -> bool:
-        if not super().say(event, id_, expect_last):
+    def publish(self, event: Event, id_: str = "", expect_last: int | None = None) -> bool:
+        if not super().publish(event, id_, expect_last):
             return False
         seq = len(self.log)
         if isinstance(event, AgentJoined | AgentLeft | JobSubmitted | JobFinished):
-            self._lives.append(Line(event, seq))
-        self._reaches("service", lambda: self._assemble(event, seq))
+            self._lifecycle_events.append(LogEntry(event, seq))
+        self._schedule_delivery("service", lambda: self._assemble(event, seq))
         if isinstance(event, CheckpointCommitted):
             self.reported = max(self.reported, event.step)
-        if isinstance(event, CheckpointRequested | CheckpointCommitted | CheckpointFailed | JobStopAsked):
+        if isinstance(event, CheckpointRequested | CheckpointCommitted | CheckpointFailed | JobStopRequested):
             for process in self._processes():
-                self._reaches(process.name, lambda process=process: self._hear(process, event))
+                self._schedule_delivery(process.name, lambda process=process: self._on_event(process, event))
         return True
 
-    def pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
-        super().pulse(pulse)
-        if isinstance(pulse, WorkerHeartbeat):
-            self._assemble(pulse)
+    def send_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
+        super().send_heartbeat(heartbeat)
+        if isinstance(heartbeat, WorkerHeartbeat):
+            self._assemble(heartbeat)
 
     def _processes(self) -> list[Process]:
         return [n.process for n in self.launchers.values() if n.process is not None and not n.process.gone]
 
-    # ------------------------------------------------------------------------------------------ the checkpoint service
+    # Checkpoint service
 
     def _tick(self) -> None:
         self.later(0.1, self._tick)
@@ -270,24 +271,24 @@ class Job(Workers):
         decision = decide(self._service, ReducerInput(JOB, event, self.now, seq=seq))
         self._service = decision.state
         for out in decision.out:
-            self.later(self.chance.uniform(0.001, 0.03), lambda out=out: self.say(out.event, out.id) and None)
+            self.later(self.rng.uniform(0.001, 0.03), lambda out=out: self.publish(out.event, out.id) and None)
         for action in decision.do:
-            flight = self._service.flight
-            if isinstance(action, Commit) and flight is not None:
+            pending = self._service.pending
+            if isinstance(action, Commit) and pending is not None:
                 self.later(
-                    self.chance.uniform(0.01, 0.2),
-                    lambda run=self._service.run, c=flight.checkpoint, step=flight.step: self._on_disk(run, c, step),
+                    self.rng.uniform(0.01, 0.2),
+                    lambda run=self._service.run, c=pending.checkpoint, step=pending.step: self._on_disk(run, c, step),
                 )
 
     def _on_disk(self, run: str, checkpoint: str, step: int) -> None:
         if all(checkpoint != known for _, known, _ in self.disk):
             self.disk.append((run, checkpoint, step))
             done = CheckpointCommitted(checkpoint=checkpoint, step=step, path="", bytes=1, seconds=0.0)
-            self.later(0.002, lambda: self.say(done, f"{checkpoint}-committed") and None)
+            self.later(0.002, lambda: self.publish(done, f"{checkpoint}-committed") and None)
 
     def _restorable(self) -> int:
-        """Steps in the newest checkpoint that this run may begin from, -1: there is none."""
-        spec = lifecycle.life_of(self._lives).spec
+        """Return the step of the latest checkpoint that this run can resume from, or -1 if there is none."""
+        spec = lifecycle.run_state_of(self._lifecycle_events).spec
         assert spec is not None
         mine = [step for run, _, step in self.disk if run == spec.run]
         earlier = [step for run, _, step in self.disk if run == spec.resume_run]
@@ -295,8 +296,8 @@ class Job(Workers):
 
 
 @dataclasses.dataclass(frozen=True)
-class Line:
-    """An event with its place in the log."""
+class LogEntry:
+    """An event and its sequence number in the event log."""
 
     event: Any
     seq: int

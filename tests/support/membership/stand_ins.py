@@ -1,8 +1,9 @@
-"""Stand-ins for agents and workers: real processes with real connections, listeners and heartbeats, and no training.
+"""Stub agents and workers: real processes with real connections and heartbeats that do not train.
 
-`python tests/support/membership/stand_ins.py '<json>'` with `endpoint`, `job`, `run`, `node`, `workers` (names):
-an agent that starts its workers as children which die with it, reaps them, says what it sees, and does not start them
-again. With `worker` and `incarnation` instead of `workers`: one of these workers.
+Run `python tests/support/membership/stand_ins.py '<json>'` with the keys `endpoint`, `job`, `run`, `node` and `workers`
+(a list of names) to start an agent. The agent starts its workers as child processes that die with it and reports their
+states and exits, but does not restart them. Pass `worker` and `incarnation` instead of `workers` to start a single
+worker.
 """
 
 from __future__ import annotations
@@ -35,27 +36,27 @@ from reknit.events import (
 
 TERMS = Terms(slots=8, micro_batch=4, samples=320, epochs=1, seed=0, parameters=("w float32 4x2",))
 _PR_SET_PDEATHSIG = 1
-BEAT = 0.25
+HEARTBEAT_INTERVAL = 0.25
 
 
-async def worker(told: dict[str, Any]) -> None:
-    """Register, beat, catch up at once with a ring that runs, and come back when a world goes on without us."""
+async def worker(options: dict[str, Any]) -> None:
+    """Run a stub worker that registers, sends heartbeats, syncs instantly and rejoins after an eviction."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != told["parent"]:
-        return  # it died before we could ask for the signal
-    name, incarnation, generation = told["worker"], told["incarnation"], 0
+    if os.getppid() != options["parent"]:
+        return  # The parent died before the parent-death signal was set.
+    name, incarnation, generation = options["worker"], options["incarnation"], 0
     caught_up = False
     listener = socket.create_server(("127.0.0.1", 0))
-    bus = await Bus.connect(Endpoint(**told["endpoint"]), source=name)
+    bus = await Bus.connect(Endpoint(**options["endpoint"]), source=name)
 
     def register() -> None:
         bus.post(
-            told["job"],
+            options["job"],
             WorkerRegistered(
                 worker=name,
                 incarnation=incarnation,
-                node=told["node"],
-                run=told["run"],
+                node=options["node"],
+                run=options["run"],
                 pid=os.getpid(),
                 address=f"127.0.0.1:{listener.getsockname()[1]}",
                 terms=TERMS,
@@ -67,50 +68,55 @@ async def worker(told: dict[str, Any]) -> None:
     def catch_up(ring: int) -> None:
         nonlocal caught_up
         caught_up = True
-        bus.post(told["job"], WorkerCaughtUp(worker=name, incarnation=incarnation, generation=ring, step=1))
+        bus.post(options["job"], WorkerCaughtUp(worker=name, incarnation=incarnation, generation=ring, step=1))
 
-    def heard(received: Received) -> None:
-        nonlocal incarnation, generation, newest
+    def on_event(received: Received) -> None:
+        nonlocal incarnation, generation, latest
         world = received.event
-        if not isinstance(world, WorldChanged) or world.run != told["run"]:
+        if not isinstance(world, WorldChanged) or world.run != options["run"]:
             return
-        newest = world
+        latest = world
         if (name, incarnation) in {(m.worker, m.incarnation) for m in world.members}:
             generation = world.generation
 
-    newest: WorldChanged | None = None
-    await bus.follow(heard, job=told["job"], areas=["world"], from_seq=0)
+    latest: WorldChanged | None = None
+    await bus.follow(on_event, job=options["job"], areas=["world"], from_seq=0)
     register()
     while True:
-        inside = newest is not None and newest.generation == generation
-        if newest is not None and not inside and newest.status == "running" and newest.members:
+        inside = latest is not None and latest.generation == generation
+        if latest is not None and not inside and latest.status == "running" and latest.members:
             if generation:
                 incarnation, generation, caught_up = incarnation + 1, 0, False
                 register()
             if not caught_up:
-                catch_up(newest.generation)
-        await bus.beat(
-            told["job"],
+                catch_up(latest.generation)
+        await bus.send_heartbeat(
+            options["job"],
             WorkerHeartbeat(
                 worker=name, incarnation=incarnation, generation=generation, step=1, committed=1, phase="compute"
             ),
         )
-        await asyncio.sleep(BEAT)
+        await asyncio.sleep(HEARTBEAT_INTERVAL)
 
 
-async def agent(told: dict[str, Any]) -> None:
-    """Start the workers, reap them, report their states."""
-    job, node, run = told["job"], told["node"], told["run"]
-    bus = await Bus.connect(Endpoint(**told["endpoint"]), source=f"agent/{node}")
+async def agent(options: dict[str, Any]) -> None:
+    """Run a stub agent that starts its workers and reports their states and exits."""
+    job, node, run = options["job"], options["node"], options["run"]
+    bus = await Bus.connect(Endpoint(**options["endpoint"]), source=f"agent/{node}")
     bus.post(
         job,
         AgentJoined(
-            node=node, run=run, host="127.0.0.1", pid=os.getpid(), nproc=len(told["workers"]), client_id=bus.client_id
+            node=node,
+            run=run,
+            host="127.0.0.1",
+            pid=os.getpid(),
+            nproc=len(options["workers"]),
+            client_id=bus.client_id,
         ),
     )
     stuck: set[str] = set()
     processes: dict[str, asyncio.subprocess.Process] = {}
-    incarnation = told.get("incarnation", 1)
+    incarnation = options.get("incarnation", 1)
 
     async def watch(name: str) -> None:
         process = processes[name]
@@ -118,10 +124,10 @@ async def agent(told: dict[str, Any]) -> None:
         bus.post(job, WorkerExited(worker=name, incarnation=incarnation, node=node, pid=process.pid, code=code))
 
     watching = []
-    for name in told["workers"]:
-        mine = {**told, "worker": name, "incarnation": incarnation, "parent": os.getpid()}
-        mine.pop("workers")
-        processes[name] = await asyncio.create_subprocess_exec(sys.executable, __file__, json.dumps(mine))
+    for name in options["workers"]:
+        worker_config = {**options, "worker": name, "incarnation": incarnation, "parent": os.getpid()}
+        worker_config.pop("workers")
+        processes[name] = await asyncio.create_subprocess_exec(sys.executable, __file__, json.dumps(worker_config))
         bus.post(job, WorkerStarted(worker=name, incarnation=incarnation, node=node, pid=processes[name].pid))
         watching.append(asyncio.create_task(watch(name)))
     while True:
@@ -129,14 +135,14 @@ async def agent(told: dict[str, Any]) -> None:
         for name, state in states.items():
             if (state == "T") != (name in stuck):
                 stuck ^= {name}
-                said = "T stopped" if state == "T" else "R running"
-                bus.post(job, WorkerStuck(worker=name, incarnation=incarnation, node=node, state=said))
-        await bus.beat(job, NodeHeartbeat(node=node, workers=states))
-        await asyncio.sleep(BEAT)
+                description = "T stopped" if state == "T" else "R running"
+                bus.post(job, WorkerStuck(worker=name, incarnation=incarnation, node=node, state=description))
+        await bus.send_heartbeat(job, NodeHeartbeat(node=node, workers=states))
+        await asyncio.sleep(HEARTBEAT_INTERVAL)
 
 
 def state_of(pid: int) -> str:
-    """Kernel state letter of a process, `X` if it is gone."""
+    """Return the kernel state letter of a process, or `X` if the process does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -144,12 +150,12 @@ def state_of(pid: int) -> str:
 
 
 class Agent:
-    """One agent process with its workers, for a `with`: all of them are gone afterwards."""
+    """Context manager that runs a stub agent with its workers and kills them on exit."""
 
     def __init__(self, endpoint: Endpoint, node: str, count: int = 1, *, incarnation: int = 1) -> None:
         self.node = node
         self.names = [f"{node}-{i}" for i in range(count)]
-        self._told = {
+        self._config = {
             "endpoint": {f: getattr(endpoint, f) for f in endpoint.__struct_fields__},
             "job": "j",
             "run": "r1",
@@ -160,7 +166,7 @@ class Agent:
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:
-        self._process = subprocess.Popen([sys.executable, __file__, json.dumps(self._told)])
+        self._process = subprocess.Popen([sys.executable, __file__, json.dumps(self._config)])
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 import psutil
 
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.promises.plain_loop import PlainLoop
 from support.promises.workload import ENDLESS
 
@@ -71,13 +71,13 @@ def kill(*pids: int) -> None:
 class RingJob:
     """Starts the nodes of a job, injects faults, and reads the job's events and the script's records."""
 
-    def __init__(self, place: Place) -> None:
-        self.place = place
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.sandbox = sandbox
         self.launchers: dict[str, Command] = {}
         self.reference = PlainLoop()
-        self._gate = place.script("gate", "")
+        self._gate = sandbox.script("gate", "")
         for name in ("faults", "records"):
-            (place.folder / name).mkdir()
+            (sandbox.directory / name).mkdir()
         self._records: list[Json] = []
         self._offsets: dict[Path, int] = {}
         self._events: dict[int, Json] = {}
@@ -85,10 +85,10 @@ class RingJob:
         self._timed_out = False
 
     def start_node(self, node: str, *flags: str, epochs: int = ENDLESS, **options: Any) -> Command:
-        """Start a launcher. The options are those of `Place.start`."""
+        """Start a launcher. The options are those of `Sandbox.start`."""
         # A worker that a test pauses must not be evicted as stuck.
         arguments = ("--job", JOB, "--node", node, "--stuck-after", "600", *flags, str(SCRIPT), str(epochs))
-        self.launchers[node] = self.place.start("run", *arguments, **options)
+        self.launchers[node] = self.sandbox.start("run", *arguments, **options)
         return self.launchers[node]
 
     def follow_events(self) -> None:
@@ -96,7 +96,7 @@ class RingJob:
         self.stop_following()
         since = self.mark()
         self.wait(lambda: self.steps(since), "the first step")
-        self._follower = self.place.start("events", "--job", JOB, "--follow", "--json")
+        self._follower = self.sandbox.start("events", "--job", JOB, "--follow", "--json")
 
     def stop_following(self) -> None:
         if self._follower is not None:
@@ -129,7 +129,7 @@ class RingJob:
         return self.records("step", since, **fields)
 
     def _refresh(self) -> None:
-        for file in (self.place.folder / "records").iterdir():
+        for file in (self.sandbox.directory / "records").iterdir():
             with file.open("rb") as stream:
                 stream.seek(self._offsets.get(file, 0))
                 complete, newline, _ = stream.read().rpartition(b"\n")
@@ -187,19 +187,19 @@ class RingJob:
 
     def call(self, *args: str, code: int = 0) -> Command:
         """Run a reknit command on this job, which keeps training meanwhile."""
-        command = self.place.start(*args, "--job", JOB)
+        command = self.sandbox.start(*args, "--job", JOB)
         assert self.wait_for_exit(command) == code, command.shown
         return command
 
     def json(self, *args: str, code: int = 0) -> Any:
         """Return the output of a command that inspects this job."""
-        command = self.place.call(*args, "--job", JOB, "--json", code=code, within=TIMEOUT)
+        command = self.sandbox.call(*args, "--job", JOB, "--json", code=code, within=TIMEOUT)
         return json.loads("\n".join(command.out))
 
     @contextlib.contextmanager
     def fault(self, name: str, target: str | int) -> Iterator[None]:
         """Activate one of the faults of ``ring_script.py``."""
-        file = self.place.script(f"faults/{name}.{target}", "")
+        file = self.sandbox.script(f"faults/{name}.{target}", "")
         try:
             yield
         finally:
@@ -251,9 +251,9 @@ class RingJob:
 @contextlib.contextmanager
 def ring_job(directory: Path) -> Iterator[RingJob]:
     """Yield a job that has no nodes yet, and kill all its processes afterwards."""
-    place = Place(directory)
-    place.env["OMP_NUM_THREADS"] = "1"
+    sandbox = Sandbox(directory)
+    sandbox.env["OMP_NUM_THREADS"] = "1"
     try:
-        yield RingJob(place)
+        yield RingJob(sandbox)
     finally:
-        place.clean()
+        sandbox.clean()

@@ -1,13 +1,13 @@
-"""A ring inside one process that something happens to: wired workers, a membership of a few lines, and what must hold.
+"""Fault scenarios for an in-process ring, with proxied workers, a minimal membership service and invariants.
 
-Used like this:
+Example:
 
-    with Scene("abcd") as scene:
-        scene.at(lambda m: m.what == "FINAL", scene.kills("b"))
-        scene.play()                    # raises unless everything below holds
+    with Scenario("abcd") as scenario:
+        scenario.at(lambda m: m.what == "FINAL", scenario.kills("b"))
+        scenario.play()
 
-After every scene: all that are left have done all steps, with the calm run's bits; nobody has applied a step twice or
-left one out; nobody has computed a slot twice in one life; and the ledger has each step once, with all its slots.
+`play` checks that all survivors finish with the result of a failure-free run, that no worker skips or repeats a step or
+computes a slot twice, and that the sample ledger contains each step once with all its slots.
 """
 
 from __future__ import annotations
@@ -22,48 +22,48 @@ from types import TracebackType
 from typing import Any, Self
 
 from reknit.sampling.micro_batch_assignment import covers
-from reknit.worker.links import connect_neighbours, shared_memory
-from support.ring.rings import PretendWorker, Rings
+from reknit.worker.links import connect_neighbors, shared_memory
+from support.ring.rings import FakeWorker, Rings
 from support.ring.wires import Break, Message, Wired, Wires
 
 SLOTS, TOTAL = 8, 5
-PATIENCE = 30.0
-"""Seconds until a scene must be over: a deadline against hangs."""
-RELINK = 0.01
-"""Seconds until links that broke, with nobody dead, are made anew."""
-EVICT = 0.03
-"""Seconds until a host that fell silent is left out; longer in real life, which makes no difference to the ring."""
+TIMEOUT = 30.0
+"""Timeout in seconds for a whole scenario."""
+REBUILD_DELAY = 0.01
+"""Delay in seconds before the ring is rebuilt after a link failure without a death."""
+EVICT_DELAY = 0.03
+"""Delay in seconds before an unresponsive host is evicted. The real delay is longer, which the ring cannot tell."""
 
 
 def record(what: str, seconds: float, **more: Any) -> None:
-    """Note how long something took, into the file that REKNIT_TIMES names."""
+    """Append a measured duration to the file named by REKNIT_TIMES, if that variable is set."""
     file = os.environ.get("REKNIT_TIMES", "")
     if file:
-        with open(file, "a") as lines:  # noqa: PTH123  (appended whole: several tests may run at once)
+        with open(file, "a") as lines:  # noqa: PTH123 - append mode, because tests may run concurrently
             lines.write(json.dumps({"break": what, "seconds": round(seconds, 4), **more}) + "\n")
 
 
 @functools.cache
-def calm(seed: int, total: int) -> str:
-    """Digest of the weights after a run of one worker that nothing happens to."""
+def baseline(seed: int, total: int) -> str:
+    """Return the digest of the final weights of a failure-free run with one worker."""
     rings = Rings()
     try:
-        rings.add(PretendWorker("x", slots=SLOTS, total=total, seed=seed))
+        rings.add(FakeWorker("x", slots=SLOTS, total=total, seed=seed))
         rings.world(["x"])
         return rings.finish(["x"])[0]
     finally:
         rings.close()
 
 
-class Scene:
-    """See the module.
+class Scenario:
+    """An in-process ring that runs to completion while faults are injected into chosen messages.
 
     Args:
-        names: workers, a letter each, in ring order.
-        spares: those of them that have no slots.
-        total: steps.
-        lanes: even small payloads pass through memory that two workers share.
-        differ: everybody is built with other weights; those of whoever begins the run are the run's.
+        names: Worker names in ring order, one letter each.
+        spares: Workers that start without slots.
+        total: Number of steps.
+        use_shared_memory: Send even small payloads through shared memory.
+        differ: Give each worker different initial weights.
     """
 
     def __init__(
@@ -72,27 +72,30 @@ class Scene:
         *,
         spares: Collection[str] = (),
         total: int = TOTAL,
-        lanes: bool = False,
+        use_shared_memory: bool = False,
         differ: bool = False,
     ) -> None:
         self.names = list(names)
         self.spares = set(spares)
         self.total = total
         self.seeds = {name: place if differ else 0 for place, name in enumerate(names)}
-        self._real = (shared_memory.MIN_PAYLOAD, connect_neighbours.HELLO_TIMEOUT)
-        shared_memory.MIN_PAYLOAD, connect_neighbours.HELLO_TIMEOUT = 1024 if lanes else shared_memory.MIN_PAYLOAD, 0.5
+        self._real = (shared_memory.MIN_PAYLOAD, connect_neighbors.HELLO_TIMEOUT)
+        shared_memory.MIN_PAYLOAD, connect_neighbors.HELLO_TIMEOUT = (
+            1024 if use_shared_memory else shared_memory.MIN_PAYLOAD,
+            0.5,
+        )
         self.wires = Wires(self._rule)
         self.rings = Rings()
         self.dead: set[str] = set()
-        self.silent: set[str] = set()
+        self.unresponsive: set[str] = set()
         self.out: set[str] = set()
-        self.told: list[str] = []
+        self.history: list[str] = []
         self.broke: list[tuple[Message, float]] = []
-        self.mended: list[float] = []
-        self._plot: list[tuple[Callable[[Message], bool], Callable[[Message], Break | None]]] = []
+        self.recovery_times: list[float] = []
+        self._faults: list[tuple[Callable[[Message], bool], Callable[[Message], Break | None]]] = []
         self._over = threading.Event()
         self._members: list[str] = []
-        self._clerk = threading.Thread(target=self._keep, name="clerk", daemon=True)
+        self._membership_thread = threading.Thread(target=self._run_membership, name="clerk", daemon=True)
 
     def __enter__(self) -> Self:
         return self
@@ -101,107 +104,107 @@ class Scene:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._over.set()
-        if self._clerk.ident is not None:
-            self._clerk.join(10)
+        if self._membership_thread.ident is not None:
+            self._membership_thread.join(10)
         self.wires.release.set()
         self.rings.close()
         self.wires.close()
-        shared_memory.MIN_PAYLOAD, connect_neighbours.HELLO_TIMEOUT = self._real
+        shared_memory.MIN_PAYLOAD, connect_neighbors.HELLO_TIMEOUT = self._real
 
-    # -------------------------------------------------------------------------------------------------- the plot
+    # Faults
 
     def at(self, when: Callable[[Message], bool], what: Callable[[Message], Break | None]) -> None:
-        """Do something to the first message that suits; several are waited for one after the other."""
-        self._plot.append((when, what))
+        """Inject a fault at the first message that matches `when`. Several faults trigger in the order added."""
+        self._faults.append((when, what))
 
     def _rule(self, message: Message) -> Break | None:
-        if {message.sender, message.to} & self.silent:
+        if {message.sender, message.to} & self.unresponsive:
             return Break(0, _nothing, "silence")
-        if not self._plot or not self._plot[0][0](message):
+        if not self._faults or not self._faults[0][0](message):
             return None
-        what = self._plot.pop(0)[1]
-        self.told.append(str(message))
+        what = self._faults.pop(0)[1]
+        self.history.append(str(message))
         self.broke.append((message, time.monotonic()))
         return what(message)
 
     def kills(self, *victims: str, at: float = 0.5, how: str = "reset") -> Callable[[Message], Break]:
-        """Kill these workers in the middle of a message; `at`: which part of it has passed."""
+        """Return a fault that kills `victims` after the fraction `at` of the message has been delivered."""
 
-        def happens(message: Message) -> Break:
-            names = [self._named(v, message) for v in victims]
+        def inject(message: Message) -> Break:
+            names = [self._resolve(v, message) for v in victims]
             self.dead.update(names)
-            self.told.append(f"{names} die after {int(at * message.size)} of {message.size} bytes")
+            self.history.append(f"{names} die after {int(at * message.size)} of {message.size} bytes")
             touched = set(names) & {message.sender, message.to}
             return Break(int(at * message.size), functools.partial(self._kill, names), how if touched else "pass")
 
-        return happens
+        return inject
 
     def resets(self, at: float = 0.5, how: str = "reset") -> Callable[[Message], Break]:
-        """Break the connection in the middle of a message; nobody dies."""
+        """Return a fault that breaks the connection in the middle of a message without killing a worker."""
         return lambda message: Break(int(at * message.size), _nothing, how)
 
     def silences(self, victim: str, at: float = 0.5) -> Callable[[Message], Break]:
-        """From the middle of a message on nothing comes from a worker or gets to it: its host is gone."""
+        """Return a fault that drops all traffic to and from a worker, as if its host had lost power."""
 
-        def happens(message: Message) -> Break:
-            name = self._named(victim, message)
-            self.silent.add(name)
+        def inject(message: Message) -> Break:
+            name = self._resolve(victim, message)
+            self.unresponsive.add(name)
             touched = name in (message.sender, message.to)
             return Break(int(at * message.size), _nothing, "silence" if touched else "pass")
 
-        return happens
+        return inject
 
     def delays(self, at: float = 0.5) -> Callable[[Message], Break]:
-        """Hold a message until the ring has been made anew without it, then deliver it."""
+        """Return a fault that delays the rest of a message until the ring has been rebuilt."""
 
-        def happens(message: Message) -> Break:
-            threading.Timer(EVICT, self._again).start()
+        def inject(message: Message) -> Break:
+            threading.Timer(EVICT_DELAY, self._rebuild).start()
             return Break(int(at * message.size), _nothing, "late")
 
-        return happens
+        return inject
 
     def puts_in(self, data: bytes) -> Callable[[Message], Break]:
-        """Put bytes before a message."""
+        """Return a fault that inserts `data` before a message."""
         return lambda message: Break(0, _nothing, "pass", data)
 
     def flips(self, part: float) -> Callable[[Message], Break]:
-        """Turn a bit over on its way; of such messages TCP's checksum lets one in some ten thousand pass."""
+        """Return a fault that flips one bit of a message, simulating corruption that TCP's checksum misses."""
         return lambda message: Break(0, _nothing, "pass", flip=int(part * (message.size - 1)))
 
-    def _named(self, victim: str, message: Message) -> str:
-        """A worker by its part in the message: `sender`, `to`, `other` (neither of them), or its own name."""
+    def _resolve(self, victim: str, message: Message) -> str:
+        """Resolve `sender`, `to`, `other` (any third worker) or a worker name to a worker name."""
         others = [n for n in self._members if n not in (message.sender, message.to) and n not in self.dead]
         return {"sender": message.sender, "to": message.to, "other": others[0] if others else message.to}.get(
             victim, victim
         )
 
     def _kill(self, names: Sequence[str]) -> None:
-        # all at once: none of them is still there to see another one go
+        # Kill concurrently, so that no victim observes the death of another.
         threads = [threading.Thread(target=self.rings.workers[n].kill) for n in names]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
 
-    # ------------------------------------------------------------------------------------------- a small membership
+    # Minimal membership service
 
-    def _keep(self) -> None:
+    def _run_membership(self) -> None:
         since: float | None = None
         while not self._over.wait(0.001):
             workers = self.rings.workers
-            # who had finished before it heard of this world takes no part in it
+            # A worker that finished before receiving this generation does not take part in it.
             now = self.rings.generation
             left = {n for n in self._members if workers[n].outcome and workers[n].driver.state.generation < now}
             gone = {n for n in self._members if workers[n].outcome == "killed"} | left
-            broken = bool(gone) or self._broken() or bool(self.silent & set(self._members))
+            broken = bool(gone) or self._broken() or bool(self.unresponsive & set(self._members))
             if not broken:
                 since = None
                 continue
             since = since or time.monotonic()
-            wait = 0.0 if gone else EVICT if self.silent & set(self._members) else RELINK
+            wait = 0.0 if gone else EVICT_DELAY if self.unresponsive & set(self._members) else REBUILD_DELAY
             if time.monotonic() - since >= wait and not self._finished():
-                self.out |= gone | (self.silent & set(self._members))
-                # who has finished has the last result and is gone: as in the real one, nobody waits for it
+                self.out |= gone | (self.unresponsive & set(self._members))
+                # As in the real service, finished workers are not included in the next generation.
                 self._world([n for n in self._members if n not in self.out and not workers[n].outcome])
                 since = None
 
@@ -212,7 +215,7 @@ class Scene:
             for e in list(self.rings.workers[n].sink.events)
         )
 
-    def _again(self) -> None:
+    def _rebuild(self) -> None:
         if not self._over.is_set():
             self._world(self._members)
             self.wires.release.set()
@@ -223,66 +226,70 @@ class Scene:
             self.rings.world(names, **{n: "spare" for n in names if n in self.spares})
 
     def _finished(self) -> bool:
-        return all(self.rings.workers[n].outcome or n in self.silent for n in self.names)
+        return all(self.rings.workers[n].outcome or n in self.unresponsive for n in self.names)
 
-    # ------------------------------------------------------------------------------------------------------ play
+    # Running
 
     def play(self, least: int | None = None) -> list[Message]:
-        """Run to the end and check everything; the messages that passed.
+        """Run to completion, check the invariants, and return all messages that were sent.
 
         Args:
-            least: so many of the things that were to happen must have happened; all of them by default.
+            least: Minimum number of faults that must have triggered. Defaults to all of them.
         """
-        due = len(self._plot) if least is None else least
+        due = len(self._faults) if least is None else least
         for name in self.names:
             self.rings.add(Wired(name, self.wires, slots=SLOTS, total=self.total, seed=self.seeds[name]))
         self._world(self.names)
-        self._clerk.start()
+        self._membership_thread.start()
         try:
-            self._until_over()
-            assert len(self.broke) >= due, f"{len(self.broke)} of {due} things happened"
+            self._wait_until_finished()
+            assert len(self.broke) >= due, f"only {len(self.broke)} of {due} faults triggered"
             self._check()
         except BaseException as error:
-            stories = [w.story() for w in self.rings.workers.values()]
-            raise AssertionError("\n".join([f"{error}", *self.told, *stories])) from error
+            diagnostics = [w.diagnostics() for w in self.rings.workers.values()]
+            raise AssertionError("\n".join([f"{error}", *self.history, *diagnostics])) from error
         return self.wires.passed
 
-    def _until_over(self) -> None:
-        deadline = time.monotonic() + PATIENCE
+    def _wait_until_finished(self) -> None:
+        deadline = time.monotonic() + TIMEOUT
         step = 0
         while not self._finished():
             for worker in self.rings.workers.values():
-                if worker.error is not None and worker.name not in self.dead | self.silent:
+                if worker.error is not None and worker.name not in self.dead | self.unresponsive:
                     raise worker.error
-            if self.broke and len(self.mended) < len(self.broke):
-                here = [self.rings.workers[n] for n in self._members if n not in self.dead | self.silent]
+            if self.broke and len(self.recovery_times) < len(self.broke):
+                here = [self.rings.workers[n] for n in self._members if n not in self.dead | self.unresponsive]
                 after = max((w.driver.state.step for w in here), default=0)
                 step = max(step, min((w.driver.state.step for w in here), default=0))
-                if here and min(w.driver.state.step for w in here) > self.broke[len(self.mended)][0].step and after:
-                    self.mended.append(time.monotonic() - self.broke[len(self.mended)][1])
+                if (
+                    here
+                    and min(w.driver.state.step for w in here) > self.broke[len(self.recovery_times)][0].step
+                    and after
+                ):
+                    self.recovery_times.append(time.monotonic() - self.broke[len(self.recovery_times)][1])
             if time.monotonic() > deadline:
-                raise AssertionError("not over in time")
+                raise AssertionError("the scenario timed out")
             time.sleep(0.001)
 
     def _check(self) -> None:
-        left = [w for w in self.rings.workers.values() if w.name not in self.dead | self.silent]
-        assert left, "nobody is left"
+        left = [w for w in self.rings.workers.values() if w.name not in self.dead | self.unresponsive]
+        assert left, "no worker survived"
         for worker in left:
             assert worker.error is None, worker.error
             assert worker.outcome == "done", f"{worker.name}: {worker.outcome}"
-            # one that had nothing yet, or was healed, may have learned some of the steps from another
-            learned = any(t.startswith("load") for t in worker.trail)
-            steps = worker.applied if learned else list(range(self.total))
+            # A worker that synced its state from a peer skips the steps included in that state.
+            synced = any(t.startswith("load") for t in worker.trail)
+            steps = worker.applied if synced else list(range(self.total))
             assert worker.applied == steps == sorted(set(steps)), f"{worker.name} applied {worker.applied}"
             copies = [int(t.split()[1]) - 1 for t in worker.trail if t.startswith("load")]
-            last = max([*steps, *copies])  # a copy may be of the end of the run
+            last = max([*steps, *copies])  # The state can be copied after the last step.
             assert last == self.total - 1, f"{worker.name} ended with step {last}"
             assert len(worker.computed) == len(set(worker.computed)), f"{worker.name} computed a slot twice"
-        # after a death before the first step another one's fresh weights may be the run's
-        digests = {calm(seed, self.total) for seed in set(self.seeds.values())}
+        # After a death before the first step, another worker's initial weights may be used.
+        digests = {baseline(seed, self.total) for seed in set(self.seeds.values())}
         found = {w.name: w.digest for w in left}
-        assert len(set(found.values())) == 1, f"different bits: {found}"
-        assert set(found.values()) <= digests, "other bits than the calm run's"
+        assert len(set(found.values())) == 1, f"the workers have different weights: {found}"
+        assert set(found.values()) <= digests, "the weights differ from those of a failure-free run"
         self._check_ledger()
 
     def _check_ledger(self) -> None:

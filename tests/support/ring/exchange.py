@@ -1,4 +1,4 @@
-"""What the two threads of a pretend worker share."""
+"""Factories for the ring driver and context of a fake worker."""
 
 from __future__ import annotations
 
@@ -25,11 +25,15 @@ def exchange(
     total: int = 1_000_000,
     used: Callable[[int], int] | None = None,
     loss_of: Callable[[Result], float | None] = lambda _result: None,
-    **told: object,
+    **overrides: object,
 ) -> RingDriver:
-    """`used`: how many slots of a step hold samples, if not all; `told`: what else its context says."""
-    course = types.SimpleNamespace(slots=slots, steps=total, used=used or (lambda _step: slots))
-    return RingDriver(context(worker, **told), sink or EventSink(), course, shape, loss_of=loss_of)
+    """Create a ring driver for a fake worker.
+
+    `used` returns the number of non-empty slots in a step (default: all). Other keywords override fields of the worker
+    context.
+    """
+    schedule = types.SimpleNamespace(slots=slots, steps=total, used=used or (lambda _step: slots))
+    return RingDriver(context(worker, **overrides), sink or EventSink(), schedule, shape, loss_of=loss_of)
 
 
 def intercept(driver: RingDriver, kind: type[ev.Event], before: Callable[[Any], ev.Event | None]) -> None:
@@ -38,7 +42,7 @@ def intercept(driver: RingDriver, kind: type[ev.Event], before: Callable[[Any], 
     driver.send = lambda event: send((before(event) or event) if isinstance(event, kind) else event)
 
 
-def context(worker: str, **told: object) -> WorkerContext:
-    """Of a worker on a node of its own."""
-    values = {"job": "job", "run": "run", "node": worker, "incarnation": 1, "secret": SECRET} | told
+def context(worker: str, **overrides: object) -> WorkerContext:
+    """Create the context of a worker that has its own node."""
+    values = {"job": "job", "run": "run", "node": worker, "incarnation": 1, "secret": SECRET} | overrides
     return WorkerContext(endpoint=Endpoint(url="nats://nowhere"), worker=worker, **values)

@@ -1,4 +1,4 @@
-"""A TCP proxy on threads that spoils what passes from a member to whoever called it: cuts, freezes, flips a bit."""
+"""A threaded TCP proxy that resets, stalls or corrupts the data that a member sends to its clients."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ import msgspec
 from reknit.events import Member
 
 
-class Meddler:
-    """Passes bytes on both ways between callers and one member; give callers `member`.
+class FaultProxy:
+    """Forwards connections to one member and injects faults into the member's replies.
 
     Attributes:
-        member: the member under the proxy's address.
-        flip_at: byte of the member's side of a connection to spoil once, -1 for none. (A hello is under 400 bytes.)
-        stop_at: after so many bytes of the member's side nothing is passed on any more, -1: everything is.
-        passed: most bytes of the member's side that any connection has had.
-        flipped: a byte was spoiled.
-        calls: connections made.
+        member: The member with the proxy's address. Give this to clients.
+        flip_at: Offset of a reply byte to corrupt once, or -1. The handshake takes fewer than 400 bytes.
+        stop_at: Number of reply bytes after which forwarding stalls, or -1 for no limit.
+        passed: Largest number of reply bytes forwarded on any connection.
+        flipped: Whether a byte has been corrupted.
+        calls: Number of accepted connections.
     """
 
     def __init__(self, member: Member) -> None:
@@ -33,20 +33,20 @@ class Meddler:
         self.passed = 0
         self.flipped = False
         self.calls = 0
-        self._going = threading.Event()
+        self._unblocked = threading.Event()
         self._socks: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
         self._closed = False
         self._start(self._accept)
 
     def cut(self) -> None:
-        """Break all connections, with a reset."""
+        """Reset all connections."""
         for sock in list(self._socks):
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
-        self._going.set()
+        self._unblocked.set()
 
     def close(self) -> None:
         self._closed = True
@@ -74,25 +74,25 @@ class Meddler:
                 continue
             self.calls += 1
             self._socks += [caller, member]
-            self._start(self._pass, caller, member, False)
-            self._start(self._pass, member, caller, True)
+            self._start(self._forward, caller, member, False)
+            self._start(self._forward, member, caller, True)
 
-    def _pass(self, source: socket.socket, sink: socket.socket, spoiled: bool) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket, inject_faults: bool) -> None:
         at = 0
         with contextlib.suppress(OSError):
             while data := bytearray(source.recv(1 << 16)):
-                if spoiled:
+                if inject_faults:
                     if 0 <= self.stop_at < at + len(data):
                         sink.sendall(data[: max(0, self.stop_at - at)])
                         self.passed = max(self.passed, self.stop_at)
-                        self._going.wait()
+                        self._unblocked.wait()
                         break
                     if 0 <= self.flip_at - at < len(data) and not self.flipped:
                         data[self.flip_at - at] ^= 4
                         self.flipped = True
                 sink.sendall(data)
                 at += len(data)
-                if spoiled:
+                if inject_faults:
                     self.passed = max(self.passed, at)
         for sock in (source, sink):
             with contextlib.suppress(OSError):

@@ -1,7 +1,7 @@
-"""A run without a ring: members complete the same results in lockstep, feed and teach; candidates follow them.
+"""A fake run without a ring, for testing how joining workers catch up.
 
-Results are functions of their step, so the right weights of every step are known (`Truth`). Sockets, threads, exchange,
-feeder, teacher and candidate are the real ones.
+Members commit the same results in lockstep. Each result is a function of its step, so `ReferenceRun` knows the correct
+weights at every step. The sockets, threads, drivers, catch-up client and servers are real.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from support.ring.rings import wait_until
 TOTAL = 1_000_000
 
 
-class Truth:
-    """Results, chains and weights of every step; weights are folded, so their order matters.
+class ReferenceRun:
+    """The expected results, rolling hashes and weights of every step. The order of updates affects the weights.
 
     Args:
-        floats: of a result and of the weights.
+        floats: Number of floats in a result and in the weights.
     """
 
     def __init__(self, floats: int = 5000) -> None:
@@ -55,7 +55,7 @@ class Truth:
         return weights * np.float32(0.9) + result
 
     def until(self, step: int) -> None:
-        """Know everything up to the weights before `step`."""
+        """Compute the hashes and digests up to the start of `step`."""
         with self._lock:
             while len(self.chains) <= step:
                 result = self.result(len(self.chains) - 1)
@@ -64,7 +64,7 @@ class Truth:
                 self.digests.append(digest(self._weights))
 
     def before(self, step: int) -> np.ndarray:
-        """The right weights before a step."""
+        """Return the correct weights at the start of `step`."""
         weights = self.fresh()
         for number in range(step):
             weights = self.apply(weights, self.result(number))
@@ -81,21 +81,23 @@ def digest(weights: np.ndarray) -> str:
 
 
 class Script:
-    """A main thread: applies results, loads and copies the state; checks the weights of every step."""
+    """A fake training thread that applies results, loads and copies state, and checks the weights at every step."""
 
-    def __init__(self, name: str, truth: Truth, *, pace: float = 0.0, weights: np.ndarray | None = None) -> None:
+    def __init__(
+        self, name: str, reference: ReferenceRun, *, pace: float = 0.0, weights: np.ndarray | None = None
+    ) -> None:
         self.name = name
-        self.truth = truth
+        self.reference = reference
         self.pace = pace
-        self.weights = truth.fresh() if weights is None else weights
-        self.driver = exchange(name, truth.shape, total=TOTAL)
+        self.weights = reference.fresh() if weights is None else weights
+        self.driver = exchange(name, reference.shape, total=TOTAL)
         self.applied: list[int] = []
         self.loads: list[int] = []
         self.copied: list[int] = []
         self.error: BaseException | None = None
         self.gate = threading.Event()
         self.gate.set()
-        self.spoil: Callable[[StateCopy], StateCopy] = lambda copy: copy
+        self.corrupt: Callable[[StateCopy], StateCopy] = lambda copy: copy
         self.thread = threading.Thread(target=self._main, name=f"script-{name}", daemon=True)
 
     def _main(self) -> None:
@@ -104,7 +106,7 @@ class Script:
                 self._do(self.driver.next_task())
         except SystemExit:
             return
-        except BaseException as error:  # noqa: BLE001 - the test reads it
+        except BaseException as error:  # noqa: BLE001 - the test inspects the exception
             self.error = error
 
     def _do(self, work: object) -> None:
@@ -122,7 +124,7 @@ class Script:
                 self.gate.wait()
                 if self.pace:
                     threading.Event().wait(self.pace)
-                self.weights = self.truth.apply(self.weights, result.buffer.view(np.float32))
+                self.weights = self.reference.apply(self.weights, result.buffer.view(np.float32))
                 self.applied.append(step)
                 self._check(step + 1)
                 driver.send(ev.StepStarted(step + 1))
@@ -135,12 +137,12 @@ class Script:
         driver = self.driver
         driver.send(ev.CopyStarted(step))
         self.copied.append(step)
-        copy = StateCopy(step, self.truth.chains[step], b"layout", memoryview(self.weights.tobytes()), b"ledger")
-        driver.send(ev.CopyFinished(self.spoil(copy)))
+        copy = StateCopy(step, self.reference.chains[step], b"layout", memoryview(self.weights.tobytes()), b"ledger")
+        driver.send(ev.CopyFinished(self.corrupt(copy)))
 
     def _check(self, step: int) -> None:
-        self.truth.until(step)
-        if digest(self.weights) != self.truth.digests[step]:
+        self.reference.until(step)
+        if digest(self.weights) != self.reference.digests[step]:
             raise AssertionError(f"{self.name}: wrong weights before step {step}")
 
     def stop(self) -> None:
@@ -151,24 +153,30 @@ class Script:
             self.thread.join(10)
 
 
-class PretendMember(Script):
-    """A member: what `Run.complete` gives it, it applies, feeds and teaches."""
+class FakeMember(Script):
+    """A fake member that applies the results given to `complete` and serves them and its state to joining workers."""
 
     def __init__(
-        self, name: str, truth: Truth, *, pace: float = 0.0, limit: BacklogLimit | None = None, start: int = 0
+        self,
+        name: str,
+        reference: ReferenceRun,
+        *,
+        pace: float = 0.0,
+        limit: BacklogLimit | None = None,
+        start: int = 0,
     ) -> None:
-        super().__init__(name, truth, pace=pace, weights=truth.before(start))
-        truth.until(start)
-        self.driver.send(ev.StateRestored(start, truth.chains[start]))
+        super().__init__(name, reference, pace=pace, weights=reference.before(start))
+        reference.until(start)
+        self.driver.send(ev.StateRestored(start, reference.chains[start]))
         self.driver.enter("compute")
-        self.feeder = CatchUpServer(self.driver, limit=limit or BacklogLimit(1 << 30))
-        self.teacher = StateServer(self.driver)
+        self.catch_up_server = CatchUpServer(self.driver, limit=limit or BacklogLimit(1 << 30))
+        self.state_server = StateServer(self.driver)
         self.listener = Listener("job", name, SECRET, "127.0.0.1", self._arrived)
         self.thread.start()
 
     def _arrived(self) -> None:
-        self.teacher.arrived(self.listener)
-        self.feeder.arrived(self.listener)
+        self.state_server.arrived(self.listener)
+        self.catch_up_server.arrived(self.listener)
 
     @property
     def member(self) -> Member:
@@ -176,10 +184,10 @@ class PretendMember(Script):
 
     def complete(self, step: int) -> None:
         buffer = self.driver.pool.take()
-        buffer[:] = self.truth.result(step).view(np.uint8)
-        result = Result(buffer, self.truth.committed(step), self.truth.shape)
+        buffer[:] = self.reference.result(step).view(np.uint8)
+        result = Result(buffer, self.reference.committed(step), self.reference.shape)
         self.driver.send(ev.CatchUpResultReceived(result))
-        self.feeder.committed(result)
+        self.catch_up_server.committed(result)
 
     def wait_for(self, step: int) -> None:
         """Wait until the script has applied everything before `step`."""
@@ -188,24 +196,26 @@ class PretendMember(Script):
 
     def close(self) -> None:
         self.stop()
-        self.feeder.close()
-        self.teacher.close()
+        self.catch_up_server.close()
+        self.state_server.close()
         self.listener.close()
 
 
-class PretendCandidate(Script):
-    """A candidate and its script."""
+class FakeJoiningWorker(Script):
+    """A fake joining worker with a real catch-up client."""
 
-    def __init__(self, name: str, truth: Truth, *, pace: float = 0.0, limit: BacklogLimit | None = None) -> None:
-        super().__init__(name, truth, pace=pace, weights=np.zeros(truth.floats, np.float32))
-        self.fed: list[int] = []
-        self.candidate = CatchUpClient(self.driver, limit=limit or BacklogLimit(1 << 30))
-        intercept(self.driver, ev.CatchUpResultReceived, lambda event: self.fed.append(event.result.of.step))
+    def __init__(
+        self, name: str, reference: ReferenceRun, *, pace: float = 0.0, limit: BacklogLimit | None = None
+    ) -> None:
+        super().__init__(name, reference, pace=pace, weights=np.zeros(reference.floats, np.float32))
+        self.received: list[int] = []
+        self.client = CatchUpClient(self.driver, limit=limit or BacklogLimit(1 << 30))
+        intercept(self.driver, ev.CatchUpResultReceived, lambda event: self.received.append(event.result.of.step))
         self.thread.start()
 
     @property
     def at(self) -> int:
-        """Step its script is at; -1 before it has the state."""
+        """The script's current step, or -1 if the worker has no state yet."""
         with self.driver.lock:
             return (
                 -1
@@ -215,38 +225,40 @@ class PretendCandidate(Script):
 
     @property
     def failures(self) -> list[str]:
-        return [*self.candidate.failures, *self.candidate._fetcher.failures]
+        return [*self.client.failures, *self.client._fetcher.failures]
 
     def close(self) -> None:
-        self.candidate.stop()
+        self.client.stop()
         self.stop()
 
 
-class Course:
-    """Members in lockstep. `go` makes them run on a thread, `halt` stops them between two steps."""
+class FakeRun:
+    """Members that run in lockstep. `go` runs them on a background thread, and `halt` stops them between steps."""
 
-    def __init__(self, names: Sequence[str], truth: Truth | None = None, *, limit: BacklogLimit | None = None) -> None:
-        self.truth = truth or Truth()
-        self.members = {name: PretendMember(name, self.truth, limit=limit) for name in names}
-        self.candidates: list[PretendCandidate] = []
+    def __init__(
+        self, names: Sequence[str], reference: ReferenceRun | None = None, *, limit: BacklogLimit | None = None
+    ) -> None:
+        self.reference = reference or ReferenceRun()
+        self.members = {name: FakeMember(name, self.reference, limit=limit) for name in names}
+        self.joining: list[FakeJoiningWorker] = []
         self.generation = 1
         self.step = 0
         self._running = False
         self._error: BaseException | None = None
         self._thread: threading.Thread | None = None
         for member in self.members.values():
-            member.feeder.serving(self.world())
+            member.catch_up_server.serving(self.world())
 
     def world(self, *more: Member) -> WorldChanged:
         members = (*(m.member for m in self.members.values()), *more)
         return WorldChanged(generation=self.generation, run="run", status="running", members=members)
 
     def advance(self, steps: int = 1) -> None:
-        """So many steps, each once all scripts have applied the one before; then the run rests."""
-        self._say("compute")
+        """Run `steps` steps, waiting for all members to apply each one, and then pause."""
+        self._enter_phase("compute")
         for _ in range(steps):
             self._step()
-        self._say("wait")
+        self._enter_phase("wait")
 
     def _step(self) -> None:
         for member in list(self.members.values()):
@@ -255,13 +267,13 @@ class Course:
         for member in list(self.members.values()):
             member.wait_for(self.step)
 
-    def _say(self, phase: str) -> None:
+    def _enter_phase(self, phase: str) -> None:
         for member in list(self.members.values()):
             member.driver.enter(phase)
 
     def go(self, pace: float = 0.0) -> None:
         self._running = True
-        self._say("compute")
+        self._enter_phase("compute")
 
         def run() -> None:
             try:
@@ -269,7 +281,7 @@ class Course:
                     self._step()
                     if pace:
                         time.sleep(pace)
-            except BaseException as error:  # noqa: BLE001 - told by `halt`
+            except BaseException as error:  # noqa: BLE001 - re-raised by `halt`
                 self._error = error
 
         self._thread = threading.Thread(target=run, daemon=True)
@@ -281,61 +293,61 @@ class Course:
             self._thread.join(30)
             assert not self._thread.is_alive()
             self._thread = None
-        self._say("wait")
+        self._enter_phase("wait")
         if self._error is not None:
             raise self._error
         return self.step
 
-    def join(self, name: str) -> PretendMember:
-        """One more member, between two steps; it has the state."""
-        made = PretendMember(name, self.truth, start=self.step)
+    def join(self, name: str) -> FakeMember:
+        """Add a member that already has the current state. Call this between steps."""
+        made = FakeMember(name, self.reference, start=self.step)
         self.members[name] = made
-        made.feeder.serving(self.world())
+        made.catch_up_server.serving(self.world())
         made.wait_for(self.step)
         return made
 
-    def candidate(self, name: str = "c", **options: object) -> PretendCandidate:
-        made = PretendCandidate(name, self.truth, **options)
-        self.candidates.append(made)
+    def add_joining(self, name: str = "c", **options: object) -> FakeJoiningWorker:
+        made = FakeJoiningWorker(name, self.reference, **options)
+        self.joining.append(made)
         return made
 
-    def follow(self, candidate: PretendCandidate, held: int | None = None) -> None:
-        candidate.candidate.follow([m.member for m in self.members.values()], self.generation, held)
+    def follow(self, joining_worker: FakeJoiningWorker, held: int | None = None) -> None:
+        joining_worker.client.follow([m.member for m in self.members.values()], self.generation, held)
 
-    def world_with(self, candidate: PretendCandidate) -> None:
-        """Every member begins to serve a world that has the candidate in it."""
+    def world_with(self, joining_worker: FakeJoiningWorker) -> None:
+        """Switch all members to a new generation that includes the joining worker."""
         self.generation += 1
-        me = Member(worker=candidate.name, incarnation=1, node="c", pid=0, address="127.0.0.1:1")
+        me = Member(worker=joining_worker.name, incarnation=1, node="c", pid=0, address="127.0.0.1:1")
         for member in self.members.values():
-            member.feeder.serving(self.world(me))
+            member.catch_up_server.serving(self.world(me))
 
     def ended(
-        self, candidate: PretendCandidate, generation: int = 0, moved: Callable[[], bool] = lambda: False
+        self, joining_worker: FakeJoiningWorker, generation: int = 0, moved: Callable[[], bool] = lambda: False
     ) -> bool:
-        """The candidate waits for the end of its feed, as its engine does."""
+        """Wait for the end of the joining worker's catch-up stream, as its ring thread does."""
         members = [m.member for m in self.members.values()]
-        return candidate.candidate.wait_for_end(members, generation or self.generation, moved)
+        return joining_worker.client.wait_for_end(members, generation or self.generation, moved)
 
-    def caught_up(self, candidate: PretendCandidate) -> None:
-        """Wait until the candidate is where the members are now, with their weights."""
+    def caught_up(self, joining_worker: FakeJoiningWorker) -> None:
+        """Wait until the joining worker has reached the members' current step."""
         step = self.step
 
-        def there() -> bool:
+        def reached() -> bool:
             if self._error:
                 raise self._error
-            if candidate.error:
-                raise candidate.error
-            return candidate.at >= step
+            if joining_worker.error:
+                raise joining_worker.error
+            return joining_worker.at >= step
 
         try:
-            wait_until(there)
+            wait_until(reached)
         except AssertionError as error:
-            raise AssertionError(f"{error}; at {candidate.at} of {step}: {candidate.failures}") from None
+            raise AssertionError(f"{error}; at {joining_worker.at} of {step}: {joining_worker.failures}") from None
 
     def close(self) -> None:
         self._running = False
-        for candidate in self.candidates:
-            candidate.close()
+        for joining_worker in self.joining:
+            joining_worker.close()
         for member in list(self.members.values()):
             member.close()
         self.halt()

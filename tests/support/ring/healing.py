@@ -1,4 +1,4 @@
-"""A ring inside one process whose bits a test spoils, and whose wrong workers are healed."""
+"""An in-process ring for tests that corrupt a worker's state and expect it to be repaired."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ from typing import Any
 import numpy as np
 
 from reknit.events import RingBroken
-from support.ring.rings import PretendWorker, Rings
+from support.ring.rings import FakeWorker, Rings
 
 SLOTS, TOTAL = 6, 8
 
 
-class Healing:
-    """A ring whose links are made anew whenever they break, as membership would."""
+class RecoveringRing:
+    """A ring that is rebuilt whenever it breaks, as the membership service would do."""
 
     def __init__(self, rings: Rings, names: str, total: int = TOTAL, **roles: str) -> None:
         self.rings, self.names, self.roles = rings, list(names), roles
         for name in names:
-            rings.add(PretendWorker(name, slots=SLOTS, total=total))
+            rings.add(FakeWorker(name, slots=SLOTS, total=total))
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True)
 
-    def __getitem__(self, name: str) -> PretendWorker:
+    def __getitem__(self, name: str) -> FakeWorker:
         return self.rings.workers[name]
 
-    def begin(self) -> None:
+    def start(self) -> None:
         self.rings.world(self.names, **self.roles)
         self._thread.start()
 
     def _watch(self) -> None:
         while not self._over.wait(0.002):
-            if any(b.generation == self.rings.generation for b in self.told(RingBroken)):
+            if any(b.generation == self.rings.generation for b in self.events(RingBroken)):
                 self.rings.world(self.names, **self.roles)
 
-    def told(self, kind: type) -> list[Any]:
+    def events(self, kind: type) -> list[Any]:
         workers = list(self.rings.workers.values())
         return [event for worker in workers for event in list(worker.sink.events) if isinstance(event, kind)]
 
@@ -50,10 +50,10 @@ class Healing:
 
 
 @functools.cache
-def calm_run(total: int) -> str:
+def baseline_digest(total: int) -> str:
     r = Rings()
     try:
-        r.add(PretendWorker("x", slots=SLOTS, total=total))
+        r.add(FakeWorker("x", slots=SLOTS, total=total))
         r.world(["x"])
         return r.finish(["x"])[0]
     finally:
@@ -63,27 +63,27 @@ def calm_run(total: int) -> str:
 LONG = 60
 
 
-def go_slowly(*workers: PretendWorker) -> None:
-    """Let these take their time for each slot, so that others can learn meanwhile."""
+def go_slowly(*workers: FakeWorker) -> None:
+    """Add a delay to each slot of these workers, so that other workers have time to sync."""
     for worker in workers:
         worker.hold = lambda _step, _slot: time.sleep(0.002)
 
 
-def spoil(worker: PretendWorker, when: str, step: int, *, what: str = "weights") -> list[int]:
-    """Change one bit of the worker once, at this moment of this step; the list holds the step once it is done."""
+def corrupt(worker: FakeWorker, when: str, step: int, *, what: str = "weights") -> list[int]:
+    """Flip one bit in the worker at phase `when` of `step`. The returned list receives the step after the flip."""
     done: list[int] = []
 
-    def meddle(now: str, at: int) -> None:
+    def on_phase(now: str, at: int) -> None:
         if (now, at) != (when, step) or done:
             return
         done.append(at)
         if what == "weights":
-            worker.weights = worker.weights.copy()  # torch's memory is its own; here an older array may be shared
+            worker.weights = worker.weights.copy()  # Copy first, because the array may be shared.
             worker.weights.view(np.uint32)[worker.weights.size // 2] ^= 1 << 20
         else:
             worker.driver.state.results[at].buffer[43] ^= 1
 
-    worker.meddle = meddle
+    worker.on_phase = on_phase
     return done
 
 

@@ -1,18 +1,19 @@
-"""A member of a pretend run as a process of its own: completes a step for each line on its standard input.
+"""Runs a fake member in its own process, committing one step for each line on stdin.
 
-python -m support.ring.member_process <name> <floats>     prints its address, then the step it is at after each line
+Usage: `python -m support.ring.member_process <name> <floats>`. Prints the member's address, and then its step after
+each line.
 """
 
 from __future__ import annotations
 
 import sys
 
-from support.ring.feeds import PretendMember, Truth
+from support.ring.feeds import FakeMember, ReferenceRun
 
 
 def main() -> None:
     name, floats = sys.argv[1:]
-    member = PretendMember(name, Truth(int(floats)))
+    member = FakeMember(name, ReferenceRun(int(floats)))
     print(member.listener.address, flush=True)
     for step, _ in enumerate(sys.stdin):
         member.complete(step)

@@ -1,4 +1,4 @@
-"""Two ends of a TCP connection over the loopback."""
+"""Helper that creates both ends of a loopback TCP connection."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ import socket
 
 def pair() -> tuple[socket.socket, socket.socket]:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        dialled = socket.create_connection(server.getsockname())
+        connected = socket.create_connection(server.getsockname())
         accepted, _ = server.accept()
-    return dialled, accepted
+    return connected, accepted

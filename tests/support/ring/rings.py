@@ -1,4 +1,4 @@
-"""Whole rings inside one process: real engines, real sockets, a pretend model, and a world log that the test writes."""
+"""In-process rings with real ring threads and sockets, a fake model, and membership controlled by the test."""
 
 from __future__ import annotations
 
@@ -46,23 +46,23 @@ SHAPE = Shape(
 
 
 def wait_until(true: Callable[[], bool], seconds: float = 30.0, what: str = "") -> None:
-    """Poll until `true()`; fail loudly after `seconds`."""
+    """Poll until `true()` holds. After `seconds`, dump all thread stacks and raise `AssertionError`."""
     deadline = time.monotonic() + seconds
     while not true():
         if time.monotonic() > deadline:
             faulthandler.dump_traceback(sys.__stderr__)
-            raise AssertionError(f"not within {seconds} s: {what or true}")
+            raise AssertionError(f"timed out after {seconds} s waiting for: {what or true}")
         time.sleep(0.002)
 
 
 def gradient(step: int, slot: int, weights: np.ndarray) -> np.ndarray:
-    """A slot's pretend gradient: depends on step, slot and weights, and is awkward to sum in another order."""
+    """Return a fake gradient for a step, slot and weights. Its sum is sensitive to the order of addition."""
     rng = np.random.default_rng(step * 1000 + slot)
     return (rng.standard_normal(FLOATS) * 10.0 ** rng.integers(-6, 6, FLOATS) + 0.01 * weights).astype(np.float32)
 
 
 def digest_of(slot: np.ndarray) -> int:
-    """Digest of all that a slot's buffer holds."""
+    """Return a nonzero digest of a slot's buffer."""
     return int.from_bytes(hashlib.sha256(slot.tobytes()).digest()[:8], "little") or 1
 
 
@@ -71,7 +71,7 @@ def _loss_of(result: Result) -> float:
 
 
 class Memory(EventSink):
-    """An outlet that keeps everything in lists."""
+    """An event sink that stores events and ledger records in lists."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
@@ -85,8 +85,8 @@ class Memory(EventSink):
         stored()
 
 
-class PretendWorker:
-    """One worker: an engine and a main thread that runs a pretend training loop."""
+class FakeWorker:
+    """A worker with a real ring thread and a fake training loop."""
 
     def __init__(
         self,
@@ -99,17 +99,17 @@ class PretendWorker:
         verify: bool = True,
         group: BackendFactory | None = None,
     ) -> None:
-        """`group`: makes the process group that gradients go through; None: they go over the ring's links."""
+        """`group` creates the process group for gradients. If it is None, gradients use the ring's links."""
         self.name = name
         self.slots = slots
         self.weights = np.random.default_rng(seed).standard_normal(FLOATS).astype(np.float32)
         self.counter = 0
         self.chain = 0
-        """Result chain after the steps that are in the weights."""
+        """Rolling hash of the results that have been applied to the weights."""
         self.computed: list[tuple[int, int]] = []
         self.applied: list[int] = []
         self.wrong_from = total
-        """First step whose gradients are computed wrongly here: one bit each."""
+        """First step from which this worker flips one bit in each gradient."""
         self.sink = Memory()
         self.registered: list[tuple[int, int]] = []
         self.outcome = ""
@@ -117,7 +117,7 @@ class PretendWorker:
         self.paused = False
         self.trail: list[str] = []
         self.hold: Callable[[int, int], None] = lambda step, slot: None
-        self.meddle: Callable[[str, int], None] = lambda when, step: None
+        self.on_phase: Callable[[str, int], None] = lambda when, step: None
         self.driver = exchange(
             name, SHAPE, sink=self.sink, slots=slots, total=total, used=used, loss_of=_loss_of, verify_weights=verify
         )
@@ -130,7 +130,7 @@ class PretendWorker:
         self.thread = threading.Thread(target=self._main, daemon=True)
 
     def pause_at(self, step: int, slot: int = 0) -> threading.Event:
-        """Stop computing at the first slot of this worker at or after (step, slot); goes on when the event is set."""
+        """Pause at this worker's first slot at or after (step, slot), until the returned event is set."""
         gate = threading.Event()
         self.paused = False
 
@@ -157,7 +157,7 @@ class PretendWorker:
         )
 
     def kill(self) -> None:
-        """As SIGKILL: all its sockets close, no further word."""
+        """Simulate SIGKILL by closing all sockets without a goodbye."""
         self.outcome = "killed"
         self.ring_thread.close()
         self.driver.send(ev.Failed(SystemExit()))
@@ -173,7 +173,7 @@ class PretendWorker:
             self._train()
         except SystemExit:
             return
-        except BaseException as error:  # noqa: BLE001 - the test reads it
+        except BaseException as error:  # noqa: BLE001 - the test inspects the exception
             self.error = error
 
     def _train(self) -> None:
@@ -203,20 +203,20 @@ class PretendWorker:
                     driver.send(ev.CopyFinished(StateCopy(step, self.chain, b"", raw, self.driver.ledger.export())))
                 case Compute(step, slot):
                     self.hold(step, slot)
-                    self.meddle("compute", step)
+                    self.on_phase("compute", step)
                     self.note(f"compute {step}.{slot}", self.weights)
                     self.computed.append((step, slot))
                     self._compute(step, slot)
-                    self.meddle("put", step)
+                    self.on_phase("put", step)
                 case Apply(step, result):
-                    self.meddle("apply", step)
+                    self.on_phase("apply", step)
                     total = result.buffer[: 4 * FLOATS].view(np.float32)
                     self.weights = self.weights - np.float32(1e-3) * total / np.float32(self.slots)
                     self.counter += int(result.buffer[4 * FLOATS + 16 :].view(np.int64)[0])
                     self.chain = result.of.chain
                     self.applied.append(step)
                     self.note(f"apply {step}", self.weights)
-                    self.meddle("applied", step)
+                    self.on_phase("applied", step)
                     driver.send(ev.StepStarted(step + 1))
                 case Leave(reason):
                     self.outcome = f"left: {reason}"
@@ -229,29 +229,29 @@ class PretendWorker:
         driver, step = self.driver, work.step
         if isinstance(work, Audit):
             self.note(f"audit {step}.{work.slot}", self.weights)
-            self._tell(step, work.slot, self._slot(step, work.slot))
+            self._report_audit(step, work.slot, self._slot(step, work.slot))
             return
-        self.meddle("verify", step)
+        self.on_phase("verify", step)
         self.note(f"verify {step}", self.weights)
         digest = int(self.digest[:16], 16) or 1
         driver.send(ev.DigestComputed(step, digest, state=digest if step == driver.state.total else 0))
-        self.meddle("verified", step)
+        self.on_phase("verified", step)
 
     def _compute(self, step: int, slot: int) -> None:
-        looked_at = self.driver.is_audited(step, slot)
+        audited = self.driver.is_audited(step, slot)
         buffer = self.driver.pool.take()
         right = self._slot(step, slot)
         buffer[: len(right)] = right
-        if looked_at and self.driver.is_audited(step, slot):
-            self._tell(step, slot, right)
+        if audited and self.driver.is_audited(step, slot):
+            self._report_audit(step, slot, right)
         self.driver.send(ev.SlotComputed(step, slot, buffer))
 
-    def _tell(self, step: int, slot: int, held: np.ndarray) -> None:
-        """What came of a slot that others compute too."""
+    def _report_audit(self, step: int, slot: int, held: np.ndarray) -> None:
+        """Report the digest of a slot that is computed redundantly."""
         self.driver.send(ev.SlotAudited(step, slot, 1, digest_of(held)))
 
     def _slot(self, step: int, slot: int) -> np.ndarray:
-        """What a slot's buffer must hold."""
+        """Return the contents of a slot's buffer."""
         numbers = np.array([float(slot), 1.0]).view(np.uint8), np.array([step * 100 + slot]).view(np.uint8)
         found = np.concatenate([gradient(step, slot, self.weights).view(np.uint8), *numbers])
         found[0] ^= step >= self.wrong_from
@@ -265,11 +265,11 @@ class PretendWorker:
         self.counter = int.from_bytes(raw[-8:], "little")
 
     def note(self, what: str, weights: np.ndarray) -> None:
-        """Remember what was done, in which generation, and a hash of the weights then."""
+        """Record an action together with the current generation and a hash of the weights."""
         self.trail.append(f"{what} g{self.driver.state.generation} {hashlib.sha256(weights.tobytes()).hexdigest()[:6]}")
 
-    def story(self) -> str:
-        """Everything that matters for a hang, in one line."""
+    def diagnostics(self) -> str:
+        """Return a one-line summary of the worker's state for debugging hangs."""
         x = self.driver.state
         return (
             f"{self.name}.{x.incarnation} outcome={self.outcome!r} error={self.error} {x.stage} phase={x.phase} "
@@ -289,19 +289,19 @@ class PretendWorker:
 
 
 class Rings:
-    """A world log by hand: says which workers form the next world."""
+    """A set of fake workers whose membership changes are published by the test."""
 
     def __init__(self) -> None:
         self.generation = 0
-        self.workers: dict[str, PretendWorker] = {}
-        self.newest: WorldChanged | None = None
+        self.workers: dict[str, FakeWorker] = {}
+        self.latest: WorldChanged | None = None
 
-    def add(self, worker: PretendWorker) -> PretendWorker:
-        """Start a worker; it knows the newest world, as one that registers does."""
+    def add(self, worker: FakeWorker) -> FakeWorker:
+        """Start a worker and give it the latest generation, as registration would."""
         self.workers[worker.name] = worker
         worker.start()
-        if self.newest is not None:
-            worker.ring_thread.on_world(self.newest)
+        if self.latest is not None:
+            worker.ring_thread.on_world(self.latest)
         return worker
 
     def world(self, names: Sequence[str], status: str = "running", *, planned: bool = False, **roles: str) -> None:
@@ -314,13 +314,13 @@ class Rings:
             for n in names
         )
         event = WorldChanged(generation=self.generation, run="run", status=status, members=members, planned=planned)
-        self.newest = event
+        self.latest = event
         for worker in self.workers.values():
             if worker.outcome != "killed":
                 worker.ring_thread.on_world(event)
 
     def finish(self, names: Sequence[str]) -> list[str]:
-        """Wait until these are done; their digests."""
+        """Wait until the named workers have finished, and return their digests."""
 
         def over() -> bool:
             for n in names:
@@ -331,7 +331,9 @@ class Rings:
         try:
             wait_until(over, what=f"{names} done")
         except AssertionError as error:
-            raise AssertionError("\n".join([str(error), *(self.workers[n].story() for n in self.workers)])) from None
+            raise AssertionError(
+                "\n".join([str(error), *(self.workers[n].diagnostics() for n in self.workers)])
+            ) from None
         return [self.workers[n].digest for n in names]
 
     def close(self) -> None:

@@ -1,13 +1,13 @@
-"""The wires of a ring inside one process: everything that passes between two workers, and a break at any point of it.
+"""Protocol-aware TCP proxies for an in-process ring, which can inject a fault at any byte of any message.
 
-Used like this:
+Example:
 
     wires = Wires()
-    worker = Wired("b", wires, slots=8, total=6)      # a worker that is dialled through its wire
-    wires.rule = lambda m: Break(m, at=7, do=...) if m.what == "FINAL" and m.nth == 3 else None
+    worker = Wired("b", wires, slots=8, total=6)  # Peers connect to this worker through its proxy.
+    wires.rule = lambda m: Break(at=7, do=...) if m.what == "FINAL" and m.nth == 3 else None
 
-A wire knows the protocol: it tells the messages of a hello and the frames after it apart, and stops the world at the
-n-th of a kind or after so many bytes of it. Other connections (a learner's) are passed on as they are.
+A proxy parses the handshake messages and the frames that follow. Connections that are not ring links, such as state
+transfers, are forwarded unchanged.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ import msgspec
 from reknit.events import Member
 from reknit.runtime import msgpack_codec
 from reknit.worker.links import frames
-from support.ring.rings import PretendWorker
+from support.ring.rings import FakeWorker
 
 _LENGTH = struct.Struct("<I")
-GREETING = ("hello", "nonce", "proof", "ok")
-"""Messages of a hello in their order; hello and proof are the dialer's."""
+HANDSHAKE = ("hello", "nonce", "proof", "ok")
+"""The handshake messages in order. The connecting worker sends `hello` and `proof`."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Message:
-    """One message on its way over a wire.
+    """A message passing through a proxy.
 
     Attributes:
-        sender, to: whose message it is, and who is to get it.
-        generation: of the connection.
+        sender, to: Names of the sending and the receiving worker.
+        generation: Generation of the connection.
         what: `hello`, `nonce`, `proof`, `ok`, or the kind of a frame.
-        step, piece: of a frame; a token's lap is its piece.
-        nth: how many messages of this kind have passed on all wires of this generation before it.
-        size: bytes.
+        step, piece: Step and chunk index of a frame. For a token, `piece` is the lap.
+        nth: Number of earlier messages of this kind in this generation, across all proxies.
+        size: Size in bytes.
     """
 
     sender: str
@@ -61,15 +61,15 @@ class Message:
 
 @dataclasses.dataclass(frozen=True)
 class Break:
-    """What happens to a message.
+    """A fault to inject into a message.
 
     Attributes:
-        at: bytes of it that still pass.
-        do: called then.
-        how: `reset` and `end` break the connection both ways; `silence` lets nothing pass any more and tells nobody;
-            `pass` passes the rest on (what was done was meant for somebody else), `late` after `Wires.release`.
-        before: bytes put in before it.
-        flip: a byte of it in which a bit is turned over, -1 for none.
+        at: Number of bytes to forward before the fault.
+        do: Function to call at that point.
+        how: `reset` and `end` close the connection. `silence` drops all further data. `pass` forwards the rest, and
+            `late` forwards it once `Wires.release` is set.
+        before: Bytes to insert before the message.
+        flip: Offset of a byte in which to flip a bit, or -1.
     """
 
     at: int
@@ -83,12 +83,12 @@ Rule = Callable[[Message], Break | None]
 
 
 class Wires:
-    """All wires of some workers.
+    """The proxies of a set of workers.
 
     Attributes:
-        rule: asked for each message before it passes on; called under a lock, so it may count.
-        passed: messages that passed or broke, in order.
-        release: set to let pass what is held back.
+        rule: Returns the fault for each message, if any. It is called under a lock, so it may keep state.
+        passed: All messages seen, in order.
+        release: Set this event to deliver delayed messages.
     """
 
     def __init__(self, rule: Rule = lambda _message: None) -> None:
@@ -99,14 +99,16 @@ class Wires:
         self._lock = threading.Lock()
         self._wires: list[Wire] = []
 
-    def lay(self, member: Member) -> Wire:
-        """Lay the wire to a worker."""
+    def add_proxy(self, member: Member) -> Wire:
+        """Create a proxy in front of a worker."""
         made = Wire(self, member)
         self._wires.append(made)
         return made
 
-    def ask(self, sender: str, to: str, generation: int, what: str, step: int, piece: int, size: int) -> Break | None:
-        """Note a message, and what is to happen to it."""
+    def fault_for(
+        self, sender: str, to: str, generation: int, what: str, step: int, piece: int, size: int
+    ) -> Break | None:
+        """Record a message and return the fault to inject, if any."""
         with self._lock:
             key = (generation, what)
             message = Message(sender, to, generation, what, step, piece, self._counts[key], size)
@@ -120,7 +122,7 @@ class Wires:
 
 
 class Wire:
-    """What stands before one worker's listener."""
+    """A proxy in front of one worker's listener."""
 
     def __init__(self, wires: Wires, member: Member) -> None:
         self.worker = member.worker
@@ -144,10 +146,10 @@ class Wire:
         self._server.close()
         with self._lock:
             for sock in self._socks:
-                _shut(sock)  # one that is closed already has no descriptor any more
+                _shut(sock)  # This is safe for sockets that are already closed.
         for thread in self._threads:
             thread.join(10)
-            assert not thread.is_alive(), "a wire hangs"
+            assert not thread.is_alive(), "a proxy thread did not exit"
         for sock in self._socks:
             sock.close()
 
@@ -168,7 +170,7 @@ class Wire:
         try:
             called = socket.create_connection(self._target)
         except OSError:
-            reset(caller)  # nobody listens there any more: what a dialer would hear of it, a moment later
+            reset(caller)  # The worker is no longer listening, so the client gets a reset.
             caller.close()
             return
         for sock in (caller, called):
@@ -180,29 +182,29 @@ class Wire:
             _shut(caller)
             _shut(called)
             return
-        _Crossing(self, self._wires, caller, called).run(self._start)
+        _Connection(self, self._wires, caller, called).run(self._start)
 
 
-class _Crossing:
-    """One connection over a wire; that of a ring is served by one thread, so that it can be closed with a reset."""
+class _Connection:
+    """One proxied connection. A ring link is served by a single thread, so that it can be closed with a reset."""
 
     def __init__(self, one: Wire, wires: Wires, caller: socket.socket, called: socket.socket) -> None:
         self._wire, self._wires = one, wires
         self._caller, self._called = caller, called
-        self._dialer, self._generation = "", 0
+        self._client, self._generation = "", 0
 
     def run(self, start: Callable[..., None]) -> None:
         how = "end"
         try:
             hello = self._message(self._caller)
-            _, purpose, generation, dialer, *_ = msgpack_codec.unpack(hello[_LENGTH.size :])["hello"]
+            _, purpose, generation, client, *_ = msgpack_codec.unpack(hello[_LENGTH.size :])["hello"]
             if purpose != "ring":
                 self._called.sendall(hello)
                 start(self._pump, self._called, self._caller)
                 self._pump(self._caller, self._called)
                 return
-            self._dialer, self._generation = str(dialer), int(generation)
-            how = self._greet(hello) or self._frames()
+            self._client, self._generation = str(client), int(generation)
+            how = self._handshake(hello) or self._frames()
         except ConnectionResetError:
             how = "reset"
         except (OSError, EOFError):
@@ -219,13 +221,13 @@ class _Crossing:
         head = _exactly(sock, _LENGTH.size)
         return head + _exactly(sock, _LENGTH.unpack(head)[0])
 
-    def _greet(self, data: bytes) -> str:
-        """Pass the messages of a hello on; how it ended, or nothing."""
-        for what in GREETING:
-            dialers = what in ("hello", "proof")
-            source, sink = (self._caller, self._called) if dialers else (self._called, self._caller)
+    def _handshake(self, data: bytes) -> str:
+        """Forward the handshake. Return how the connection ended, or an empty string if it is still open."""
+        for what in HANDSHAKE:
+            from_client = what in ("hello", "proof")
+            source, sink = (self._caller, self._called) if from_client else (self._called, self._caller)
             data = data or self._message(source)
-            sender, to = (self._dialer, self._wire.worker) if dialers else (self._wire.worker, self._dialer)
+            sender, to = (self._client, self._wire.worker) if from_client else (self._wire.worker, self._client)
             how = self._pass(data, what, sender, to, sink)
             if how:
                 return how
@@ -233,7 +235,7 @@ class _Crossing:
         return ""
 
     def _frames(self) -> str:
-        """Pass frames on, until one end closes; how it ended. Nothing but that ever comes from the dialled one."""
+        """Forward frames until the connection ends, and return how it ended. The receiver sends no data."""
         while True:
             if self._called in select.select([self._caller, self._called], [], [])[0] and not self._called.recv(1):
                 return "end"
@@ -241,7 +243,7 @@ class _Crossing:
             header = frames.unpack(head)
             # A payload in shared memory does not follow its header on the wire.
             data = head if header.shared else head + _exactly(self._caller, header.length)
-            names = (header.kind.name, self._dialer, self._wire.worker, self._called)
+            names = (header.kind.name, self._client, self._wire.worker, self._called)
             how = self._pass(data, *names, step=header.step, piece=header.piece)
             if how:
                 return how
@@ -249,7 +251,7 @@ class _Crossing:
     def _pass(
         self, data: bytes, what: str, sender: str, to: str, sink: socket.socket, step: int = -1, piece: int = -1
     ) -> str:
-        found = self._wires.ask(sender, to, self._generation, what, step, piece, len(data))
+        found = self._wires.fault_for(sender, to, self._generation, what, step, piece, len(data))
         if found is None:
             sink.sendall(data)
             return ""
@@ -273,12 +275,12 @@ class _Crossing:
             _shut(sock)
 
 
-class Wired(PretendWorker):
-    """A worker whose peers reach it only over its wire."""
+class Wired(FakeWorker):
+    """A fake worker that its peers can reach only through a proxy."""
 
     def __init__(self, name: str, wires: Wires, **fields: int) -> None:
         super().__init__(name, **fields)
-        self.wire = wires.lay(super().member)
+        self.wire = wires.add_proxy(super().member)
 
     @property
     def member(self) -> Member:
@@ -286,7 +288,7 @@ class Wired(PretendWorker):
 
 
 def reset(sock: socket.socket) -> None:
-    """Let the peer of a socket have a reset rather than an end, once it is closed or shut down."""
+    """Make closing the socket send a TCP reset instead of a FIN."""
     with contextlib.suppress(OSError):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 

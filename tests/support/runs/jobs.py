@@ -1,13 +1,12 @@
-"""A job on this machine with real launchers, one a node, beside a control plane of its own; its workers note each step.
+"""Runs a job on this machine with one real launcher per node and its own control plane. Workers log every step.
 
-Used like this:
-
-    job = Job(place, "j")
+Example:
+    job = Job(sandbox, "j")
     job.up()
     for name in "abc":
         job.node(name, "--nnodes", "3")
-    job.until_trains({"a-0", "b-0", "c-0"})
-    job.finish()
+    job.wait_until_training({"a-0", "b-0", "c-0"})
+    job.stop()
     job.check()
 """
 
@@ -23,95 +22,98 @@ from typing import Any
 import psutil
 
 from support.agents import until
-from support.launchers import Command, Place
-from support.runs.step_notes import SCRIPT, STEPS_AN_EPOCH, Notes, Step, calm
+from support.launchers import Command, Sandbox
+from support.runs.step_notes import SCRIPT, STEPS_PER_EPOCH, Step, StepLog, baseline_digests
 
 PACE = 0.02
 """The script sleeps this many seconds per micro-batch until `Job.go` is called."""
-PATIENCE = 120.0
-"""A deadline against a hang, on however busy a machine."""
+TIMEOUT = 120.0
+"""Seconds after which a wait fails. The limit only detects hangs, so it is generous."""
 
 
 class Job:
-    """See the module.
+    """Starts the nodes of a local job, and observes its steps and events.
 
     Args:
-        place: where all is kept.
-        name: of the job; "": the nodes give none.
-        script: of the workers; one that notes its steps as that of `trainings` does.
-        epochs: of the whole run; the default is more than any test waits for.
+        sandbox: The sandbox that holds the job's files and processes.
+        name: The job name. If empty, the nodes are started without `--job`.
+        script: The source of the training script. It must log its steps like `step_notes.SCRIPT`.
+        epochs: The length of the run. The default is longer than any test.
     """
 
-    def __init__(self, place: Place, name: str, *, script: str = SCRIPT, epochs: int = 100_000) -> None:
-        self.place, self.name = place, name
+    def __init__(self, sandbox: Sandbox, name: str, *, script: str = SCRIPT, epochs: int = 100_000) -> None:
+        self.sandbox, self.name = sandbox, name
         self.epochs = epochs
-        self.folder = place.folder / f"steps-{name or len(place.commands)}"
-        self.folder.mkdir()
-        self._notes = Notes(self.folder)
-        self._script = place.script("train.py", script)
+        self.directory = sandbox.directory / f"steps-{name or len(sandbox.commands)}"
+        self.directory.mkdir()
+        self._step_log = StepLog(self.directory)
+        self._script = sandbox.script("train.py", script)
         self.launchers: dict[str, Command] = {}
 
     def up(self, env: Mapping[str, str] | None = None) -> None:
-        """Start broker and services."""
-        self.place.call("up", env=self.place.env | dict(env or {}))
+        """Start the broker and the services."""
+        self.sandbox.call("up", env=self.sandbox.env | dict(env or {}))
 
     def node(self, node: str, *flags: str, env: Mapping[str, str] | None = None) -> Command:
-        """Start a launcher; `env`: more of its environment."""
+        """Start the launcher of a node. `env` contains additional environment variables."""
         named = ("--job", self.name) if self.name else ()
-        args = (str(self.folder), str(PACE), str(self.epochs), "-1")
-        full = self.place.env | {"OMP_NUM_THREADS": "1"} | dict(env or {})
-        command = self.place.start("run", *named, "--node", node, *flags, str(self._script), *args, env=full)
+        args = (str(self.directory), str(PACE), str(self.epochs), "-1")
+        full = self.sandbox.env | {"OMP_NUM_THREADS": "1"} | dict(env or {})
+        command = self.sandbox.start("run", *named, "--node", node, *flags, str(self._script), *args, env=full)
         self.launchers[node] = command
         return command
 
-    # ------------------------------------------------------------------------------------------------- what happens
+    # Observing the job
 
     def steps(self) -> list[Step]:
-        """All steps completed so far."""
-        return self._notes.read()
+        """Return all steps that have been completed so far."""
+        return self._step_log.read()
 
     def events(self, kind: str) -> list[dict[str, Any]]:
-        """Events of a kind as the log has them, each with when it was stored; none while there is no such job."""
-        told = self.place.call("events", "--job", self.name, "--json", code=None)
-        rows = [] if told.process.returncode else json.loads("\n".join(told.out))
+        """Return the events of one kind, each with its timestamp in `at`.
+
+        The list is empty if the job does not exist.
+        """
+        command = self.sandbox.call("events", "--job", self.name, "--json", code=None)
+        rows = [] if command.process.returncode else json.loads("\n".join(command.out))
         return [row["event"] | {"at": row["time"]} for row in rows if row["event"]["kind"] == kind]
 
     def worlds(self) -> list[dict[str, Any]]:
-        """All running worlds."""
+        """Return all membership changes with the status `running`."""
         return [e for e in self.events("world.changed") if e["status"] == "running"]
 
     def roles(self) -> dict[str, str]:
-        """Members of the newest running world, each with its role."""
+        """Return the role of each member of the latest running membership."""
         worlds = self.worlds()
         return {m["worker"]: m["role"] for m in worlds[-1]["members"]} if worlds else {}
 
-    def until_trains(self, workers: Collection[str], slots: Collection[str] | None = None) -> None:
-        """Wait until exactly these take part in the newest world, and each has completed a step in it.
+    def wait_until_training(self, workers: Collection[str], slots: Collection[str] | None = None) -> None:
+        """Wait until exactly these workers are members, and each has completed a step in the latest generation.
 
         Args:
-            workers: members.
-            slots: those of them that compute; all, if not given.
+            workers: The expected members.
+            slots: The members that must have computed micro-batches. The default is all members.
         """
 
-        def trains() -> bool:
+        def is_training() -> bool:
             worlds = self.worlds()
             if not worlds or {m["worker"] for m in worlds[-1]["members"]} != set(workers):
                 return False
-            there = {s.worker for s in self.steps() if s.generation == worlds[-1]["generation"]}
+            stepped = {s.worker for s in self.steps() if s.generation == worlds[-1]["generation"]}
             computing = {s.worker for s in self.steps() if s.generation == worlds[-1]["generation"] and s.slots}
-            return there >= set(workers) and computing >= set(workers if slots is None else slots)
+            return stepped >= set(workers) and computing >= set(workers if slots is None else slots)
 
-        with self._told():
-            until(lambda: bool(self.steps()) and trains(), f"{sorted(workers)} train", PATIENCE)
+        with self._with_diagnostics():
+            until(lambda: bool(self.steps()) and is_training(), f"{sorted(workers)} train", TIMEOUT)
 
     def pid(self, worker: str) -> int:
-        """Of the process that completed this worker's newest step."""
+        """Return the pid of the process that completed the worker's latest step."""
         return max((s for s in self.steps() if s.worker == worker), key=lambda s: s.time).pid
 
-    # ------------------------------------------------------------------------------------------------- what is done
+    # Controlling the job
 
     def kill_node(self, node: str) -> None:
-        """SIGKILL a launcher and all that is below it."""
+        """Kill a node's launcher and all its descendants with SIGKILL."""
         launcher = psutil.Process(self.launchers[node].pid)
         for process in [launcher, *launcher.children(recursive=True)]:
             with contextlib.suppress(ProcessLookupError):
@@ -120,34 +122,34 @@ class Job:
 
     def go(self) -> None:
         """Let the scripts run at full speed."""
-        (self.folder / "go").touch()
+        (self.directory / "go").touch()
 
     def stop(self) -> None:
-        """Stop the run politely, as a person would, and wait for all launchers."""
+        """Stop the run gracefully with `reknit stop`, and wait for all launchers to exit."""
         self.go()
-        self.place.call("stop", "--job", self.name)
+        self.sandbox.call("stop", "--job", self.name)
         for launcher in self.launchers.values():
-            launcher.wait(PATIENCE)
+            launcher.wait(TIMEOUT)
 
     def check(self) -> int:
-        """Compare each completed step with the calm run's, and prove the ledger; how many steps there were."""
+        """Compare every step with a failure-free run, verify the sample ledger, and return the number of steps."""
         steps = self.steps()
-        expected = calm(self.folder / "calm", max(s.step for s in steps) + 1)
+        expected = baseline_digests(self.directory / "baseline", max(s.step for s in steps) + 1)
         wrong = [s for s in steps if s.digest != expected[s.step]]
-        assert not wrong, f"{len(wrong)} of {len(steps)} steps are not the calm run's, first {wrong[0]}"
-        assert {s.step for s in steps} == set(expected), "steps that nobody completed"
+        assert not wrong, f"{len(wrong)} of {len(steps)} steps differ from the baseline; the first is {wrong[0]}"
+        assert {s.step for s in steps} == set(expected), "some steps were not completed by any worker"
         assert len({(s.pid, s.step) for s in steps}) == len(steps), "a process completed a step twice"
-        proof = self.place.json("ledger", "verify", "--job", self.name)
+        proof = self.sandbox.json("ledger", "verify", "--job", self.name)
         assert proof["ok"], proof
         return len(expected)
 
     @property
     def total(self) -> int:
-        """Steps of the whole run."""
-        return self.epochs * STEPS_AN_EPOCH
+        """The total number of steps in the run."""
+        return self.epochs * STEPS_PER_EPOCH
 
     @contextlib.contextmanager
-    def _told(self) -> Any:
+    def _with_diagnostics(self) -> Any:
         try:
             yield
         except AssertionError as error:

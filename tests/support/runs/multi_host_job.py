@@ -19,9 +19,9 @@ import pytest
 
 from reknit.security import authority
 from support.agents import until
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.runs.hosts import Host, Hosts, NoHosts
-from support.runs.step_notes import SCRIPT, Notes, Step, all_calm
+from support.runs.step_notes import SCRIPT, Step, StepLog, assert_matches_baseline
 
 T = TypeVar("T")
 Event = dict[str, Any]
@@ -45,14 +45,14 @@ def network() -> Iterator[Hosts]:
 
 
 @contextlib.contextmanager
-def multi_host_job(folder: Path, nodes: str, *flags: str) -> Iterator[MultiHostJob]:
+def multi_host_job(directory: Path, nodes: str, *flags: str) -> Iterator[MultiHostJob]:
     """Yield a job that has not started yet, with one node per letter of ``nodes``, and kill it afterwards."""
     with network() as hosts:
-        place = Place(folder)
+        sandbox = Sandbox(directory)
         try:
-            yield MultiHostJob(place, hosts, nodes, flags)
+            yield MultiHostJob(sandbox, hosts, nodes, flags)
         finally:
-            place.clean()
+            sandbox.clean()
 
 
 def send_signal(number: int, *pids: int) -> float:
@@ -67,18 +67,18 @@ def send_signal(number: int, *pids: int) -> float:
 class MultiHostJob:
     """Starts the job's processes, and observes its steps and events. All times are those of `time.time`."""
 
-    def __init__(self, place: Place, hosts: Hosts, nodes: Collection[str], flags: tuple[str, ...]) -> None:
-        self.place, self.hosts = place, hosts
+    def __init__(self, sandbox: Sandbox, hosts: Hosts, nodes: Collection[str], flags: tuple[str, ...]) -> None:
+        self.sandbox, self.hosts = sandbox, hosts
         self.nodes = list(nodes)
         self.workers = {f"{node}-0" for node in nodes}
         self.launchers: dict[str, Command] = {}
         self._flags = flags
         self._follower: Command | None = None
         self._events: list[Event] = []
-        self._notes = Notes(place.folder / "steps")
-        (place.folder / "steps").mkdir()
-        place.script("train.py", SCRIPT)
-        place.script("secret", "test secret").chmod(0o600)
+        self._step_log = StepLog(sandbox.directory / "steps")
+        (sandbox.directory / "steps").mkdir()
+        sandbox.script("train.py", SCRIPT)
+        sandbox.script("secret", "test secret").chmod(0o600)
         for name in (CONTROL_PLANE, *nodes):
             hosts.add(name)
             self.home(name).mkdir(parents=True)
@@ -90,7 +90,7 @@ class MultiHostJob:
         return self.hosts.hosts[name.partition("-")[0]]
 
     def home(self, host: str) -> Path:
-        return self.place.home / host
+        return self.sandbox.home / host
 
     def start(self) -> None:
         """Start the control plane and all nodes, without waiting for the first step."""
@@ -120,13 +120,13 @@ class MultiHostJob:
         return json.loads("\n".join(command.out))
 
     def _command(self, host: str, *args: str) -> Command:
-        env = self.place.env | {"REKNIT_HOME": str(self.home(host)), "OMP_NUM_THREADS": "1"}
-        return self.place.start(*args, env=env, wrap=self.host(host).wrap)
+        env = self.sandbox.env | {"REKNIT_HOME": str(self.home(host)), "OMP_NUM_THREADS": "1"}
+        return self.sandbox.start(*args, env=env, wrap=self.host(host).wrap)
 
     def pids(self, host: str, containing: str = "") -> list[int]:
         """Return the live processes of a host whose command lines contain the given text."""
         found = []
-        for pid in self.place.pids(containing):
+        for pid in self.sandbox.pids(containing):
             with contextlib.suppress(psutil.Error):
                 if psutil.Process(pid).environ().get("REKNIT_HOME") == str(self.home(host)):
                     found.append(pid)
@@ -139,7 +139,7 @@ class MultiHostJob:
     # Steps and events
 
     def steps(self, since: float = 0.0) -> list[Step]:
-        return [step for step in self._notes.read() if step.time > since]
+        return [step for step in self._step_log.read() if step.time > since]
 
     def _latest_steps(self) -> dict[str, Step]:
         return {step.worker: step for step in sorted(self.steps(), key=lambda step: step.time)}
@@ -249,4 +249,4 @@ class MultiHostJob:
         self._command(CONTROL_PLANE, "stop", "--job", JOB).wait(TIMEOUT)
         for launcher in self.launchers.values():
             launcher.wait(TIMEOUT)
-        all_calm(self._notes, self.place.folder)
+        assert_matches_baseline(self._step_log, self.sandbox.directory)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from support.agents import until
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 
 T = TypeVar("T")
 
@@ -61,25 +61,25 @@ def poll(condition: Callable[[], T | None], what: str) -> T:
     return until(condition, what, TIMEOUT, every=0.5)
 
 
-def events(place: Place, job: str, kind: str) -> list[dict[str, Any]]:
+def events(sandbox: Sandbox, job: str, kind: str) -> list[dict[str, Any]]:
     """Return the job's events of one kind, each with its ``seq`` and ``time`` in the event log."""
-    rows = place.json("events", "--job", job)
+    rows = sandbox.json("events", "--job", job)
     return [row["event"] | {"seq": row["seq"], "time": row["time"]} for row in rows if row["event"]["kind"] == kind]
 
 
-def members(place: Place, job: str) -> dict[str, dict[str, Any]]:
+def members(sandbox: Sandbox, job: str) -> dict[str, dict[str, Any]]:
     """Return the current members by worker name."""
-    world = place.json("status", "--membership", "--job", job)
+    world = sandbox.json("status", "--membership", "--job", job)
     return {member["worker"]: member for member in world["members"]} if world else {}
 
 
-def committed_steps(place: Place, job: str) -> int:
-    return int(place.json("status", "--job", job)["progress"]["committed"])
+def committed_steps(sandbox: Sandbox, job: str) -> int:
+    return int(sandbox.json("status", "--job", job)["progress"]["committed"])
 
 
-def latest_checkpoint_step(place: Place, job: str) -> int:
+def latest_checkpoint_step(sandbox: Sandbox, job: str) -> int:
     """Return the step of the job's latest checkpoint, or -1 if it has none."""
-    rows = place.json("checkpoints", "ls", "--job", job)
+    rows = sandbox.json("checkpoints", "ls", "--job", job)
     return int(rows[0]["step"]) if rows else -1
 
 

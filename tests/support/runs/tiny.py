@@ -1,4 +1,4 @@
-"""The smallest training script that a test can hold up: slow steps until a file is there."""
+"""A minimal training script whose steps are slow until a gate file exists."""
 
 TINY = """
 import pathlib, sys, time
@@ -21,4 +21,4 @@ with reknit.join() as ring:
             time.sleep(0.05)
 print("trained", flush=True)
 """
-"""Arguments: the file (the gate), and epochs. Steps take 50 ms until it is there; ends with the line `trained`."""
+"""Takes the gate file and the number of epochs. Steps take 50 ms until the file exists. Prints `trained` at the end."""

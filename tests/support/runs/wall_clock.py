@@ -1,14 +1,13 @@
-"""A wall clock of their own for real processes: ahead, behind, set while they run, or standing still.
+"""A fake wall clock for real processes, which a test can shift or freeze while they run.
 
-Used like this:
-
-    clock = WallClock(folder / "clock")
+Example:
+    clock = WallClock(directory / "clock")
     process = subprocess.Popen([...], env=os.environ | clock.env)
-    clock.ahead(600)                    # all of its processes think that it is ten minutes later
-    clock.stands(1_700_000_000)         # ... and now that no time passes
+    clock.ahead(600)                    # The process sees a time ten minutes in the future.
+    clock.freeze(1_700_000_000)         # The process sees a constant time.
 
-A library that is loaded before the C library answers for the clock; how long things take is not touched. The kernel
-has namespaces for the monotonic clock, not for this one.
+An LD_PRELOAD library overrides the C library's wall clock functions. The monotonic clock is not affected. Linux time
+namespaces cannot be used, because they do not cover the wall clock.
 """
 
 from __future__ import annotations
@@ -31,52 +30,54 @@ SOURCE = r"""
 #include <time.h>
 #include <unistd.h>
 
-struct told { volatile long long ahead, stands; };
-static struct told *told;
+struct clock_state { volatile long long offset, frozen_at; };
+static struct clock_state *state;
 
-__attribute__((constructor)) static void begin(void) {
+__attribute__((constructor)) static void initialize(void) {
     const char *name = getenv("WALL_CLOCK");
     int fd = name ? open(name, O_RDONLY | O_CLOEXEC) : -1;
     if (fd < 0) return;
-    void *page = mmap(0, sizeof(struct told), PROT_READ, MAP_SHARED, fd, 0);
-    if (page != MAP_FAILED) told = page;
+    void *page = mmap(0, sizeof(struct clock_state), PROT_READ, MAP_SHARED, fd, 0);
+    if (page != MAP_FAILED) state = page;
     close(fd);
 }
 
-static long long here(void) {
+static long long real_ns(void) {
     struct timespec at;
     syscall(SYS_clock_gettime, CLOCK_REALTIME, &at);
     return at.tv_sec * 1000000000LL + at.tv_nsec;
 }
 
-static long long shown(void) { return told && told->stands ? told->stands : here() + (told ? told->ahead : 0); }
+static long long fake_ns(void) {
+    return state && state->frozen_at ? state->frozen_at : real_ns() + (state ? state->offset : 0);
+}
 
 int clock_gettime(clockid_t id, struct timespec *at) {
     if (id != CLOCK_REALTIME && id != CLOCK_REALTIME_COARSE) return syscall(SYS_clock_gettime, id, at);
-    long long ns = shown();
+    long long ns = fake_ns();
     at->tv_sec = ns / 1000000000LL;
     at->tv_nsec = ns % 1000000000LL;
     return 0;
 }
 
 int gettimeofday(struct timeval *restrict at, void *restrict zone) {
-    long long ns = shown();
+    long long ns = fake_ns();
     at->tv_sec = ns / 1000000000LL;
     at->tv_usec = ns % 1000000000LL / 1000;
     return 0;
 }
 
 time_t time(time_t *at) {
-    time_t s = shown() / 1000000000LL;
+    time_t s = fake_ns() / 1000000000LL;
     if (at) *at = s;
     return s;
 }
 
-/* the kernel waits by its own clock */
+/* The kernel waits on the real clock, so convert the deadline. */
 int pthread_mutex_timedlock(pthread_mutex_t *restrict mutex, const struct timespec *restrict until) {
     static int (*real)(pthread_mutex_t *, const struct timespec *);
     if (!real) real = (int (*)(pthread_mutex_t *, const struct timespec *))dlsym(RTLD_NEXT, "pthread_mutex_timedlock");
-    long long ns = until->tv_sec * 1000000000LL + until->tv_nsec - shown() + here();
+    long long ns = until->tv_sec * 1000000000LL + until->tv_nsec - fake_ns() + real_ns();
     struct timespec at = { ns / 1000000000LL, ns % 1000000000LL };
     return real(mutex, &at);
 }
@@ -84,14 +85,14 @@ int pthread_mutex_timedlock(pthread_mutex_t *restrict mutex, const struct timesp
 
 
 class NoCompiler(Exception):
-    """There is none here."""
+    """No C compiler is installed."""
 
 
-def _library(folder: Path) -> Path:
+def _library(directory: Path) -> Path:
     compiler = shutil.which("cc")
     if compiler is None:
-        raise NoCompiler("there is no cc")
-    source, library = folder / "wall_clock.c", folder / "wall_clock.so"
+        raise NoCompiler("cc was not found on PATH")
+    source, library = directory / "wall_clock.c", directory / "wall_clock.so"
     if not library.exists():
         source.write_text(SOURCE)
         subprocess.run([compiler, "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True)
@@ -99,10 +100,10 @@ def _library(folder: Path) -> Path:
 
 
 class WallClock:
-    """See the module; every process that has `env` shows the same time.
+    """A fake wall clock that is shared by all processes started with `env`.
 
     Raises:
-        NoCompiler: it cannot be made here.
+        NoCompiler: If no C compiler is available to build the library.
     """
 
     def __init__(self, file: Path) -> None:
@@ -110,20 +111,20 @@ class WallClock:
         self._file.write_bytes(bytes(16))
         self.env = {"LD_PRELOAD": str(_library(file.parent)), "WALL_CLOCK": str(file)}
 
-    def _tell(self, ahead: float, stands: float) -> None:
+    def _write(self, offset: float, frozen_at: float) -> None:
         with self._file.open("r+b") as page:
-            page.write(struct.pack("=qq", int(ahead * 1e9), int(stands * 1e9)))
+            page.write(struct.pack("=qq", int(offset * 1e9), int(frozen_at * 1e9)))
 
     def ahead(self, seconds: float) -> None:
-        """Show the right time and so many seconds more."""
-        self._tell(seconds, 0)
+        """Set the clock to the real time plus `seconds`."""
+        self._write(seconds, 0)
 
-    def stands(self, at: float) -> None:
-        """Show this time (seconds since the epoch) and no other."""
-        self._tell(0, at)
+    def freeze(self, at: float) -> None:
+        """Freeze the clock at the given Unix time."""
+        self._write(0, at)
 
-    def shows(self) -> float:
-        """What a new process takes for the time."""
+    def read(self) -> float:
+        """Return the time that a new process reads from this clock."""
         shown = subprocess.run(
             [sys.executable, "-c", "import time; print(time.time())"], env=self.env, check=True, capture_output=True
         )

@@ -1,4 +1,4 @@
-"""A script that catches errors in its micro-batches, and goes on with the next one."""
+"""A training script that catches errors in a micro-batch and continues with the next micro-batch."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ STEPS = 18
 
 
 def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[str]:
-    """Train; the weights' sum. Sample 5 fails everywhere, step 4 once on w0, step 8 always on w1."""
+    """Train and return the weight sums. Sample 5 always fails, step 4 fails once on w0, and step 8 always on w1."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     ring.track(model=model, optimizer=optimizer)
     short = True
     for step in ring.steps(ROWS, micro_batch=8, slots=4, epochs=6, seed=0):
         for number, (x, y) in enumerate(step):
-            gate.pass_by(step.index, number)
+            gate.hold_if_requested(step.index, number)
             time.sleep(pace)
             try:
                 if any(torch.equal(row, ROWS[5][0]) for row in x):

@@ -1,4 +1,4 @@
-"""Scripts that change in mid run what is trained, or keep unusual buffers; each returns a digest of what it has."""
+"""Training scripts that modify the model during the run or use unusual buffers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import reknit
 SAMPLES, MICRO_BATCH, SLOTS, EPOCHS = 200, 4, 4, 5
 STEPS = EPOCHS * -(-SAMPLES // (MICRO_BATCH * SLOTS))
 CHANGES = 5
-"""The step before which something changes, and so many steps later something else."""
+"""The step before which the first modification happens. Further modifications follow at the same interval."""
 
 
 class Net(nn.Module):
@@ -39,7 +39,7 @@ class Net(nn.Module):
 
 
 class Adapted(nn.Module):
-    """A frozen layer with two small matrices beside it."""
+    """A frozen linear layer with a low-rank adapter, as in LoRA."""
 
     def __init__(self, base: nn.Linear) -> None:
         super().__init__()
@@ -51,8 +51,8 @@ class Adapted(nn.Module):
         return self.base(x) + x @ self.down.T @ self.up.T
 
 
-class Keeping(nn.Module):
-    """Buffers of many kinds, of which each micro-batch writes some."""
+class BufferModule(nn.Module):
+    """A module with many kinds of buffers, which each micro-batch partially updates."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -78,7 +78,7 @@ class Keeping(nn.Module):
         self.least = torch.minimum(self.least, x.detach().amin(0))
         self.most = torch.maximum(self.most, x.detach().amax(0))
         if self.scale is None:
-            self.scale = x.detach().std(0)  # made from the first micro-batch
+            self.scale = x.detach().std(0)  # Initialized lazily from the first micro-batch.
         size = 2 + int(ids.max()) % 7
         if size > len(self.mask):
             self.mask = torch.ones(size, size).tril()
@@ -87,7 +87,7 @@ class Keeping(nn.Module):
 
 
 def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, criterion: Any) -> None:
-    """What the script does before the micro-batches of a step."""
+    """Apply the modification that the case makes before the micro-batches of step `at`."""
     if case == "unfrozen":
         if at == CHANGES:
             model.second.requires_grad_(True)
@@ -110,19 +110,25 @@ def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, cri
         model.head = nn.Linear(16, 2)
         parametrizations.weight_norm(model.first)
         original = model.first.parametrizations.weight
-        news = [model.second.down, model.second.up, *model.head.parameters(), original.original0, original.original1]
-        optimizer.add_param_group({"params": news})
+        new_parameters = [
+            model.second.down,
+            model.second.up,
+            *model.head.parameters(),
+            original.original0,
+            original.original1,
+        ]
+        optimizer.add_param_group({"params": new_parameters})
     elif case == "pruned" and at == CHANGES:
         prune.l1_unstructured(model.second, "weight", amount=0.5)
 
 
 def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[str]:
-    """Train; a digest of parameters and buffers, and the last loss."""
+    """Train, and return a digest of the parameters and buffers, and the last loss."""
     torch.manual_seed(1)
     x = torch.randn(SAMPLES, 8)
     data = TensorDataset(x, (x.sum(1) > 0).long(), torch.arange(SAMPLES))
     model = Net()
-    keeping = Keeping() if case == "buffers" else None
+    keeping = BufferModule() if case == "buffers" else None
     if case == "unfrozen":
         model.requires_grad_(False)
         model.head.requires_grad_(True)
@@ -143,9 +149,9 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
         if gate.wanted("changed"):
             gate.hold("changed")
         for number, (inputs, labels, ids) in enumerate(step):
-            gate.pass_by(step.index, number)
+            gate.hold_if_requested(step.index, number)
             time.sleep(pace)
-            if case == "two halves":  # as GANs do
+            if case == "two halves":  # GANs alternate between frozen parts in this way.
                 model.first.requires_grad_(False)
                 step.backward(F.cross_entropy(model(inputs), labels) / 2)
                 model.first.requires_grad_(True)
@@ -172,7 +178,7 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
 
 
 def check(keeping: Any, x: torch.Tensor) -> None:
-    """Every sample was seen once an epoch, so it is known what must be there."""
+    """Check the buffers against the values that result from seeing every sample once per epoch."""
     assert torch.allclose(keeping.bank, F.normalize(x[:, :3], dim=1), atol=1e-6)
     assert torch.allclose(keeping.lost, x.square().mean(1))
     assert torch.equal(keeping.labels, (x.sum(1) > 0).long())
@@ -183,7 +189,7 @@ def check(keeping: Any, x: torch.Tensor) -> None:
 
 
 def digest(*modules: nn.Module) -> str:
-    """Of all parameters and buffers that are saved."""
+    """Return a digest of all parameters and persistent buffers."""
     hasher = hashlib.sha256()
     for module in modules:
         for name, tensor in module.state_dict().items():
@@ -192,7 +198,7 @@ def digest(*modules: nn.Module) -> str:
 
 
 def fade(ring: Any, _gate: Any, **_: Any) -> int:
-    """Halve the weights before each loop over the micro-batches; at any moment all are equal."""
+    """Halve the weights before the micro-batches of each step. In a consistent snapshot, all weights are equal."""
     model = nn.Linear(1, 8_000_000, bias=False)
     nn.init.ones_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)

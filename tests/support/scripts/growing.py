@@ -1,4 +1,4 @@
-"""A script whose batch grows as its gradients' noise says, for a crew and alone; with what is hard to carry along."""
+"""A training script whose batch size grows with the gradient noise. It uses batch norm, dropout and a scheduler."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ SLOTS = 4
 
 
 def train(ring: Any, gate: Any, accumulate: Any = None, pace: float = 0.0, epochs: int = 5, **_: Any) -> dict[str, Any]:
-    """Train; returns each step's rounds and the hash of what it left, by the index of its last round.
+    """Train, and return each step's number of rounds, batch size and state hash, keyed by the step index.
 
     Args:
-        accumulate: as `Ring.steps` takes it, keys as text; None: the gradients' noise says it.
-        pace: seconds longer a micro-batch.
+        accumulate: The schedule for `Ring.steps`, with string keys. If None, the gradient noise sets the batch size.
+        pace: Extra seconds per micro-batch.
     """
     torch.manual_seed(2)
     x = torch.randn(230, 6)
-    data = TensorDataset(x, (x.sum(1) + 2 * torch.randn(230) > 0).long())  # 15 rounds an epoch, the last one uneven
+    # An epoch has 15 rounds, and the last round is incomplete.
+    data = TensorDataset(x, (x.sum(1) + 2 * torch.randn(230) > 0).long())
     model = nn.Sequential(nn.Linear(6, 12), nn.BatchNorm1d(12), nn.Dropout(0.2), nn.ReLU(), nn.Linear(12, 2))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
@@ -35,9 +36,9 @@ def train(ring: Any, gate: Any, accumulate: Any = None, pace: float = 0.0, epoch
     passed: list[int] = []
     steps = ring.steps(data, micro_batch=4, slots=SLOTS, epochs=epochs, seed=1, accumulate=grows, lr_rule="sqrt")
     for step in steps:
-        drawn = torch.rand(())  # before the micro-batches: the same for who joins in the middle of the step
+        drawn = torch.rand(())  # A worker that joins in the middle of the step must draw the same value.
         for a, b in step:
-            gate.pass_by(step.index, passed.count(step.index))
+            gate.hold_if_requested(step.index, passed.count(step.index))
             passed.append(step.index)
             time.sleep(pace)
             out = model(a + 0.1 * drawn)
@@ -45,6 +46,6 @@ def train(ring: Any, gate: Any, accumulate: Any = None, pace: float = 0.0, epoch
             step.log(right=(out.argmax(1) == b).double().mean())
         optimizer.step()
         schedule.step()
-        left = [model.state_dict(), optimizer.state_dict(), schedule.state_dict(), step.loss, step.metrics]
-        values.trail[str(step.index)] = [step.rounds, step.batch, sha(left)]
+        state = [model.state_dict(), optimizer.state_dict(), schedule.state_dict(), step.loss, step.metrics]
+        values.trail[str(step.index)] = [step.rounds, step.batch, sha(state)]
     return values.trail

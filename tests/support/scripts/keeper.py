@@ -1,4 +1,4 @@
-"""A script that saves a file after each step, and can be held while it writes."""
+"""A training script that saves a file after each step. The test can block it during the write."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from reknit.runtime.atomic_file import DurableFile
 
 
 def train(ring: Any, gate: Any, path: str, **_: Any) -> list[bool]:
-    """Save the step's number after each step; return for each save whether this worker wrote."""
+    """Save the step index after each step, and return for each save whether this worker wrote the file."""
     model = torch.nn.Linear(2, 1)
     ring.track(model=model)
     wrote = []
     write = DurableFile.write
 
-    def held(file: DurableFile, data: memoryview | bytes) -> None:
+    def blocking_write(file: DurableFile, data: memoryview | bytes) -> None:
         write(file, data)
         if gate.wanted("writing") and file.written > 1000:
             gate.hold("writing")
 
-    DurableFile.write = held  # type: ignore[method-assign]
+    DurableFile.write = blocking_write  # type: ignore[method-assign]
     for step in ring.steps(TensorDataset(torch.ones(8, 2)), micro_batch=2, slots=2, epochs=2):
         for (x,) in step:
             step.backward(model(x).mean())
         wrote.append(ring.save({"step": step.index, "much": torch.full((5000,), float(step.index))}, Path(path)))
-        gate.pass_by(step.index, -1)
+        gate.hold_if_requested(step.index, -1)
     return wrote

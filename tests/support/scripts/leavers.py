@@ -1,4 +1,4 @@
-"""A script whose workers leave its loop where the test says, and tell how it ended for them."""
+"""A training script whose workers break out of the loop at steps that the test chooses."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ from support.worker_group import Gate
 
 
 def digest(model: torch.nn.Module) -> str:
-    """Of all parameters and buffers."""
+    """Return a digest of all parameters and buffers."""
     return xxhash.xxh3_64_hexdigest(b"".join(t.numpy().tobytes() for t in model.state_dict().values()))
 
 
 def train(_gate: Gate, *, leaves: Mapping[str, int], pause: float = 0.0, epochs: int = 4, **_other: Any) -> Any:
-    """Train 5 steps an epoch; who is in `leaves` breaks out of the loop after that step.
+    """Train with 5 steps per epoch. Each worker in `leaves` breaks out of the loop after the given step.
 
     Returns:
-        (step, digest of the model, whether it is the lead); the step is -1 where the code behind the loop was not run.
+        The last step, the model's digest, and whether the worker is the main process. The step is -1 if the worker
+        exited without running the code after the loop.
     """
     torch.manual_seed(0)
     data = TensorDataset(torch.randn(40, 4), torch.randn(40, 1))
@@ -40,6 +41,6 @@ def train(_gate: Gate, *, leaves: Mapping[str, int], pause: float = 0.0, epochs:
                 time.sleep(pause)
                 if step.index == leaves.get(ring.id):
                     break
-            return step.index, digest(model), ring.lead
+            return step.index, digest(model), ring.is_main_process
     except SystemExit:
-        return -1, digest(model), ring.lead
+        return -1, digest(model), ring.is_main_process

@@ -1,4 +1,4 @@
-"""Scripts whose data come from a DataLoader with processes of its own."""
+"""A training script that uses a DataLoader with worker processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SAMPLES = 150
 
 
 class Noisy(Dataset[Any]):
-    """Rows with noise, which belongs to the slot in whatever process it is drawn; other processes note their number."""
+    """A dataset that adds random noise to each sample. Loader processes append their pids to the file `note`."""
 
     def __init__(self, note: Path) -> None:
         self.note, self.owner = note, os.getpid()
@@ -32,8 +32,8 @@ class Noisy(Dataset[Any]):
         return row + 0.1 * torch.rand(4), row.sum().reshape(1)
 
 
-class Sly(Sampler[int]):
-    """From the second epoch on it gives another order if told so."""
+class InconsistentSampler(Sampler[int]):
+    """A sampler that reverses its order from the second epoch on if `lies` is set."""
 
     def __init__(self, *, lies: bool) -> None:
         self.epoch, self.lies = 0, lies
@@ -50,17 +50,17 @@ class Sly(Sampler[int]):
 
 
 def train(ring: Any, gate: Any, processes: int = 0, lies: str = "", **_: Any) -> dict[str, Any]:
-    """Train a little; return the weights."""
+    """Train briefly, and return the weight sums and the last loss."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
     ring.track(model=model, optimizer=optimizer)
-    data = Noisy(gate.folder / f"{ring.id}.loaders")
-    sampler = Sly(lies=ring.id == lies) if lies else DistributedSampler(data, num_replicas=4, rank=0)
+    data = Noisy(gate.directory / f"{ring.id}.loaders")
+    sampler = InconsistentSampler(lies=ring.id == lies) if lies else DistributedSampler(data, num_replicas=4, rank=0)
     loader = DataLoader(data, batch_size=5, sampler=sampler, num_workers=processes)
     for step in ring.steps(loader, slots=4, epochs=2, seed=1):
         for number, (x, y) in enumerate(step):
-            gate.pass_by(step.index, number)
+            gate.hold_if_requested(step.index, number)
             step.backward(F.mse_loss(model(x), y))
         optimizer.step()
     return {"weights": [p.detach().double().sum().item().hex() for p in model.parameters()], "loss": step.loss}

@@ -1,4 +1,4 @@
-"""A training script for workers that have a GPU each."""
+"""A training script that uses one GPU per worker."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.cases import sha
 
 
 def train(ring: Any, gate: Any, *, gpus: int = 1, **_: Any) -> dict[str, Any]:
-    """A hash of the weights after each step; a worker's name ends with its GPU's number."""
+    """Train, and return a hash of the weights after each step. The last digit of the worker's name selects the GPU."""
     device = torch.device("cuda", int(ring.id[-1]) % gpus if ring.id[-1].isdigit() else 0)
     torch.manual_seed(0)
     data = TensorDataset(torch.randn(96, 8), torch.randn(96, 1))
@@ -22,7 +22,7 @@ def train(ring: Any, gate: Any, *, gpus: int = 1, **_: Any) -> dict[str, Any]:
     trail = {}
     for step in ring.steps(data, micro_batch=4, slots=6, epochs=4, seed=0):
         for number, (x, y) in enumerate(step):
-            gate.pass_by(step.index, number)
+            gate.hold_if_requested(step.index, number)
             step.backward(nn.functional.mse_loss(model(x.to(device)), y.to(device)))
         optimizer.step()
         trail[str(step.index)] = sha([{name: value.cpu() for name, value in model.state_dict().items()}])

@@ -1,4 +1,4 @@
-"""Process groups on processors: what `--transport nccl` does from GPU to GPU, done over gloo."""
+"""Runs the code path of `--transport nccl` on CPUs by substituting gloo for NCCL."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from torch.distributed import Store
 from reknit.worker.collective import group_transport, transport
 from support import cases
 
-LINGERS = 5.0
-"""Seconds that gloo waits for a member: nothing ends it before, so what a ring has left behind lasts so long."""
+GLOO_TIMEOUT = 5.0
+"""The gloo timeout in seconds. Operations cannot be aborted, so those of a broken ring last this long."""
 
 
 class Backend:
-    """A gloo backend with the calls of NCCL's that the product uses.
+    """A gloo backend that implements the NCCL backend methods that reknit uses.
 
     Args:
-        store, rank, size: as for torch's backends.
-        tick: called before each exchange with its number since the group was made.
-        arrived: called with each tensor that was received.
+        store, rank, size: The same as for PyTorch's backends.
+        tick: Called before each exchange with the number of previous exchanges in this group.
+        arrived: Called with each received tensor.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class Backend:
         kind: Any = dist.ProcessGroupGloo
         options = kind._Options()
         options._devices = [kind.create_device(hostname="127.0.0.1", lazy_init=False)]
-        options._timeout = timedelta(seconds=LINGERS)
+        options._timeout = timedelta(seconds=GLOO_TIMEOUT)
         options._threads = 1
         self._gloo = kind(store, rank, size, options)
         self._tick, self._arrived, self._ticks = tick, arrived, 0
@@ -66,18 +66,18 @@ class Backend:
             self._arrived(tensor)
 
     def abort(self) -> None:
-        """Gloo has no way to end what is under way; it ends by itself (see `LINGERS`)."""
+        """Do nothing. Gloo cannot abort pending operations, which fail after `GLOO_TIMEOUT` instead."""
 
 
 def train(ring: Any, gate: Any, **options: Any) -> Any:
-    """`cases.train`, for a crew whose transport is nccl: it works in this process from now on, whatever is here."""
-    made = []
+    """Replace the nccl transport with gloo in this process, and run `cases.train`."""
+    group_sizes = []
 
     def make(store: Store, rank: int, size: int) -> Backend:
-        made.append(size)
+        group_sizes.append(size)
         return Backend(store, rank, size)
 
     transport.TRANSPORTS["nccl"] = transport.TransportSpec(
         lambda device, interrupted: group_transport.GroupTransport(device, make, interrupted)
     )
-    return cases.train(ring, gate, **options) | {"groups": made}
+    return cases.train(ring, gate, **options) | {"groups": group_sizes}

@@ -23,7 +23,7 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[Any]:
     for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=STEPS, seed=3):
         values.begun += 1  # A joining worker executes this line before it has received the state.
         for number, (x, y) in enumerate(step):
-            gate.pass_by(step.index, number)
+            gate.hold_if_requested(step.index, number)
             time.sleep(pace)
             step.backward(F.cross_entropy(model(x), y) * values.scale * values.weights[values.begun % 2])
         optimizer.step()
@@ -41,7 +41,7 @@ def train_with_untracked_decay(ring: Any, gate: Any, pace: float = 0.0, **_: Any
     ring.track(model=model, optimizer=optimizer)
     for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=100_000, seed=3):
         for number, (x, y) in enumerate(step):
-            gate.pass_by(step.index, number)
+            gate.hold_if_requested(step.index, number)
             time.sleep(pace)
             step.backward(F.cross_entropy(model(x), y))
         forgotten_decay *= 0.999

@@ -1,4 +1,4 @@
-"""A script that goes through each of its steps several times, for a crew and alone."""
+"""A training script that iterates over the micro-batches of each step several times."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROWS = TensorDataset(X, Y)
 
 
 def net() -> nn.Module:
-    """A small one, always the same."""
+    """Return a small model with fixed initial weights."""
     torch.manual_seed(1)
     return nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 2))
 
@@ -28,7 +28,7 @@ def backward(step: Any, model: nn.Module, batch: Any) -> None:
 
 
 def lbfgs(gate: Any, **_: Any) -> list[str]:
-    """Losses of L-BFGS, whose closure goes through the step several times."""
+    """Train with L-BFGS, whose closure iterates over a step several times, and return the losses."""
     model = net()
     optimizer = torch.optim.LBFGS(model.parameters(), max_iter=6, line_search_fn="strong_wolfe")
     losses = []
@@ -40,7 +40,7 @@ def lbfgs(gate: Any, **_: Any) -> list[str]:
                 optimizer.zero_grad()
                 for number, batch in enumerate(step):
                     if gate is not None and not step.complete:
-                        gate.pass_by(step.index, number)
+                        gate.hold_if_requested(step.index, number)
                     backward(step, model, batch)
                 return torch.tensor(step.loss)
 

@@ -1,4 +1,4 @@
-"""A worker that has to prepare a file once a machine; the first that tries is killed in the middle."""
+"""A worker that prepares a file once per machine. The first worker that tries is killed halfway through."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from pathlib import Path
 from reknit.worker.training.once_per_machine import once
 
 
-def prepare(folder: str) -> None:
-    """Build the file in two halves, or wait for it; then it must be whole."""
-    place = Path(folder)
-    with once("file", folder) as mine:
+def prepare(directory: str) -> None:
+    """Write the file in two halves or wait for another worker to write it, and then record its content."""
+    path = Path(directory)
+    with once("file", directory) as mine:
         if mine:
-            (place / f"began-{os.getpid()}").touch()
-            with (place / "file").open("w") as file:
+            (path / f"began-{os.getpid()}").touch()
+            with (path / "file").open("w") as file:
                 file.write("first half, ")
                 file.flush()
-                if not (place / "died").exists():
-                    (place / "died").touch()
+                if not (path / "died").exists():
+                    (path / "died").touch()
                     os.kill(os.getpid(), signal.SIGKILL)
                 time.sleep(0.2)
                 file.write("second half")
-    (place / f"read-{os.getpid()}").write_text((place / "file").read_text())
+    (path / f"read-{os.getpid()}").write_text((path / "file").read_text())

@@ -1,4 +1,4 @@
-"""A script that trains on a stream: files of different lengths, which it splits as torch's documentation has it."""
+"""A training script for an IterableDataset, which shards files of different lengths with `get_worker_info`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LENGTHS = (83, 61, 90, 77, 8)
 
 
 class Rows:
-    """Goes through some files; knows where it is."""
+    """A stateful iterator over the rows of several files."""
 
     def __init__(self, files: range, epoch: int) -> None:
         self.at, self.files, self.epoch = 0, files, epoch
@@ -38,7 +38,7 @@ class Rows:
 
 
 class Files(IterableDataset[Any]):
-    """The stream."""
+    """An iterable dataset that assigns whole files to loader processes."""
 
     epoch = 0
 
@@ -52,7 +52,7 @@ class Files(IterableDataset[Any]):
 
 
 def train(ring: Any, gate: Any, processes: int = 0, **_: Any) -> dict[str, Any]:
-    """Train a little; return the weights, and where epochs ended."""
+    """Train briefly, and return the weight sums and the step at which the last epoch ended."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 8), nn.BatchNorm1d(8), nn.Dropout(0.5), nn.Linear(8, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
@@ -61,7 +61,7 @@ def train(ring: Any, gate: Any, processes: int = 0, **_: Any) -> dict[str, Any]:
     ends = []
     for step in ring.steps(loader, slots=4, epochs=2, seed=1):
         for number, (x, y) in enumerate(step):
-            gate.pass_by(step.index, number)
+            gate.hold_if_requested(step.index, number)
             step.backward(F.mse_loss(model(x), y))
             step.log(rows=(len(x), 1))
         optimizer.step()

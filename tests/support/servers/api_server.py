@@ -1,7 +1,7 @@
-"""An API server of Kubernetes, as far as scaling goes: one StatefulSet with its Scale subresource, one indexed Job.
+"""A fake Kubernetes API server for scaling tests, with one StatefulSet and one indexed Job.
 
-What it answers has the form that a server of 1.34 gives; it refuses what that refuses: no token, another content type,
-an indexed Job whose `completions` and `parallelism` would differ.
+Its responses have the format of Kubernetes 1.34. Like a real server, it rejects a missing token, a wrong content type,
+and an indexed Job whose `completions` and `parallelism` differ.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 TOKEN = "let-me-in"
-SPACE = "/namespaces/train"
+NAMESPACE_PATH = "/namespaces/train"
 
 
 class ApiServer:
-    """See the module; `calls` are all that came: method, path, body."""
+    """A fake Kubernetes API server. `calls` records the method, path and body of each patch request."""
 
     def __init__(self) -> None:
         self.replicas = 1
@@ -34,9 +34,9 @@ class ApiServer:
     @contextlib.contextmanager
     def serving(self) -> Iterator[ApiServer]:
         routes = [
-            Route(f"/apis/apps/v1{SPACE}/statefulsets/digits/scale", self._scale, methods=["GET", "PATCH"]),
-            Route(f"/apis/batch/v1{SPACE}/jobs/digits", self._job, methods=["GET", "PATCH"]),
-            Route("/{path:path}", self._none, methods=["GET", "PATCH", "PUT"]),
+            Route(f"/apis/apps/v1{NAMESPACE_PATH}/statefulsets/digits/scale", self._scale, methods=["GET", "PATCH"]),
+            Route(f"/apis/batch/v1{NAMESPACE_PATH}/jobs/digits", self._job, methods=["GET", "PATCH"]),
+            Route("/{path:path}", self._not_found, methods=["GET", "PATCH", "PUT"]),
         ]
         server = uvicorn.Server(uvicorn.Config(Starlette(routes=routes), port=0, log_level="error"))
         thread = threading.Thread(target=server.run)
@@ -53,9 +53,9 @@ class ApiServer:
             thread.join()
 
     async def _scale(self, request: Request) -> Response:
-        change, refused = await self._told(request)
-        if refused is not None:
-            return refused
+        change, rejection = await self._parse(request)
+        if rejection is not None:
+            return rejection
         self.replicas = change.get("spec", {}).get("replicas", self.replicas)
         scale = {
             "kind": "Scale",
@@ -67,20 +67,20 @@ class ApiServer:
         return JSONResponse(scale)
 
     async def _job(self, request: Request) -> Response:
-        change, refused = await self._told(request)
-        if refused is not None:
-            return refused
+        change, rejection = await self._parse(request)
+        if rejection is not None:
+            return rejection
         spec = self.job | change.get("spec", {})
         if spec["parallelism"] != spec["completions"]:
             return _status(422, "Invalid", 'Job.batch "digits" is invalid: spec.completions: field is immutable')
         self.job = spec
         return JSONResponse({"kind": "Job", "apiVersion": "batch/v1", "metadata": {"name": "digits"}, "spec": spec})
 
-    async def _none(self, request: Request) -> Response:
+    async def _not_found(self, request: Request) -> Response:
         name = request.url.path.rpartition("/")[2]
         return _status(404, "NotFound", f'jobs.batch "{name}" not found')
 
-    async def _told(self, request: Request) -> tuple[dict[str, Any], Response | None]:
+    async def _parse(self, request: Request) -> tuple[dict[str, Any], Response | None]:
         if request.headers.get("authorization") != f"Bearer {TOKEN}":
             return {}, _status(401, "Unauthorized", "Unauthorized")
         if request.method == "GET":

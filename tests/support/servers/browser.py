@@ -1,4 +1,4 @@
-"""Debian's Chromium, driven by its own driver; nothing is downloaded."""
+"""Controls the system's Chromium through its chromedriver, without downloading anything."""
 
 from __future__ import annotations
 
@@ -10,23 +10,33 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("selenium", reason="the browser is driven by selenium, which is not installed: make setup")
+pytest.importorskip("selenium", reason="selenium is not installed; run `make setup`")
 
 from selenium import webdriver
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
-__all__ = ["By", "Keys", "chromium", "errors", "keep", "look", "needs_chromium", "size", "webdriver"]
+__all__ = [
+    "By",
+    "Keys",
+    "chromium",
+    "errors",
+    "needs_chromium",
+    "save_screenshot",
+    "set_color_scheme",
+    "size",
+    "webdriver",
+]
 
 CHROMIUM, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 needs_chromium = pytest.mark.skipif(
-    not (CHROMIUM and DRIVER), reason="there is no Chromium here: apt install chromium chromium-driver"
+    not (CHROMIUM and DRIVER), reason="Chromium is not installed; run `apt install chromium chromium-driver`"
 )
 
 
 @contextlib.contextmanager
 def chromium(width: int = 1280, height: int = 1000, *, dark: bool = False) -> Iterator[webdriver.Chrome]:
-    """A window of this size; its console is kept for `errors`."""
+    """Yield a headless browser with the given window size. Its console output is available through `errors`."""
     options = webdriver.ChromeOptions()
     options.binary_location = str(CHROMIUM)
     for flag in ("--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--hide-scrollbars"):
@@ -36,30 +46,30 @@ def chromium(width: int = 1280, height: int = 1000, *, dark: bool = False) -> It
     driver = webdriver.Chrome(options=options, service=webdriver.ChromeService(executable_path=str(DRIVER)))
     try:
         if dark:
-            look(driver, dark=True)
+            set_color_scheme(driver, dark=True)
         yield driver
     finally:
         driver.quit()
 
 
-def look(driver: webdriver.Chrome, *, dark: bool) -> None:
-    """Prefer dark or light colours from now on."""
+def set_color_scheme(driver: webdriver.Chrome, *, dark: bool) -> None:
+    """Set the browser's preferred color scheme to dark or light."""
     scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
     driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [scheme]})
 
 
 def size(driver: webdriver.Chrome, width: int, height: int) -> None:
-    """Be a screen of this size, a telephone's for instance."""
+    """Emulate a screen of the given size. Widths below 600 pixels emulate a mobile device."""
     metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
     driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
 
 
 def errors(driver: webdriver.Chrome) -> list[str]:
-    """What the page's scripts complained of."""
+    """Return the errors in the browser's console."""
     return [entry["message"] for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
 
 
-def keep(driver: webdriver.Chrome, name: str) -> None:
-    """Save a screenshot for the documentation, if `REKNIT_SCREENSHOTS` names a folder."""
-    if folder := os.environ.get("REKNIT_SCREENSHOTS"):
-        driver.save_screenshot(str(Path(folder) / f"{name}.png"))
+def save_screenshot(driver: webdriver.Chrome, name: str) -> None:
+    """Save a screenshot for the documentation if `REKNIT_SCREENSHOTS` is set to a directory."""
+    if directory := os.environ.get("REKNIT_SCREENSHOTS"):
+        driver.save_screenshot(str(Path(directory) / f"{name}.png"))

@@ -1,6 +1,6 @@
-"""An OTLP/HTTP collector for tests: takes what exporters send, as a real one would, and keeps the spans.
+"""An OTLP/HTTP collector for tests that stores the spans that it receives.
 
-`moved` says which of them Jaeger would take for badly timed, by its own rule.
+`moved` reports the spans that Jaeger's clock skew adjustment would shift.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Status
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Span:
-    """One span as it arrived; ids in hex, times in nanoseconds since the epoch."""
+    """A received span. IDs are hexadecimal, and times are nanoseconds since the Unix epoch."""
 
     trace: str
     span: str
@@ -34,7 +34,7 @@ class Span:
     end: int
     attributes: dict[str, Any]
     error: str
-    """What went wrong, "" if the status is no error."""
+    """The error message, or an empty string if the span's status is not an error."""
 
     @property
     def service(self) -> str:
@@ -46,22 +46,22 @@ class Span:
 
     @property
     def host(self) -> str:
-        """As Jaeger 2 tells hosts apart."""
+        """The value by which Jaeger 2 identifies the span's host."""
         ips = self.resource.get("host.ip") or [""]
         return self.resource.get("host.id") or ips[0] or self.resource.get("host.name", "")
 
     @property
     def old_host(self) -> str:
-        """As Jaeger 1 does."""
+        """The value by which Jaeger 1 identifies the span's host."""
         return self.resource.get("ip", "")
 
 
 class Collector:
-    """What arrived at one address.
+    """An HTTP server that receives and stores spans.
 
     Attributes:
-        url: for `OTEL_EXPORTER_OTLP_ENDPOINT`.
-        encodings: content encodings seen, "" for none.
+        url: The value for `OTEL_EXPORTER_OTLP_ENDPOINT`.
+        encodings: The content encodings of the requests. An empty string means uncompressed.
     """
 
     def __init__(self, *, busy: bool = False) -> None:
@@ -72,53 +72,53 @@ class Collector:
         self.refused: list[str] = []
         collector = self
 
-        class Door(BaseHTTPRequestHandler):
+        class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
-                collector._take(self)
+                collector._handle(self)
 
             def log_message(self, *_: object) -> None:
                 pass
 
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Door)
+        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._server.daemon_threads = True
         self.url = f"http://127.0.0.1:{self._server.server_address[1]}"
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True)
         self._thread.start()
 
-    def _take(self, door: BaseHTTPRequestHandler) -> None:
-        body = door.rfile.read(int(door.headers["Content-Length"]))
-        encoding = door.headers.get("Content-Encoding", "")
-        kind = door.headers.get("Content-Type", "")
-        answer = b""
+    def _handle(self, request: BaseHTTPRequestHandler) -> None:
+        body = request.rfile.read(int(request.headers["Content-Length"]))
+        encoding = request.headers.get("Content-Encoding", "")
+        kind = request.headers.get("Content-Type", "")
+        response = b""
         if self._busy:
             self.refused.append("busy")
-            door.send_response(503)
-            door.send_header("Content-Length", "0")
-            door.end_headers()
+            request.send_response(503)
+            request.send_header("Content-Length", "0")
+            request.end_headers()
             return
         try:
-            assert door.path == "/v1/traces", door.path
+            assert request.path == "/v1/traces", request.path
             assert kind == "application/x-protobuf", kind
             spans = _spans_of(gzip.decompress(body) if encoding == "gzip" else body)
-        except Exception as error:  # noqa: BLE001 - told to the test, and to the exporter as the standard says
+        except Exception as error:  # noqa: BLE001 - The error is recorded for the test and returned as HTTP 400.
             with self._lock:
                 self.refused.append(f"{type(error).__name__}: {error}")
-            door.send_response(400)
+            request.send_response(400)
         else:
             with self._lock:
-                # an answer that comes too late has them sent again
+                # Exporters resend spans after a timeout, so ignore duplicates.
                 self._spans += [span for span in spans if span not in self._spans]
                 self.encodings.add(encoding)
-            answer = ExportTraceServiceResponse().SerializeToString()
-            door.send_response(200)
-            door.send_header("Content-Type", "application/x-protobuf")
-        door.send_header("Content-Length", str(len(answer)))
-        door.end_headers()
-        door.wfile.write(answer)
+            response = ExportTraceServiceResponse().SerializeToString()
+            request.send_response(200)
+            request.send_header("Content-Type", "application/x-protobuf")
+        request.send_header("Content-Length", str(len(response)))
+        request.end_headers()
+        request.wfile.write(response)
 
     @property
     def spans(self) -> list[Span]:
-        """All spans so far."""
+        """All spans that have been received so far."""
         with self._lock:
             return list(self._spans)
 
@@ -130,12 +130,12 @@ class Collector:
 
 @contextmanager
 def collector(*, busy: bool = False) -> Iterator[Collector]:
-    """A collector, closed at the end; a busy one asks to come again later."""
-    one = Collector(busy=busy)
+    """Yield a collector, and close it on exit. A busy collector responds to every request with HTTP 503."""
+    instance = Collector(busy=busy)
     try:
-        yield one
+        yield instance
     finally:
-        one.close()
+        instance.close()
 
 
 def _spans_of(body: bytes) -> list[Span]:
@@ -171,14 +171,14 @@ def _value(value: AnyValue) -> Any:
 
 
 def moved(spans: Sequence[Span], host: Callable[[Span], str]) -> dict[str, int]:
-    """Spans that Jaeger shows with a warning about clocks -> nanoseconds by which it would move them.
+    """Return the spans for which Jaeger warns about clock skew, with the adjustment of each in nanoseconds.
 
-    It compares a span with its parent only if they are of different hosts (an unknown host is one of its own). One that
-    is longer than its parent may end later, but not begin earlier; others must lie within, or are put in the middle.
+    Jaeger compares a span with its parent only if their hosts differ or are unknown. A span that is longer than its
+    parent may end later but must not start earlier. Any other span must be within its parent, or Jaeger centers it.
 
     Args:
-        spans: of one trace.
-        host: how hosts are told apart.
+        spans: The spans of one trace.
+        host: Returns the identity of a span's host.
     """
     ids = {span.span: span for span in spans}
     found: dict[str, int] = {}
@@ -186,8 +186,8 @@ def moved(spans: Sequence[Span], host: Callable[[Span], str]) -> dict[str, int]:
         parent = ids.get(span.parent)
         if parent is None or (host(span) == host(parent) and host(span)):
             continue
-        room = (parent.end - parent.start) - (span.end - span.start)
+        slack = (parent.end - parent.start) - (span.end - span.start)
         early = parent.start - span.start
-        if early > 0 or (room >= 0 and span.end > parent.end):
-            found[f"{span.instance} {span.name}"] = early + max(room, 0) // 2
+        if early > 0 or (slack >= 0 and span.end > parent.end):
+            found[f"{span.instance} {span.name}"] = early + max(slack, 0) // 2
     return found

@@ -1,4 +1,4 @@
-"""A web server over a folder that counts what is read from it: where training data are kept."""
+"""An HTTP server for training data that counts the downloads of each file."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from pathlib import Path
 
 
 class Source:
-    """Files over HTTP; `reads` counts whole files that were sent, by name."""
+    """Serves a directory over HTTP. `reads` counts the GET requests by file name."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.reads: collections.Counter[str] = collections.Counter()
         source = self
 
@@ -28,7 +28,7 @@ class Source:
                 pass
 
         self._server = http.server.ThreadingHTTPServer(
-            ("127.0.0.1", 0), functools.partial(Handler, directory=str(folder))
+            ("127.0.0.1", 0), functools.partial(Handler, directory=str(directory))
         )
         self._server.daemon_threads = True
         self.url = f"http://127.0.0.1:{self._server.server_port}"
@@ -37,11 +37,11 @@ class Source:
 
     @property
     def total(self) -> int:
-        """How many files were sent."""
+        """The total number of downloads."""
         return self.reads.total()
 
     def close(self) -> None:
-        """End the server."""
+        """Stop the server."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()

@@ -1,7 +1,7 @@
-"""A real Kubernetes control plane on the loopback (etcd, API server, controllers), and a stand-in for the kubelet.
+"""Runs a real Kubernetes control plane (etcd, API server, controllers) on loopback, with a fake kubelet.
 
-The stand-in runs each pod's container as a process with an address of its own (127.0.0.x): it fills in variables,
-secrets and volumes, asks the readiness probe, ends what is deleted, and reports all that to the API server.
+The fake kubelet runs each pod's container as a process with its own address (127.0.0.x). It resolves variables, secrets
+and volumes, runs the readiness probe, terminates deleted pods, and reports pod status to the API server.
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ import pytest
 from reknit.launcher.embedded_broker import binary
 from support.agents import until
 from support.clusters import free_ports
-from support.launchers import Place
+from support.launchers import Sandbox
 
 SPACE = "/api/v1/namespaces/reknit"
 CONTROLLERS = "job,deployment,replicaset,statefulset,disruption,serviceaccount"
 
 
 class Kubernetes:
-    """See the module; `cluster` makes one."""
+    """A local Kubernetes control plane with a fake kubelet. Create it with `cluster`."""
 
-    def __init__(self, place: Place) -> None:
-        self.folder, self._env = (
-            place.folder,
-            place.env | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.directory, self._env = (
+            sandbox.directory,
+            sandbox.env | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
         )
         self.port, self.nats, self._etcd, self._peer = free_ports(4)
         self.server = f"https://127.0.0.1:{self.port}"
         self.api = httpx.Client(
             base_url=self.server, verify=False, headers={"Authorization": "Bearer t"}, timeout=60, trust_env=False
         )
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}  # by the uid of their pod
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}  # Keyed by pod UID.
         self.over = threading.Event()
-        self._ending: set[str] = set()
+        self._terminating: set[str] = set()
         self._addresses = (f"127.0.0.{i}" for i in itertools.count(2))
 
     def start(self) -> None:
-        at, etcd = self.folder, f"http://127.0.0.1:{self._etcd}"
+        at, etcd = self.directory, f"http://127.0.0.1:{self._etcd}"
         subprocess.run(["openssl", "genrsa", "-out", at / "key", "2048"], check=True, capture_output=True)
         (at / "tokens").write_text("t,admin,admin,system:masters\n")
         self.kubectl("config", "set-cluster", "c", f"--server={self.server}", "--insecure-skip-tls-verify")
@@ -82,7 +82,7 @@ class Kubernetes:
 
     def kubectl(self, *words: object, given: str = "") -> str:
         command = ["kubectl", "--kubeconfig=kubeconfig", "--cache-dir=cache", *map(str, words)]
-        done = subprocess.run(command, cwd=self.folder, input=given, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, cwd=self.directory, input=given, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -90,26 +90,26 @@ class Kubernetes:
         return self.api.get(f"{SPACE}/pods", params={"labelSelector": selector}).json()["items"]
 
     def _spawn(self, name: str, command: list[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
-        with (self.folder / f"{name}.log").open("ab") as log:
+        with (self.directory / f"{name}.log").open("ab") as log:
             command = ["setpriv", "--pdeathsig", "KILL", *command]
-            return subprocess.Popen(command, cwd=self.folder, env=self._env | env, stdout=log, stderr=log)
+            return subprocess.Popen(command, cwd=self.directory, env=self._env | env, stdout=log, stderr=log)
 
-    # ------------------------------------------------------------------------------------------------- the kubelet
+    # The fake kubelet
 
     def kubelet(self) -> None:
         while not self.over.wait(0.3):
             for pod in self.pods():
-                self._tend(pod)
+                self._sync_pod(pod)
 
-    def _tend(self, pod: dict[str, Any]) -> None:
+    def _sync_pod(self, pod: dict[str, Any]) -> None:
         meta, (container,) = pod["metadata"], pod["spec"]["containers"]
         url, uid = f"{SPACE}/pods/{meta['name']}", meta["uid"]
         if uid not in self.processes:
             self.api.post(f"{url}/binding", json={"metadata": {"name": meta["name"]}, "target": {"name": "machine"}})
             pod["status"]["podIP"] = next(self._addresses)
             self.processes[uid] = self._run(pod, container)
-        if "deletionTimestamp" in meta and uid not in self._ending:
-            self._ending.add(uid)
+        if "deletionTimestamp" in meta and uid not in self._terminating:
+            self._terminating.add(uid)
             self.processes[uid].terminate()
         code, address = self.processes[uid].poll(), pod["status"]["podIP"]
         probe = container["readinessProbe"]["httpGet"] if container["name"] == "node" else None
@@ -119,7 +119,7 @@ class Kubernetes:
             status = {"phase": phase, "podIP": address, "conditions": [{"type": "Ready", "status": str(ready)}]}
             kind = {"Content-Type": "application/strategic-merge-patch+json"}
             self.api.patch(f"{url}/status", content=json.dumps({"status": status}), headers=kind).raise_for_status()
-        if code is not None and uid in self._ending:
+        if code is not None and uid in self._terminating:
             self.api.delete(url, params={"gracePeriodSeconds": 0})
 
     def _secret(self, name: str) -> dict[str, str]:
@@ -128,24 +128,26 @@ class Kubernetes:
 
     def _run(self, pod: dict[str, Any], container: dict[str, Any]) -> subprocess.Popen[bytes]:
         name, address = pod["metadata"]["name"], pod["status"]["podIP"]
-        here = dict.fromkeys(("nats:4222", "0.0.0.0:4222"), f"127.0.0.1:{self.nats}") | {"0.0.0.0": address}
+        replacements = dict.fromkeys(("nats:4222", "0.0.0.0:4222"), f"127.0.0.1:{self.nats}") | {"0.0.0.0": address}
         env = {"REKNIT_HOME": f"{self._env['REKNIT_HOME']}/{name}"}
 
-        def filled(text: str) -> str:
-            text = re.sub("|".join(map(re.escape, here)), lambda found: here[found[0]], text)
+        def substitute(text: str) -> str:
+            text = re.sub("|".join(map(re.escape, replacements)), lambda found: replacements[found[0]], text)
             return re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], text)
 
         volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
         for mount in container["volumeMounts"]:
             volume = volumes[mount["name"]]
-            folder = self.folder / volume.get("persistentVolumeClaim", {}).get("claimName", f"{name}/{mount['name']}")
-            folder.mkdir(parents=True, exist_ok=True)
+            directory = self.directory / volume.get("persistentVolumeClaim", {}).get(
+                "claimName", f"{name}/{mount['name']}"
+            )
+            directory.mkdir(parents=True, exist_ok=True)
             files = self._secret(volume["secret"]["secretName"]) if "secret" in volume else {}
             if "configMap" in volume:
                 files = self.api.get(f"{SPACE}/configmaps/{volume['configMap']['name']}").json()["data"]
             for file, text in files.items():
-                (folder / file).write_text(filled(text))
-            here[mount["mountPath"]] = str(folder)
+                (directory / file).write_text(substitute(text))
+            replacements[mount["mountPath"]] = str(directory)
         fields = {f"metadata.labels['{key}']": value for key, value in pod["metadata"]["labels"].items()}
         for entry in container["env"]:
             match entry:
@@ -154,9 +156,9 @@ class Kubernetes:
                 case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
                     env[entry["name"]] = (fields | {"status.podIP": address})[path]
                 case _:
-                    env[entry["name"]] = filled(entry["value"])
+                    env[entry["name"]] = substitute(entry["value"])
         command = [*container.get("command", [str(binary())]), *container.get("args", [])]
-        return self._spawn(f"pod-{name}", list(map(filled, command)), env)
+        return self._spawn(f"pod-{name}", list(map(substitute, command)), env)
 
 
 def is_ready(pod: dict[str, Any]) -> bool:
@@ -164,20 +166,20 @@ def is_ready(pod: dict[str, Any]) -> bool:
 
 
 @contextlib.contextmanager
-def cluster(place: Place) -> Iterator[Kubernetes]:
-    """Start it, or skip the test."""
+def cluster(sandbox: Sandbox) -> Iterator[Kubernetes]:
+    """Yield a running Kubernetes cluster, or skip the test if the required programs are missing."""
     if not all(map(shutil.which, ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl"))):
-        pytest.skip("needs on PATH, from conda-forge say: etcd kubernetes-server kubernetes-client openssl")
-    made = Kubernetes(place)
-    kubelet = threading.Thread(target=made.kubelet)
+        pytest.skip("requires etcd, kubernetes-server, kubernetes-client and openssl (available from conda-forge)")
+    kubernetes = Kubernetes(sandbox)
+    kubelet = threading.Thread(target=kubernetes.kubelet)
     try:
-        made.start()
+        kubernetes.start()
         kubelet.start()
-        yield made
+        yield kubernetes
     finally:
-        made.over.set()
+        kubernetes.over.set()
         if kubelet.ident is not None:
             kubelet.join()
-        place.clean()
-        for log in sorted(place.folder.glob("*.log")):  # shown if the test has failed
+        sandbox.clean()
+        for log in sorted(sandbox.directory.glob("*.log")):  # pytest shows this output if the test fails.
             print(f"--- {log.name}\n{log.read_text()[-800:]}")

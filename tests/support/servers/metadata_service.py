@@ -1,4 +1,4 @@
-"""The metadata services of three clouds, as far as they say that a machine is taken away, and as strict as they are."""
+"""A fake of the preemption endpoints of the AWS, Google Cloud and Azure metadata services, with their header checks."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ TOKEN = "AQAEA-token"
 
 
 class MetadataService:
-    """See the module; what it says can be changed at any time."""
+    """A fake cloud metadata service. Tests can change its responses at any time through the attributes."""
 
     def __init__(self) -> None:
-        self.instance_action = ""  # AWS; empty: 404
-        self.preempted = "FALSE"  # Google
-        self.events: list[dict[str, object]] = []  # Azure
-        self.plain = ""  # at /plain
+        self.instance_action = ""  # The AWS response. An empty string results in HTTP 404.
+        self.preempted = "FALSE"  # The Google Cloud response.
+        self.events: list[dict[str, object]] = []  # The Azure scheduled events.
+        self.plain = ""  # The response at /plain.
         self.url = ""
 
-    def answer(self, method: str, path: str, headers: dict[str, str]) -> tuple[int, str]:
-        """Return status and text."""
+    def respond(self, method: str, path: str, headers: dict[str, str]) -> tuple[int, str]:
+        """Return the HTTP status and body for a request."""
         match method, path.partition("?")[0]:
             case "PUT", "/latest/api/token":
                 return (200, TOKEN) if headers.get("x-aws-ec2-metadata-token-ttl-seconds") else (400, "")
@@ -42,18 +42,18 @@ class MetadataService:
 
     @contextlib.contextmanager
     def serving(self) -> Iterator[MetadataService]:
-        """Serve on a port of its own."""
+        """Serve on a free port until the context exits."""
         service = self
 
         class Handler(BaseHTTPRequestHandler):
-            def _answer(self) -> None:
+            def _handle(self) -> None:
                 headers = {name.lower(): value for name, value in self.headers.items()}
-                code, text = service.answer(self.command, self.path, headers)
+                code, text = service.respond(self.command, self.path, headers)
                 self.send_response(code)
                 self.end_headers()
                 self.wfile.write(text.encode())
 
-            do_GET = do_PUT = _answer  # noqa: N815
+            do_GET = do_PUT = _handle  # noqa: N815
 
             def log_message(self, *_: object) -> None:
                 pass

@@ -1,4 +1,4 @@
-"""A real S3 server on this machine (moto's), which can fail, be away, refuse, and list late."""
+"""A local S3 server (moto) that can inject errors, outages, access denials and stale listings."""
 
 from __future__ import annotations
 
@@ -17,48 +17,48 @@ _ERROR = "<?xml version='1.0'?><Error><Code>{0}</Code><Message>{1}</Message></Er
 
 
 class ObjectServer:
-    """`env` is what its users need; the bucket is theirs to make."""
+    """A local S3 server without buckets. `env` contains the environment variables that clients need."""
 
     def __init__(self) -> None:
-        self.fail_every = 0  # each so manieth request is answered 503
-        self.away = False  # all are
-        self.refused: frozenset[str] = frozenset()  # methods that are answered 403
-        self.seen: list[str] = []  # "METHOD path" of each request
-        self._late: dict[str, tuple[str, Any, list[bytes]]] | None = None
+        self.fail_every = 0  # If nonzero, every n-th request fails with HTTP 503.
+        self.unavailable = False  # If True, all requests fail with HTTP 503.
+        self.refused: frozenset[str] = frozenset()  # The HTTP methods that fail with 403.
+        self.seen: list[str] = []  # The "METHOD path" of each request.
+        self._stale_listings: dict[str, tuple[str, Any, list[bytes]]] | None = None
         self._lock = threading.Lock()
         self._application = DomainDispatcherApplication(create_backend_app)
-        self._server = make_server("127.0.0.1", 0, self._answer, True, request_handler=MotoRequestHandler)
+        self._server = make_server("127.0.0.1", 0, self._handle, True, request_handler=MotoRequestHandler)
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True)
         self._thread.start()
         url = f"http://127.0.0.1:{self._server.server_port}"
         self.env = {**CREDENTIALS, "AWS_ENDPOINT_URL": url, "AWS_EC2_METADATA_DISABLED": "true"}
 
     def list_late(self, late: bool = True) -> None:
-        """From now on each listing is what it was when it was asked for first."""
-        self._late = {} if late else None
+        """Enable or disable stale listings, in which each listing query repeats its first response."""
+        self._stale_listings = {} if late else None
 
     def close(self) -> None:
-        """End it, with all that it holds."""
+        """Stop the server."""
         self._server.shutdown()
         self._thread.join(10)
         self._server.server_close()
 
-    def _answer(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+    def _handle(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         method, path, query = environ["REQUEST_METHOD"], environ["PATH_INFO"], environ.get("QUERY_STRING", "")
         with self._lock:
             self.seen.append(f"{method} {path}")
-            fails = self.away or (self.fail_every > 0 and len(self.seen) % self.fail_every == 0)
+            fails = self.unavailable or (self.fail_every > 0 and len(self.seen) % self.fail_every == 0)
         if fails or method in self.refused:
             environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
             status, *why = ("503 Slow Down", "SlowDown", "come back") if fails else ("403 No", "AccessDenied", "no")
             start(status, [("Content-Type", "application/xml")])
             return [_ERROR.format(*why).encode()]
-        if self._late is None or method != "GET" or "prefix=" not in query:
+        if self._stale_listings is None or method != "GET" or "prefix=" not in query:
             return self._application(environ, start)
-        if query not in self._late:
-            said: list[Any] = []
-            body = list(self._application(environ, lambda status, headers, *_: said.extend((status, headers))))
-            self._late[query] = (said[0], said[1], body)
-        status, headers, body = self._late[query]
+        if query not in self._stale_listings:
+            response: list[Any] = []
+            body = list(self._application(environ, lambda status, headers, *_: response.extend((status, headers))))
+            self._stale_listings[query] = (response[0], response[1], body)
+        status, headers, body = self._stale_listings[query]
         start(status, headers)
         return body

@@ -1,7 +1,7 @@
-"""A real Slurm of three nodes on this machine: munged, slurmctld and three slurmd, in namespaces of their own.
+"""Runs a real three-node Slurm cluster (munged, slurmctld and three slurmd) in separate namespaces.
 
-Partition `low` is preempted by `high`, with a grace time; in `shared` two jobs fit on a node. All of it, jobs included,
-ends with the first process of the pid namespace, and that with us.
+The partition `high` preempts `low` after a grace time. In `shared`, two jobs fit on one node. All daemons and jobs are
+killed when the init process of the PID namespace exits, which happens when the test process exits.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ ip link add eth0 type veth peer name eth1
 ip address add {address}/24 dev eth0
 ip link set eth0 up
 ip link set eth1 up
-case {python} in /root/*)  # other users need this Python, and nothing else of that folder
+case {python} in /root/*)  # Expose this Python to other users, but nothing else in /root.
     mkdir python && mount --bind {python} python && mount -t tmpfs -o mode=755 none /root
     mkdir -p {python} && mount --bind python {python}
 esac
@@ -67,32 +67,32 @@ read -r _
 
 
 class Slurm:
-    """Runs commands as on the login node, in `folder`, which all nodes and users share."""
+    """Runs commands as on a login node. The working directory is shared by all nodes and users."""
 
-    def __init__(self, folder: Path, pid: int, env: dict[str, str]) -> None:
-        self.folder, self.env = folder, env
+    def __init__(self, directory: Path, pid: int, env: dict[str, str]) -> None:
+        self.directory, self.env = directory, env
         self._enter = ["nsenter", "-t", str(pid), "-n", "-m", "-u", f"--pid=/proc/{pid}/ns/pid_for_children"]
 
     def __call__(self, *command: object, **env: str) -> str:
-        words = [*self._enter, "env", "-C", str(self.folder), *map(str, command)]
+        words = [*self._enter, "env", "-C", str(self.directory), *map(str, command)]
         done = subprocess.run(words, env=self.env | env, capture_output=True, text=True, check=False, timeout=120)
         assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
         return done.stdout
 
     def states(self, name: str) -> list[str]:
-        """Of all jobs of a name, also of those that are over."""
+        """Return the states of all jobs with the given name, including finished jobs."""
         return sorted(self("squeue", "-hr", "-tall", f"--name={name}", "-o%T").split())
 
 
 @contextlib.contextmanager
 def cluster() -> Iterator[Slurm]:
-    """Start it, or skip the test."""
+    """Yield a running Slurm cluster, or skip the test if Slurm or root privileges are missing."""
     if os.geteuid() or not all(map(shutil.which, ("slurmctld", "slurmd", "sbatch", "munged", "ip"))):
-        pytest.skip("needs root, and: apt-get install slurmctld slurmd slurm-client munge iproute2")
+        pytest.skip("requires root and `apt-get install slurmctld slurmd slurm-client munge iproute2`")
     with tempfile.TemporaryDirectory(prefix="slurm-") as at:
-        folder = Path(at)
-        folder.chmod(0o1777)
-        (folder / "slurm.conf").write_text(CONFIG.format(at=at, address=ADDRESS))
+        directory = Path(at)
+        directory.chmod(0o1777)
+        (directory / "slurm.conf").write_text(CONFIG.format(at=at, address=ADDRESS))
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         env = {"PATH": path, "HOME": at, "SLURM_CONF": f"{at}/slurm.conf", "LANG": "C.UTF-8"}
         boot = BOOT.format(at=at, address=ADDRESS, python=sys.base_prefix)
@@ -100,9 +100,10 @@ def cluster() -> Iterator[Slurm]:
         with subprocess.Popen(command, cwd=at, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as first:
             try:
                 assert first.stdout.readline() == b"up\n"
-                slurm = Slurm(folder, first.pid, env)
+                slurm = Slurm(directory, first.pid, env)
                 until(lambda: slurm("sinfo", "-h", "-plow", "-o%D %T").strip() == "3 idle", "three idle nodes")
                 yield slurm
             finally:
-                for log in sorted([*folder.glob("*.out"), *folder.glob("ctld.log")]):  # shown if the test has failed
+                # pytest shows this output if the test fails.
+                for log in sorted([*directory.glob("*.out"), *directory.glob("ctld.log")]):
                     print(f"--- {log.name}\n{log.read_text()[-1200:]}")

@@ -1,4 +1,4 @@
-"""The checkpoint service on a desk, and what workers tell it."""
+"""A reducer harness for the checkpoint service, and factories for the events that workers publish."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from reknit.events import (
 )
 from reknit.runtime import msgpack_codec
 from reknit.services.checkpoint.decide import Commit, decide
-from reknit.services.checkpoint.state import View
+from reknit.services.checkpoint.state import CheckpointState
 from support.services.history import member, registered, world
-from support.services.reducer_harness import Desk
+from support.services.reducer_harness import ReducerHarness
 
-TERMS = Terms(slots=4, micro_batch=5, samples=1000, epochs=2, seed=9)  # 50 steps an epoch, 100 in all
+TERMS = Terms(slots=4, micro_batch=5, samples=1000, epochs=2, seed=9)  # 50 steps per epoch, 100 in total.
 
 
 def steps(first: int, last: int) -> StepsCommitted:
@@ -47,8 +47,8 @@ def written(
     )
 
 
-class Service(Desk[View]):
-    """The reducer at work for job `j`, run `r1`, workers a, b, c."""
+class Service(ReducerHarness[CheckpointState]):
+    """The checkpoint reducer for job `j` and run `r1`, by default with the workers a, b and c."""
 
     def requests(self) -> list[CheckpointRequested]:
         return self.events(CheckpointRequested)
@@ -74,8 +74,8 @@ class Service(Desk[View]):
 
 def service(workers: str = "abc", terms: Terms = TERMS, **spec: Any) -> Service:
     spec = {"checkpoint_dir": "/ck", "checkpoint_every_steps": 20, **spec}
-    it = Service(decide, View("j"))
-    it.publish(JobSubmitted(run="r1", script="s.py", **spec))
-    it.publish(*(registered(worker, terms) for worker in workers))
-    it.publish(world(1, *(member(worker) for worker in workers)))
-    return it
+    harness = Service(decide, CheckpointState("j"))
+    harness.publish(JobSubmitted(run="r1", script="s.py", **spec))
+    harness.publish(*(registered(worker, terms) for worker in workers))
+    harness.publish(world(1, *(member(worker) for worker in workers)))
+    return harness

@@ -1,6 +1,6 @@
-"""Honest histories of a run, made at random: deaths, joins, lost results, restores, repeated and late records.
+"""Generates valid random event histories with failures, joins, lost results, restores, and duplicate or late records.
 
-What real workers publish in such a history is what the ledger must accept; a planted fault is one change of it.
+The sample ledger must accept every generated history. Tests inject a fault by modifying one event.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.sampling.sample_order import course_of
+from reknit.sampling.sample_order import schedule_of
 
 
 def member(worker: str, incarnation: int = 1, role: str = "active", node: str = "") -> Member:
@@ -51,13 +51,13 @@ def world(generation: int, *members: Member, run: str = "r1", status: str = "run
 
 
 def chain_of(step: int, seed: int = 0) -> int:
-    """The chain that the step leaves: a run's results depend on nothing but the step."""
+    """Return the rolling hash after a step. It depends only on the step and the seed."""
     return xxhash.xxh3_64_intdigest(f"{seed}/{step}".encode()) or 1
 
 
 @dataclasses.dataclass
 class History:
-    """A run in progress; each method appends what the workers of it would publish."""
+    """The event history of a simulated run. Each method appends the events that the workers would publish."""
 
     terms: Terms
     workers: list[str]
@@ -70,7 +70,7 @@ class History:
     next_worker: int = 0
 
     def __post_init__(self) -> None:
-        self.course = course_of(self.terms)
+        self.schedule = schedule_of(self.terms)
         self.next_worker = len(self.workers)
         self.events.append(JobSubmitted(run=self.run, script="train.py"))
         self.events += [registered(w, self.terms, self.run) for w in self.workers]
@@ -100,7 +100,7 @@ class History:
         )
 
     def commit(self, rng: random.Random, *, ranges: tuple[Range, ...] | None = None, again: int = 0) -> None:
-        last = min(self.step + rng.choice((1, 1, 2, 5)), self.course.steps) - 1
+        last = min(self.step + rng.choice((1, 1, 2, 5)), self.schedule.steps) - 1
         if again:
             last = self.step
         if last >= self.step:
@@ -110,12 +110,13 @@ class History:
             self.events.append(self.late.pop(0))
 
     def lose_one(self, rng: random.Random) -> None:
-        """A worker dies; its slots of the step in flight go to its neighbours, the others keep what they computed."""
+        """Kill a worker, and reassign its slots of the current step to its neighbors."""
         gone = rng.choice(self.workers)
         before = self.ranges(rng)
         first_died = gone == self.workers[0]
-        if first_died and self.step < self.course.steps:
-            # committed, and its record is on its way: the next first worker tells the same, then the late one comes
+        if first_died and self.step < self.schedule.steps:
+            # The step is committed but its record is delayed. The next first worker publishes a duplicate, which
+            # arrives earlier.
             record = self.record(self.step, self.step, before)
             self.step += 1
             self.late.append(record)
@@ -125,13 +126,13 @@ class History:
         else:
             self.workers.remove(gone)
             self.change(removed=(gone,))
-        if self.step < self.course.steps:
+        if self.step < self.schedule.steps:
             taken, again = taken_over(before, gone, self.workers)
             self.commit(rng, ranges=taken, again=again)
 
     def lose_result(self, rng: random.Random) -> None:
-        """All that had the newest result die; it was told, and the others compute the step again."""
-        if self.step >= self.course.steps or len(self.workers) < 2:
+        """Kill the only worker that has the latest published result, so that the other workers recompute the step."""
+        if self.step >= self.schedule.steps or len(self.workers) < 2:
             return
         self.events.append(self.record(self.step, self.step, self.ranges(rng)))
         gone = self.workers.pop(0)
@@ -154,8 +155,8 @@ class History:
         )
 
     def lose_all(self, rng: random.Random) -> None:
-        """All die, new ones restore the newest checkpoint; a suspended one may tell of the lost line afterwards."""
-        if rng.random() < 0.5 and self.step < self.course.steps:
+        """Replace all workers and restore the latest checkpoint. A record of the lost steps may still arrive later."""
+        if rng.random() < 0.5 and self.step < self.schedule.steps:
             self.late.append(self.record(self.step, self.step, self.ranges(rng)))
         gone = tuple(self.workers)
         self.workers = [f"w-{self.next_worker + i}" for i in range(rng.randint(1, 3))]
@@ -175,7 +176,7 @@ class History:
         )
 
     def finish(self, rng: random.Random) -> None:
-        while self.step < self.course.steps:
+        while self.step < self.schedule.steps:
             self.commit(rng)
         self.events += self.late
         self.late = []
@@ -189,7 +190,10 @@ def dataclasses_replace(record: StepsCommitted, **change: object) -> StepsCommit
 
 
 def taken_over(before: tuple[Range, ...], gone: str, left: list[str]) -> tuple[tuple[Range, ...], int]:
-    """Give the slots of `gone` in halves to its neighbours."""
+    """Split the slots of the worker `gone` between its neighbors.
+
+    Return the new ranges and the number of moved slots.
+    """
     ranges = [r for r in before if r.end > r.first]
     at = next((i for i, r in enumerate(ranges) if r.worker == gone), None)
     if at is None:
@@ -213,7 +217,7 @@ def taken_over(before: tuple[Range, ...], gone: str, left: list[str]) -> tuple[t
 
 
 def random_history(seed: int, *, finish: bool = True) -> History:
-    """A whole random run."""
+    """Return the history of a random run."""
     rng = random.Random(seed)
     terms = Terms(
         slots=rng.choice((1, 2, 4, 8)),

@@ -1,4 +1,4 @@
-"""The records of a calm run, for the ledger to read."""
+"""The events of a failure-free run, as input for the sample ledger."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from reknit.ledger.report import Proof
 from reknit.sampling.micro_batch_assignment import split
 from support.services.history import chain_of, member, registered, world
 
-TERMS = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7)  # 5 steps an epoch, the last of 2 samples
+TERMS = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7)  # 5 steps per epoch. The last step has 2 samples.
 
 
-def calm(finish: bool = True, steps: int = 10) -> list[Event]:
-    """A run of two workers, a record a step; sequence of step s in the log is s + 5."""
+def baseline_events(finish: bool = True, steps: int = 10) -> list[Event]:
+    """Return the events of a two-worker run with one record per step. Step `s` has the sequence number `s + 5`."""
     events: list[Event] = [JobSubmitted(run="r1", script="t.py")]
     events += [registered("a", TERMS), registered("b", TERMS), world(1, member("a"), member("b"))]
     for step in range(steps):
@@ -35,7 +35,7 @@ def calm(finish: bool = True, steps: int = 10) -> list[Event]:
 
 
 def read_with(recent: int, events: list[Event]) -> tuple[Proof, int]:
-    """What is proved if all but so many records are forgotten, and how often the log had to be read for that."""
+    """Verify the events while keeping only `recent` records in memory. Return the proof and the number of passes."""
     times = 0
 
     async def log(sink: Callable[[Logged], None]) -> None:

@@ -1,4 +1,4 @@
-"""A job of two workers for a monitor to watch: what its log says, and heartbeats."""
+"""Publishes the events and heartbeats of a two-worker job for monitor tests."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ STUCK = WorkerStuck(worker="b", incarnation=1, node="n", state="T stopped")
 RUNS = WorkerStuck(worker="b", incarnation=1, node="n", state="R running")
 
 
-async def begin(bus: Bus, job: str = "j", **spec: Any) -> None:
+async def submit_job(bus: Bus, job: str = "j", **spec: Any) -> None:
     await bus.publish(job, JobSubmitted(run="r1", script="t.py", max_nodes=2, **spec))
     for worker in "ab":
         await bus.publish(job, registered(worker, TERMS))
     await bus.publish(job, world(1, member("a"), member("b")))
 
 
-async def beat(bus: Bus, committed: int = 3, job: str = "j") -> None:
+async def send_heartbeats(bus: Bus, committed: int = 3, job: str = "j") -> None:
     for worker in "ab":
-        pulse = WorkerHeartbeat(
+        heartbeat = WorkerHeartbeat(
             worker=worker,
             incarnation=1,
             generation=1,
@@ -39,17 +39,17 @@ async def beat(bus: Bus, committed: int = 3, job: str = "j") -> None:
             loss=0.25,
             rss=1 << 20,
         )
-        await bus.beat(job, pulse)
+        await bus.send_heartbeat(job, heartbeat)
 
 
 @contextlib.asynccontextmanager
-async def beating(bus: Bus) -> AsyncIterator[None]:
-    async def on() -> None:
+async def sending_heartbeats(bus: Bus) -> AsyncIterator[None]:
+    async def send_forever() -> None:
         while True:
-            await beat(bus)
+            await send_heartbeats(bus)
             await asyncio.sleep(0.25)
 
-    task = asyncio.create_task(on())
+    task = asyncio.create_task(send_forever())
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""A log on a desk: drives a reducer without a broker, and gives back to it what it publishes, as the runner would."""
+"""Drives a reducer without a broker, and feeds its published events back to it as the service runner does."""
 
 from __future__ import annotations
 
@@ -6,18 +6,19 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from reknit.events import AnyPulse, Event, kind_of
+from reknit.events import AnyHeartbeat, Event, kind_of
 from reknit.service_runner.service import Decision, Publication, ReducerInput, Tick
 
 S = TypeVar("S")
 
 
 @dataclasses.dataclass
-class Desk(Generic[S]):
-    """One job's log and one reducer.
+class ReducerHarness(Generic[S]):
+    """A reducer with an in-memory event log for one job.
 
-    `publish` appends an event as somebody else would, `tick` lets time go on; what the reducer asks for is stored with
-    the broker's rules (an id once, compare-and-set) and told to it. With `lose` set its publications get lost.
+    `publish` appends events from other publishers, and `tick` advances the time. The reducer's own events are stored
+    under the broker's rules (deduplication by ID and compare-and-set) and then passed back to it. If `lose` is set,
+    they are dropped.
     """
 
     decide: Callable[[S, ReducerInput], Decision[S]]
@@ -26,29 +27,29 @@ class Desk(Generic[S]):
     job: str = "j"
     lose: bool = False
     log: list[tuple[Event, str]] = dataclasses.field(default_factory=list)
-    said: list[Publication] = dataclasses.field(default_factory=list)
+    published: list[Publication] = dataclasses.field(default_factory=list)
     done: list[Any] = dataclasses.field(default_factory=list)
 
     def publish(self, *events: Event) -> list[Publication]:
-        before = len(self.said)
+        before = len(self.published)
         for event in events:
             self._append(event, f"id-{len(self.log)}")
-        return self.said[before:]
+        return self.published[before:]
 
-    def pulse(self, *pulses: AnyPulse) -> None:
-        for pulse in pulses:
-            self._tell(ReducerInput(self.job, pulse, self.now))
+    def heartbeat(self, *heartbeats: AnyHeartbeat) -> None:
+        for pulse in heartbeats:
+            self._deliver(ReducerInput(self.job, pulse, self.now))
 
     def tick(self, seconds: float = 0.25, every: float = 0.25) -> list[Publication]:
-        before = len(self.said)
+        before = len(self.published)
         end = self.now + seconds
         while self.now < end - 1e-9:
             self.now += every
-            self._tell(ReducerInput(self.job, Tick(), self.now))
-        return self.said[before:]
+            self._deliver(ReducerInput(self.job, Tick(), self.now))
+        return self.published[before:]
 
     def replayed(self, fresh: S) -> S:
-        """Return the state that a restarted service has once it has read the log."""
+        """Replay the event log into the state `fresh`, as a restarted service does, and return the result."""
         for seq, (event, id_) in enumerate(self.log, start=1):
             decision = self.decide(fresh, ReducerInput(self.job, event, self.now, seq, live=False, trace="t", id=id_))
             assert isinstance(decision, Decision)
@@ -56,7 +57,7 @@ class Desk(Generic[S]):
         return fresh
 
     def restart(self, fresh: S) -> None:
-        """Kill the service and start it again."""
+        """Simulate a restart of the service."""
         self.state = self.replayed(fresh)
 
     def events(self, kind: type) -> list[Any]:
@@ -64,14 +65,14 @@ class Desk(Generic[S]):
 
     def _append(self, event: Event, id_: str) -> None:
         self.log.append((event, id_))
-        self._tell(ReducerInput(self.job, event, self.now, seq=len(self.log), id=id_, trace="t"))
+        self._deliver(ReducerInput(self.job, event, self.now, seq=len(self.log), id=id_, trace="t"))
 
-    def _tell(self, told: ReducerInput) -> None:
-        decision = self.decide(self.state, told)
+    def _deliver(self, reducer_input: ReducerInput) -> None:
+        decision = self.decide(self.state, reducer_input)
         self.state = decision.state
         self.done += decision.do
         for out in decision.out:
-            self.said.append(out)
+            self.published.append(out)
             if not self.lose:
                 self._store(out)
 

@@ -1,4 +1,4 @@
-"""A service as a real process over a real broker, killed and started again as a test likes, ended whatever happens."""
+"""Runs a service as a real process that a test can kill and restart."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from reknit.runtime.errors import ControlPlaneUnreachable
 
 
 class ServiceProcess:
-    """`python -m reknit.services.<name>`.
+    """A process that runs `python -m reknit.services.<name>`.
 
-    Use it in a `with`: the process is gone afterwards.
+    Use it as a context manager, which kills the process on exit.
     """
 
     def __init__(self, name: str, endpoint: Endpoint, **env: str) -> None:
@@ -56,14 +56,14 @@ class ServiceProcess:
 
 
 async def ready(bus: Bus, name: str, pid: int, timeout: float = 30.0) -> dict[str, Any]:
-    """Return the answer to a ping once this very process has read the log."""
-    end = asyncio.get_running_loop().time() + timeout
+    """Wait until the service with the given pid has replayed the event log, and return its reply to a ping."""
+    deadline = asyncio.get_running_loop().time() + timeout
     while True:
         try:
-            answer: dict[str, Any] = json.loads(await bus.request(name, "ping", timeout=1.0))
-            if answer["ready"] and answer["pid"] == pid:
-                return answer
+            reply: dict[str, Any] = json.loads(await bus.request(name, "ping", timeout=1.0))
+            if reply["ready"] and reply["pid"] == pid:
+                return reply
         except ControlPlaneUnreachable:
-            answer = {}
-        assert asyncio.get_running_loop().time() < end, f"{name} did not get ready: {answer}"
+            reply = {}
+        assert asyncio.get_running_loop().time() < deadline, f"{name} did not become ready: {reply}"
         await asyncio.sleep(0.02)

@@ -1,4 +1,4 @@
-"""A job as the monitor sees it: a desk with a world, and heartbeats that a test bends."""
+"""A reducer harness for the monitor that simulates a job whose heartbeats the test can override."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from reknit.services.monitor.decide import decide
 from reknit.services.monitor.state import View
 from reknit.status.status import Status
 from support.services.history import member, registered, world
-from support.services.reducer_harness import Desk
+from support.services.reducer_harness import ReducerHarness
 
 TERMS = Terms(slots=4, micro_batch=2, samples=800, epochs=10, seed=1)
 
 
-class Watched(Desk[View]):
-    """A run of some workers, one a node; `beat` lets seconds go on with heartbeats of all, but for what is bent."""
+class MonitoredJob(ReducerHarness[View]):
+    """A simulated run with one worker per node, as input for the monitor's reducer."""
 
     def __init__(self, *workers: str, **spec: Any) -> None:
         super().__init__(decide, fresh())
@@ -28,13 +28,13 @@ class Watched(Desk[View]):
         self.step = 0
         self.free = 8 << 30
         self.disks: dict[str, int] = {}
-        """Node -> bytes free on its disk; others do not tell."""
+        """Free disk space in bytes, by node. Other nodes do not report it."""
         self.pressure: dict[str, float] = {}
-        """Node -> share of the time in which it stands still for want of memory."""
+        """The fraction of time that each node is stalled on memory."""
         self.misses: dict[str, tuple[str, ...]] = {}
-        """Node -> nodes that it gets no answer from."""
-        self.sick: set[str] = set()
-        """Node -> datagrams that it refused, nodes that they are of, nodes whose datagrams it opened."""
+        """The nodes that do not respond to each node's pings."""
+        self.isolated: set[str] = set()
+        """The nodes that report themselves as isolated."""
         self.publish(
             JobSubmitted(run="r1", script="t.py", **({"max_nodes": len(workers)} | spec)),
             *(registered(w, TERMS) for w in workers),
@@ -42,27 +42,36 @@ class Watched(Desk[View]):
         self.publish(world(1, *(member(w) for w in workers)))
         self.tick(0.25)
 
-    def _tell(self, told: ReducerInput) -> None:
-        super()._tell(dataclasses.replace(told, at=self.now))  # the broker's clock shows the same
+    def _deliver(self, reducer_input: ReducerInput) -> None:
+        super()._deliver(
+            dataclasses.replace(reducer_input, at=self.now)
+        )  # The broker's clock matches the monitor's clock.
 
-    def beat(
+    def advance(
         self,
         seconds: float,
         *,
         silent: tuple[str, ...] = (),
         steps: int = 1,
         commit: bool = True,
-        **bent: dict[str, Any],
+        **overrides: dict[str, Any],
     ) -> None:
-        """`bent`: field of the heartbeat -> worker -> value; `silent`: workers and nodes that are not heard."""
+        """Advance the time by `seconds`, and send heartbeats from all workers and nodes.
+
+        Args:
+            silent: The workers and nodes that send no heartbeats.
+            **overrides: For each heartbeat field to override, the values by worker.
+        """
         for _ in range(int(seconds * 4)):
             self.tick(0.25)
             for worker in self.workers:
                 if worker not in silent:
-                    self.pulse(self._pulse(worker, {f: by[worker] for f, by in bent.items() if worker in by}))
+                    self.heartbeat(
+                        self._heartbeat(worker, {f: by[worker] for f, by in overrides.items() if worker in by})
+                    )
                 node = member(worker).node
                 if node not in silent:
-                    self.pulse(
+                    self.heartbeat(
                         NodeHeartbeat(
                             node=node,
                             workers={worker: "S"},
@@ -70,7 +79,7 @@ class Watched(Desk[View]):
                             disk_free=self.disks.get(node, 0),
                             pressure={"memory": self.pressure.get(node, 0.0)},
                             silent=self.misses.get(node, ()),
-                            sick=node in self.sick,
+                            isolated=node in self.isolated,
                         )
                     )
             if steps:
@@ -78,8 +87,8 @@ class Watched(Desk[View]):
                     self.commit(self.step, self.step + steps - 1)
                 self.step += steps
 
-    def _pulse(self, worker: str, bent: dict[str, Any]) -> WorkerHeartbeat:
-        usual: dict[str, Any] = {
+    def _heartbeat(self, worker: str, overrides: dict[str, Any]) -> WorkerHeartbeat:
+        defaults: dict[str, Any] = {
             "worker": worker,
             "incarnation": self.incarnations[worker],
             "generation": self.generation,
@@ -96,7 +105,7 @@ class Watched(Desk[View]):
             "steps_in_all": 1000,
             "current": True,
         }
-        return WorkerHeartbeat(**(usual | bent))
+        return WorkerHeartbeat(**(defaults | overrides))
 
     def commit(self, first: int, last: int, loss: float | None = 0.5) -> None:
         self.publish(
@@ -112,7 +121,7 @@ class Watched(Desk[View]):
         )
 
     def change(self, *workers: str, **more: Any) -> None:
-        """A new world of these workers."""
+        """Publish a membership change to these workers."""
         self.generation += 1
         self.workers = list(workers)
         for worker in workers:
@@ -121,11 +130,11 @@ class Watched(Desk[View]):
         self.publish(world(self.generation, *members, **more))
 
     def restart_monitor(self) -> None:
-        """Kill the monitor and start it again."""
+        """Simulate a restart of the monitor."""
         self.restart(fresh())
 
-    def told(self, least: str = "info") -> list[tuple[str, str, str]]:
-        """What is on the log: (alert, subject, state) of at least this severity."""
+    def alert_log(self, least: str = "info") -> list[tuple[str, str, str]]:
+        """Return (alert, subject, state) for each published alert with at least the given severity."""
         order = ("info", "warning", "critical")
         return [
             (a.alert, a.subject, a.state) for a in self.events(Alert) if order.index(a.severity) >= order.index(least)

@@ -1,5 +1,5 @@
-"""A cluster of up to ten thousand nodes in one process, in virtual time, from one integer seed.
+"""A deterministic, single-process simulation of clusters of up to 10,000 nodes in virtual time.
 
-The real reducer and the real gossip core run over a twin of the broker and of the network. See `cluster` for the whole,
-`fault_spec` for what can go wrong, `invariants` for what must hold whatever goes wrong.
+The production membership reducer and gossip protocol run on a simulated broker and network. See `cluster` for the entry
+point, `fault_spec` for the available faults, and `invariants` for the properties that are checked.
 """

@@ -1,7 +1,7 @@
-"""Virtual time: a heap of calls, each at its moment; calls of one moment run in the order in which they were asked for.
+"""A virtual clock that runs scheduled callbacks in time order, with ties broken by scheduling order.
 
-Used like this: `clock.after(0.5, node.beat)`, then `clock.run(until=10.0)`. Nothing is cancelled: a call looks for
-itself whether it still means anything (the node may have been restarted since).
+For example, call `clock.after(0.5, callback)` and then `clock.run(until=10.0)`. Callbacks cannot be canceled, so each
+callback must check whether it is stale, for example because its node has restarted.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 
 class Clock:
-    """Monotonic virtual seconds and what is to happen."""
+    """A monotonic virtual clock, in seconds, with a queue of scheduled callbacks."""
 
     __slots__ = ("_heap", "_order", "now")
 
@@ -22,17 +22,17 @@ class Clock:
         self._heap: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
 
     def at(self, when: float, call: Callable[..., object], *args: Any) -> None:
-        """Call later; a moment that is past means now."""
+        """Schedule a callback at an absolute time. A time in the past is treated as the current time."""
         self._order += 1
         heapq.heappush(self._heap, (max(when, self.now), self._order, call, args))
 
     def after(self, seconds: float, call: Callable[..., object], *args: Any) -> None:
-        """Call after some seconds."""
+        """Schedule a callback after a delay."""
         self._order += 1
         heapq.heappush(self._heap, (self.now + seconds, self._order, call, args))
 
     def run(self, until: float) -> None:
-        """Let time pass until this moment."""
+        """Run all callbacks that are due by `until`, and advance the clock to that time."""
         heap = self._heap
         while heap and heap[0][0] <= until:
             when, _, call, args = heapq.heappop(heap)

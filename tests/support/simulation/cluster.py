@@ -1,7 +1,12 @@
-"""The whole: clock, network, broker, membership services, nodes; and what can be done to them.
+"""The simulated cluster: clock, network, broker, membership services and nodes, with fault injection.
 
-Used like this: `cluster = Cluster(nodes=200, seed=7)`, `cluster.begin()` (everybody is there, or with `storm` comes),
-`cluster.run(5.0)`, `cluster.crash(cluster.draw(2), "power")`, `cluster.run(5.0)`, and look at `cluster.worlds`.
+Example:
+    cluster = Cluster(nodes=200, seed=7)
+    cluster.start()
+    cluster.run(5.0)
+    cluster.crash(cluster.draw(2), "power")
+    cluster.run(5.0)
+    print(cluster.worlds)
 """
 
 from __future__ import annotations
@@ -13,8 +18,8 @@ from typing import Literal, TypeAlias
 from reknit.config.address import Address
 from reknit.events import JobSubmitted, WorldChanged
 from reknit.gossip.config import TRAIN, Preset
-from reknit.gossip.dissemination import Happening
-from reknit.gossip.members import Roster, Rumour, State, shared
+from reknit.gossip.dissemination import GossipEvent
+from reknit.gossip.members import MemberUpdate, Roster, State, shared
 from reknit.gossip.messages import Packet
 from reknit.services.membership.decide import decide
 
@@ -22,28 +27,28 @@ from .clock import Clock
 from .network import Network
 from .processes.broker import HOST, Broker
 from .processes.log_entry import Entry
-from .processes.membership_service import Hub, Reach, Reducer
+from .processes.membership_service import Reach, Reducer, SimulatedService
 from .processes.node import SEEDS, Crash, Node
-from .processes.training import Life, Training
+from .processes.training import Training, WorkerKey
 from .run_hash import Trace
 
-STORM = 5.0  # seconds in which all nodes come when none is there at the beginning
-SEALED = 28 + 48  # bytes that seal, UDP and IP add to a packet
-WEIGHED = 16  # one packet of so many is weighed, for all of them
-RESETS = (0.001, 0.025)  # seconds until ring neighbours see that a peer's kernel closed the link
+STORM = 5.0  # Seconds over which the nodes start in a join storm.
+PACKET_OVERHEAD = 28 + 48  # Bytes that authentication, UDP and IP add to a packet.
+SIZE_SAMPLE_INTERVAL = 16  # Traffic is estimated from the size of every Nth packet.
+RESETS = (0.001, 0.025)  # Range of seconds until ring neighbors see the TCP reset from a killed peer.
 _COMMITS = 5.0
 _STEADY = frozenset({"down", "frozen", "parted", "walled"})
 
-Trouble: TypeAlias = Literal["down", "frozen", "parted", "walled", "lossy"]
+FaultKind: TypeAlias = Literal["down", "frozen", "parted", "walled", "lossy"]
 
 
 def stream(seed: int, name: str) -> random.Random:
-    """Return a stream of chance: each use has one of its own, so that one more draw moves nothing elsewhere."""
+    """Return a named random generator, so that extra draws in one component do not affect the others."""
     return random.Random(f"{seed}/{name}")
 
 
 class Cluster:
-    """A simulated cluster."""
+    """A simulated cluster whose behavior is fully determined by its seed."""
 
     def __init__(
         self,
@@ -53,7 +58,7 @@ class Cluster:
         hubs: int = 1,
         preset: Preset = TRAIN,
         reducer: Reducer = decide,
-        tells_rtt: bool = False,
+        reports_rtt: bool = False,
     ) -> None:
         self.clock = Clock()
         self.network = Network(stream(seed, "network"))
@@ -62,27 +67,28 @@ class Cluster:
         self.training = Training(self.clock, self._takes_part)
         self.preset = preset
         self.run_id = "run1"
-        self.tells_rtt = tells_rtt
+        self.reports_rtt = reports_rtt
         self.worlds: list[tuple[float, WorldChanged]] = []
         self.messages = 0
         self.bytes = 0
         self.false_gone = 0
-        self.watchers: list[Callable[[Node, Happening], None]] = []
+        self.watchers: list[Callable[[Node, GossipEvent], None]] = []
         self._draw = stream(seed, "faults")
         self.nodes = [Node(self, i, stream(seed, f"node/{i}")) for i in range(nodes)]
         self._at = {node.address: node for node in self.nodes}
         self._hosts = {node.address[0]: node for node in self.nodes}
         self._committed = 0
-        self._weighed = 0
+        self._since_sample = 0
         self.broker.watchers += [self._on_entry, self.training.on_world]
         self.hubs = [
-            Hub(self.broker, stream(seed, f"hub/{i}"), number=i, reach=self.reach, reducer=reducer) for i in range(hubs)
+            SimulatedService(self.broker, stream(seed, f"hub/{i}"), number=i, reach=self.reach, reducer=reducer)
+            for i in range(hubs)
         ]
 
-    # ------------------------------------------------------------------------------------------------- the beginning
+    # Startup
 
-    def begin(self, *, storm: bool = False) -> None:
-        """Submit the job; all nodes are there already and known to each other, or (`storm`) come within seconds."""
+    def start(self, *, storm: bool = False) -> None:
+        """Submit the job. Nodes start out connected, or join over a few seconds if `storm` is set."""
         spec = JobSubmitted(
             run=self.run_id,
             script="train.py",
@@ -110,38 +116,40 @@ class Cluster:
         entries = {}
         digest = 0
         for node in self.nodes:
-            said = Rumour(node.name, node.boots + 1, 0, int(State.ALIVE), *node.address, node.name)
-            entries[node.name] = said
-            digest ^= said.digest()
+            update = MemberUpdate(node.name, node.boots + 1, 0, int(State.ALIVE), *node.address, node.name)
+            entries[node.name] = update
+            digest ^= update.digest()
         return shared(entries, digest)
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance the virtual clock."""
         self.clock.run(self.clock.now + seconds)
 
-    def doors(self, node: Node) -> list[Address]:
-        """Addresses at which a node that boots knocks: of some that are there, as the log names them."""
-        there = [other.address for other in self.nodes if other.up and other is not node]
-        return self._draw.sample(there, min(SEEDS, len(there)))
+    def seed_addresses(self, node: Node) -> list[Address]:
+        """Return the gossip addresses of a few running nodes for a booting node to contact."""
+        candidates = [other.address for other in self.nodes if other.up and other is not node]
+        return self._draw.sample(candidates, min(SEEDS, len(candidates)))
 
-    # ------------------------------------------------------------------------------------------------------ what is
+    # Inspection
 
     @property
     def world(self) -> WorldChanged | None:
-        """The newest world."""
+        """The latest membership, or None before the first one."""
         return self.worlds[-1][1] if self.worlds else None
 
     def node_of(self, worker: str) -> Node:
-        """The node of a worker."""
+        """Return the node that a worker runs on."""
         return self.nodes[int(worker[1:].partition("-")[0])]
 
-    def _takes_part(self, life: Life) -> bool:
-        node = self.node_of(life[0])
+    def _takes_part(self, worker_key: WorkerKey) -> bool:
+        node = self.node_of(worker_key[0])
         worker = node.worker
-        return worker is not None and worker.lives and worker.life == life and not node.troubles & _STEADY
+        return (
+            worker is not None and worker.alive and worker.worker_key == worker_key and not node.active_faults & _STEADY
+        )
 
     def reach(self, address: str, draw: float) -> Reach:
-        """How an address answers whoever dials it from the broker's host."""
+        """Return the result of a TCP probe of `address` from the broker's host."""
         host, _, port = address.rpartition(":")
         node = self._hosts.get(host)
         if node is None or not node.powered or not self.network.is_open(HOST, node.host):
@@ -150,16 +158,16 @@ class Cluster:
         if draw >= through:
             return "silent"
         worker = node.worker
-        listens = worker is not None and worker.lives and worker.registered and worker.address == f"{host}:{port}"
+        listens = worker is not None and worker.alive and worker.registered and worker.address == f"{host}:{port}"
         return "open" if listens else "refused"
 
     def _on_entry(self, entry: Entry) -> None:
         event = entry.event
         if isinstance(event, WorldChanged):
             self.worlds.append((self.clock.now, event))
-            words = f"world {event.generation} {event.status} {len(event.members)} -{len(event.removed)}"
-            words += f" +{len(event.added)} by {event.decided_by}: {event.reason}"
-            self.trace.note(self.clock.now, words, keep=True)
+            text = f"world {event.generation} {event.status} {len(event.members)} -{len(event.removed)}"
+            text += f" +{len(event.added)} by {event.decided_by}: {event.reason}"
+            self.trace.note(self.clock.now, text, keep=True)
             self.trace.note(self.clock.now, *(m.worker for m in event.members))
         else:
             self.trace.note(self.clock.now, entry.seq, entry.kind, entry.id)
@@ -171,22 +179,22 @@ class Cluster:
             return
         first = self.node_of(world.members[0].worker).worker
         event = self.training.committed(self._committed)
-        if event is not None and first is not None and first.lives:
+        if event is not None and first is not None and first.alive:
             self._committed = event.last + 1
             first.link.post(event, f"committed/{event.first}")
 
-    # ------------------------------------------------------------------------------------------------------- packets
+    # Gossip packets
 
-    def carry(self, node: Node, out: Sequence[tuple[Address, Packet]]) -> None:
-        """Send packets of a node's gossip on their way."""
+    def send_packets(self, node: Node, out: Sequence[tuple[Address, Packet]]) -> None:
+        """Send a node's gossip packets through the simulated network."""
         self.messages += len(out)
         network, clock, at = self.network, self.clock, self._at
         source = node.address
         for address, packet in out:
-            self._weighed += 1
-            if self._weighed == WEIGHED:
-                self._weighed = 0
-                self.bytes += WEIGHED * (packet.size + SEALED)
+            self._since_sample += 1
+            if self._since_sample == SIZE_SAMPLE_INTERVAL:
+                self._since_sample = 0
+                self.bytes += SIZE_SAMPLE_INTERVAL * (packet.size + PACKET_OVERHEAD)
             target = at.get(address)
             if target is None or node.muted or target.muted:
                 continue
@@ -194,74 +202,74 @@ class Cluster:
                 clock.after(delay, target.receive, packet, source)
 
     def moved(self, node: Node, address: Address) -> None:
-        """A node's gossip listens at another address from now on."""
+        """Change the address at which a node receives gossip packets."""
         del self._at[node.address]
         node.address = address
         self._at[address] = node
 
-    def on_happened(self, node: Node, happened: Sequence[Happening]) -> None:
-        """A node's gossip tells something."""
-        for what in happened:
+    def on_gossip_events(self, node: Node, events: Sequence[GossipEvent]) -> None:
+        """Record a node's gossip events and pass them to the watchers."""
+        for what in events:
             self.trace.note(self.clock.now, node.name, what.what, what.name)
             if what.what == "gone" and what.detail != "left":
                 other = self.nodes[int(what.name[1:])]
-                self.false_gone += not other.troubles and not node.troubles
+                self.false_gone += not other.active_faults and not node.active_faults
             for watch in self.watchers:
                 watch(node, what)
 
-    # -------------------------------------------------------------------------------------------------------- faults
+    # Faults
 
     def draw(self, number: int) -> list[Node]:
-        """Draw nodes that are well, by number."""
-        there = [n for n in self.nodes if n.up and not n.troubles]
-        drawn = self._draw.sample(there, min(number, len(there)))
+        """Pick up to `number` healthy nodes at random, sorted by index."""
+        candidates = [n for n in self.nodes if n.up and not n.active_faults]
+        drawn = self._draw.sample(candidates, min(number, len(candidates)))
         return sorted(drawn, key=lambda n: n.index)
 
-    def trouble(self, nodes: Collection[Node], what: Trouble) -> None:
-        """Note that these are not well from now on."""
+    def mark_fault(self, nodes: Collection[Node], what: FaultKind) -> None:
+        """Mark nodes as affected by a fault."""
         for node in nodes:
-            node.troubles.add(what)
-        self.training.look()
+            node.active_faults.add(what)
+        self.training.refresh()
 
-    def relief(self, nodes: Collection[Node], what: Trouble) -> None:
-        """Note that this is over."""
+    def clear_fault(self, nodes: Collection[Node], what: FaultKind) -> None:
+        """Mark nodes as no longer affected by a fault."""
         for node in nodes:
-            if what in node.troubles:
-                node.troubles.discard(what)
-                node.well_since = self.clock.now
-        self.training.look()
+            if what in node.active_faults:
+                node.active_faults.discard(what)
+                node.healthy_since = self.clock.now
+        self.training.refresh()
 
-    def note(self, words: str) -> None:
-        """Write a fault down."""
-        self.trace.note(self.clock.now, words, keep=True)
+    def note(self, text: str) -> None:
+        """Add a line to the readable trace of the simulation."""
+        self.trace.note(self.clock.now, text, keep=True)
 
     def crash(self, nodes: Collection[Node], how: Crash) -> None:
-        """These are gone at this moment."""
-        there = [node for node in nodes if node.up]
-        for node in there:
+        """Crash nodes immediately."""
+        candidates = [node for node in nodes if node.up]
+        for node in candidates:
             if how == "killed":
-                self._tell_neighbours(node)
+                self._reset_ring_links(node)
             node.crash(how)
-        self.trouble(there, "down")
+        self.mark_fault(candidates, "down")
 
     def restart(self, nodes: Collection[Node]) -> None:
-        """Boot these again under their names; those that are up are cut off without a word first."""
+        """Reboot nodes under the same names. Nodes that are still up lose power first."""
         for node in nodes:
             if node.up:
                 node.crash("power")
             node.boot()
-        self.relief(nodes, "down")
-        self.relief(nodes, "frozen")
+        self.clear_fault(nodes, "down")
+        self.clear_fault(nodes, "frozen")
 
     def kill_worker(self, node: Node) -> None:
-        """Its worker's process is killed, the agent lives."""
-        self._tell_neighbours(node)
+        """Kill a node's worker process and leave its agent running."""
+        self._reset_ring_links(node)
         node.kill_worker()
-        node.well_since = self.clock.now
-        self.training.look()
+        node.healthy_since = self.clock.now
+        self.training.refresh()
 
-    def _tell_neighbours(self, node: Node) -> None:
-        """Links of a ring that runs are reset by the kernel."""
+    def _reset_ring_links(self, node: Node) -> None:
+        """Deliver TCP resets to the ring neighbors of a killed worker."""
         world = self.training.world
         if world is None or world.status != "running" or node.worker is None:
             return
@@ -276,58 +284,61 @@ class Cluster:
                 self.clock.after(delay, worker.lost_peer, node.worker.name, side)
 
     def freeze(self, nodes: Collection[Node], seconds: float) -> None:
-        """All processes of these are stopped for so long."""
+        """Suspend all processes on the given nodes for `seconds`."""
         for node in nodes:
             node.freeze()
             self.clock.after(seconds, self._thaw, node, node.boots)
-        self.trouble(nodes, "frozen")
+        self.mark_fault(nodes, "frozen")
 
     def _thaw(self, node: Node, boots: int) -> None:
         if node.boots == boots and node.up:
             node.thaw()
-            self.relief([node], "frozen")
+            self.clear_fault([node], "frozen")
 
     def part(self, nodes: Collection[Node], seconds: float) -> None:
-        """Cut these off from all others, the broker among them, for so long."""
+        """Partition the given nodes from all other nodes and the broker for `seconds`."""
         hosts = [node.host for node in nodes]
         self.network.part(hosts)
         self.clock.after(seconds, self.note, "healed")
-        self._suffer(nodes, "parted", seconds, lambda: self.network.heal(hosts))
+        self._fault_for(nodes, "parted", seconds, lambda: self.network.heal(hosts))
 
-    def _suffer(self, nodes: Collection[Node], what: Trouble, seconds: float, end: Callable[[], object]) -> None:
-        """These have a trouble for so long, which `end` ends."""
-        self.trouble(nodes, what)
+    def _fault_for(self, nodes: Collection[Node], what: FaultKind, seconds: float, end: Callable[[], object]) -> None:
+        """Mark nodes as affected by a fault for `seconds`, and then call `end`."""
+        self.mark_fault(nodes, what)
         self.clock.after(seconds, end)
-        self.clock.after(seconds, self.relief, nodes, what)
+        self.clock.after(seconds, self.clear_fault, nodes, what)
 
-    def wall_off(self, nodes: Collection[Node], seconds: float, direction: Literal["in", "out"]) -> None:
-        """Nothing comes in to these, or nothing goes out from them, for so long."""
+    def block_traffic(self, nodes: Collection[Node], seconds: float, direction: Literal["in", "out"]) -> None:
+        """Block all inbound or all outbound traffic of the given nodes for `seconds`."""
         own = [node.host for node in nodes]
         others = [HOST, *(n.host for n in self.nodes if n.host not in set(own))]
-        wall = self.network.wall(others, own) if direction == "in" else self.network.wall(own, others)
-        self._suffer(nodes, "walled", seconds, lambda: self.network.tear_down(wall))
+        wall = self.network.block(others, own) if direction == "in" else self.network.block(own, others)
+        self._fault_for(nodes, "walled", seconds, lambda: self.network.unblock(wall))
 
-    def lose_on_the_way_in(self, nodes: Collection[Node], share: float, seconds: float) -> None:
-        """So much is lost of what these are sent, for so long."""
+    def drop_inbound(self, nodes: Collection[Node], share: float, seconds: float) -> None:
+        """Drop a fraction of the packets sent to the given nodes for `seconds`."""
         for node in nodes:
             self.network.ingress[node.host] = share
-        self._suffer(nodes, "lossy", seconds, lambda: [self.network.ingress.pop(node.host, None) for node in nodes])
+        self._fault_for(nodes, "lossy", seconds, lambda: [self.network.ingress.pop(node.host, None) for node in nodes])
 
     def mute(self, nodes: Collection[Node], seconds: float) -> None:
-        """Gossip of these gets nowhere for so long, all else does: no reason to evict them."""
+        """Drop only the gossip packets of the given nodes for `seconds`. This must not cause an eviction."""
         for node in nodes:
             node.muted = True
             self.clock.after(seconds, setattr, node, "muted", False)
 
     def starve(self, nodes: Collection[Node], seconds: float | None) -> None:
-        """These read late, for so long or to the end; it is no reason to evict them."""
+        """Delay packet processing on the given nodes for `seconds` (forever if None).
+
+        This must not cause an eviction.
+        """
         for node in nodes:
             node.starved = (0.5, 2.5)
             if seconds is not None:
                 self.clock.after(seconds, setattr, node, "starved", None)
 
     def outage(self, seconds: float) -> None:
-        """The broker is away for so long."""
+        """Take the broker down for `seconds`."""
         self.broker.fail()
         self.clock.after(seconds, self.broker.recover)
         self.clock.after(seconds, self.note, "broker back")

@@ -1,11 +1,11 @@
-"""What can go wrong, as lines a person can read and write.
+"""A small text language that describes simulated faults, one per line.
 
     at 5 crash 25% power
     at 10 part 30% for 20
     at 3 lossy 1% 80% for 20
 
-A line is: moment, verb, how many (a number or a share of the nodes that are well), what else the verb wants, and for
-how long. `VERBS` is the whole language. A fault that lasts ends by itself.
+Each line gives the start time, the fault type, its arguments and an optional duration. A node count is a number or a
+percentage of the cluster. `FAULT_TYPES` lists all fault types. A fault with a duration ends automatically.
 """
 
 from __future__ import annotations
@@ -21,56 +21,56 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Fault:
-    """One line."""
+    """A fault to inject, parsed from one line of a scenario."""
 
-    at: float  # seconds from the beginning
-    verb: str  # what happens
-    words: tuple[str, ...] = ()  # what the verb wants, as written
-    seconds: float | None = None  # how long it lasts, None where that makes no sense
+    at: float  # Start time in seconds of simulated time.
+    kind: str  # Key in `FAULT_TYPES`.
+    words: tuple[str, ...] = ()  # Unparsed arguments.
+    seconds: float | None = None  # Duration in seconds, or None if the fault has no duration.
 
     def __str__(self) -> str:
-        """The line."""
+        """Format the fault as a scenario line."""
         lasts = "" if self.seconds is None else f" for {self.seconds:g}"
-        return " ".join([f"at {self.at:g} {self.verb}", *self.words]) + lasts
+        return " ".join([f"at {self.at:g} {self.kind}", *self.words]) + lasts
 
     @property
     def ends(self) -> float:
-        """When it is over, but for what follows from it."""
+        """The time in seconds at which the fault ends, not counting recovery."""
         return self.at + (self.seconds or 0.0)
 
 
 def parse(line: str) -> Fault:
-    """Read one line; a ValueError says why it is no fault."""
+    """Parse a fault line, and raise ValueError if it is invalid."""
     words = line.split()
     if len(words) < 3 or words[0] != "at":
-        raise ValueError(f"not a fault: {line!r} (at SECONDS VERB …)")
+        raise ValueError(f"not a fault: {line!r} (expected: at SECONDS TYPE …)")
     seconds = None
     if len(words) > 4 and words[-2] == "for":
         seconds = float(words[-1])
         words = words[:-2]
-    verb = words[2]
-    if verb not in VERBS:
-        raise ValueError(f"no such fault: {verb!r}; there are {', '.join(VERBS)}")
-    wanted = VERBS[verb]
+    kind = words[2]
+    if kind not in FAULT_TYPES:
+        raise ValueError(f"unknown fault {kind!r}; expected one of {', '.join(FAULT_TYPES)}")
+    wanted = FAULT_TYPES[kind]
     if len(words) - 3 != len(wanted.words):
-        raise ValueError(f"{verb} wants: {' '.join(wanted.words) or 'nothing'}; the line is {line!r}")
+        raise ValueError(f"{kind} requires: {' '.join(wanted.words) or 'no arguments'}; got {line!r}")
     if (seconds is not None) < wanted.lasts:
-        raise ValueError(f"{verb} wants: for SECONDS; the line is {line!r}")
-    return Fault(float(words[1]), verb, tuple(words[3:]), seconds)
+        raise ValueError(f"{kind} requires: for SECONDS; got {line!r}")
+    return Fault(float(words[1]), kind, tuple(words[3:]), seconds)
 
 
 def share(word: str) -> float:
-    """Read a share: `5%` is 0.05."""
+    """Parse a fraction or a percentage. For example, `5%` is 0.05."""
     return float(word.removesuffix("%")) / (100 if word.endswith("%") else 1)
 
 
 Act: TypeAlias = "Callable[[Cluster, Fault], None]"
 
 
-def inflict(cluster: Cluster, fault: Fault) -> None:
-    """Let it happen now."""
+def inject(cluster: Cluster, fault: Fault) -> None:
+    """Inject a fault into the cluster immediately."""
     cluster.note(f"fault: {fault}")
-    VERBS[fault.verb].act(cluster, fault)
+    FAULT_TYPES[fault.kind].act(cluster, fault)
 
 
 def _drawn(cluster: Cluster, fault: Fault) -> list[Node]:
@@ -125,7 +125,7 @@ def _flip(cluster: Cluster, fault: Fault) -> None:
     nodes, every = _drawn(cluster, fault), float(fault.words[2])
     direction = "in" if fault.words[1] == "in" else "out"
     for i in range(max(1, int(_seconds(fault) / (2 * every)))):
-        cluster.clock.after(2 * i * every, cluster.wall_off, nodes, every, direction)
+        cluster.clock.after(2 * i * every, cluster.block_traffic, nodes, every, direction)
 
 
 def _jump(cluster: Cluster, fault: Fault) -> None:
@@ -147,58 +147,61 @@ def _hub_stop(cluster: Cluster, fault: Fault) -> None:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Verb:
-    """One kind of fault."""
+class FaultType:
+    """The syntax and implementation of one type of fault."""
 
-    words: tuple[str, ...]  # what stands behind it
-    lasts: bool  # `for SECONDS` must be said
-    means: str  # A description for readers of this table.
-    act: Act  # does it
+    words: tuple[str, ...]  # Placeholders for the required arguments.
+    lasts: bool  # Whether `for SECONDS` is required.
+    description: str  # A description for readers of this table.
+    act: Act  # Function that injects the fault.
 
 
-VERBS: dict[str, Verb] = {
-    "crash": Verb(("COUNT", "power|killed"), False, "hosts vanish, or all their processes are killed", _crash),
-    "restart": Verb(("COUNT", "power|killed"), True, "the same, and they boot again under their names after", _restart),
-    "boot": Verb((), False, "all that are down boot again under their names", _boot),
-    "rolling": Verb(("COUNT", "EVERY"), True, "one after the other is killed and boots again after", _rolling),
-    "worker-kill": Verb(("COUNT",), False, "worker processes are killed, their agents live", _worker_kill),
-    "freeze": Verb(
-        ("COUNT",), True, "all processes of nodes are stopped", lambda c, f: c.freeze(_drawn(c, f), _seconds(f))
+FAULT_TYPES: dict[str, FaultType] = {
+    "crash": FaultType(("COUNT", "power|killed"), False, "nodes lose power, or all their processes are killed", _crash),
+    "restart": FaultType(("COUNT", "power|killed"), True, "nodes crash and reboot after the duration", _restart),
+    "boot": FaultType((), False, "all crashed nodes reboot", _boot),
+    "rolling": FaultType(("COUNT", "EVERY"), True, "nodes are killed and rebooted one at a time", _rolling),
+    "worker-kill": FaultType(("COUNT",), False, "worker processes are killed; agents keep running", _worker_kill),
+    "freeze": FaultType(
+        ("COUNT",), True, "all processes on the nodes are suspended", lambda c, f: c.freeze(_drawn(c, f), _seconds(f))
     ),
-    "loss": Verb(("SHARE",), False, "so much is lost on every path", _on_every_path("loss")),
-    "duplicate": Verb(("SHARE",), False, "so many datagrams arrive twice", _on_every_path("duplication")),
-    "reorder": Verb(("SHARE",), False, "so many datagrams arrive late", _on_every_path("reorder")),
-    "starve": Verb(
+    "loss": FaultType(("SHARE",), False, "a fraction of all packets is lost", _on_every_path("loss")),
+    "duplicate": FaultType(("SHARE",), False, "a fraction of datagrams is duplicated", _on_every_path("duplication")),
+    "reorder": FaultType(("SHARE",), False, "a fraction of datagrams is delayed", _on_every_path("reorder")),
+    "starve": FaultType(
         ("COUNT",),
         False,
-        "nodes read what they are sent 0.5 to 2.5 s late",
+        "nodes process packets 0.5 to 2.5 s late",
         lambda c, f: c.starve(_drawn(c, f), f.seconds),
     ),
-    "wall": Verb(
+    "wall": FaultType(
         ("COUNT", "in|out"),
         True,
-        "nothing goes in to nodes, or out",
-        lambda c, f: c.wall_off(_drawn(c, f), _seconds(f), "in" if f.words[1] == "in" else "out"),
+        "inbound or outbound traffic of the nodes is blocked",
+        lambda c, f: c.block_traffic(_drawn(c, f), _seconds(f), "in" if f.words[1] == "in" else "out"),
     ),
-    "flip": Verb(("COUNT", "in|out", "EVERY"), True, "the same, on and off", _flip),
-    "lossy": Verb(
+    "flip": FaultType(("COUNT", "in|out", "EVERY"), True, "traffic is alternately blocked and unblocked", _flip),
+    "lossy": FaultType(
         ("COUNT", "SHARE"),
         True,
-        "so much of what nodes are sent is lost",
-        lambda c, f: c.lose_on_the_way_in(_drawn(c, f), share(f.words[1]), _seconds(f)),
+        "a fraction of the packets sent to the nodes is lost",
+        lambda c, f: c.drop_inbound(_drawn(c, f), share(f.words[1]), _seconds(f)),
     ),
-    "mute": Verb(
-        ("COUNT",), True, "gossip of nodes gets nowhere, all else does", lambda c, f: c.mute(_drawn(c, f), _seconds(f))
-    ),
-    "part": Verb(
+    "mute": FaultType(
         ("COUNT",),
         True,
-        "nodes are cut off from the rest and the broker",
+        "only the gossip packets of the nodes are dropped",
+        lambda c, f: c.mute(_drawn(c, f), _seconds(f)),
+    ),
+    "part": FaultType(
+        ("COUNT",),
+        True,
+        "nodes are partitioned from the other nodes and the broker",
         lambda c, f: c.part(_drawn(c, f), _seconds(f)),
     ),
-    "outage": Verb((), True, "the broker is away", lambda c, f: c.outage(_seconds(f))),
-    "jump": Verb(("COUNT", "SECONDS"), False, "wall clocks of nodes are set by so much", _jump),
-    "hub-kill": Verb(("NUMBER",), True, "a membership service is killed, a new one comes after", _hub_kill),
-    "hub-stop": Verb(("NUMBER",), True, "a membership service does not run", _hub_stop),
+    "outage": FaultType((), True, "the broker is down", lambda c, f: c.outage(_seconds(f))),
+    "jump": FaultType(("COUNT", "SECONDS"), False, "the wall clocks of the nodes jump by SECONDS", _jump),
+    "hub-kill": FaultType(("NUMBER",), True, "a membership service is killed and later restarted", _hub_kill),
+    "hub-stop": FaultType(("NUMBER",), True, "a membership service is suspended", _hub_stop),
 }
-"""Verb -> what it wants and does."""
+"""All fault types by name."""

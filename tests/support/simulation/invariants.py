@@ -1,11 +1,11 @@
-"""What must hold whatever goes wrong, checked at each change of the world and each word of a node's gossip.
+"""Invariants of the simulated cluster, checked at each membership change and gossip event.
 
-* no live healthy node is evicted; what is evicted is dead, cut off or stopped, or was so within `GRACE`;
-* every member that dies leaves the world, once, and does not come back;
-* one sequence of worlds: each is the one before, less `removed`, plus `added`; each reader sees them all, in order;
-* a refuted incarnation never dies: what a node holds about another only gets newer;
-* services that have read the same log hold the same record;
-* some time after the last fault everybody who is there is in the world, and in everybody's view, and nobody else.
+* A worker is evicted only if it is dead, partitioned or suspended, or was within the last `GRACE` seconds.
+* Every member that dies is removed exactly once and is never readmitted.
+* Each membership equals the previous one minus `removed` plus `added`, and subscribers see them all in order.
+* A node's gossip entry for another node never goes back to an older version.
+* Services that have read the same event log have the same log state.
+* Some time after the last fault, the membership and all gossip views contain exactly the live nodes.
 """
 
 from __future__ import annotations
@@ -13,101 +13,105 @@ from __future__ import annotations
 import dataclasses
 import itertools
 
-from reknit.events import NodeHeld, WorldChanged
-from reknit.gossip.dissemination import Happening
+from reknit.events import NodeQuarantined, WorldChanged
+from reknit.gossip.dissemination import GossipEvent
 from reknit.runtime import msgpack_codec
 from reknit.runtime.formatting import some
 
 from .cluster import Cluster
 from .processes.log_entry import Entry
 from .processes.node import Node
-from .processes.training import Life
+from .processes.training import WorkerKey
 
-PAYLOAD = 8 << 20  # bytes of a message that the broker takes at most
+PAYLOAD = 8 << 20  # Maximum size of a broker message in bytes.
 GRACE = 3.0
-"""Seconds after its last trouble in which a node may still be evicted: it reconnects, the world is on its way."""
+"""Seconds after a fault during which a node may still be evicted, because an eviction may be in flight."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Violation:
-    """Something that must not be."""
+    """A violation of an invariant, with the simulated time at which it was detected."""
 
     at: float
     rule: str
-    words: str
+    detail: str
 
     def __str__(self) -> str:
-        """One line."""
-        return f"{self.at:.3f} {self.rule}: {self.words}"
+        """Format the violation as one line."""
+        return f"{self.at:.3f} {self.rule}: {self.detail}"
 
 
 class Invariants:
-    """Looks at a cluster from outside; attach it before `begin`."""
+    """Checks the invariants of a simulated cluster. Create the checker before calling `Cluster.start`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self.violations: list[Violation] = []  # what was found, in order
-        self.evictions: list[Life] = []  # lives that were taken out while their nodes were well
-        self.largest = 0  # bytes of the largest world
-        self._members: frozenset[Life] = frozenset()
+        self.violations: list[Violation] = []  # Violations in order of detection.
+        self.evictions: list[WorkerKey] = []  # Incarnations that were evicted although their nodes were healthy.
+        self.largest = 0  # Size of the largest membership event in bytes.
+        self._members: frozenset[WorkerKey] = frozenset()
         self._generation = 0
-        self._kept_out: dict[str, float] = {}
-        self._buried: set[Life] = set()
+        self._quarantined_until: dict[str, float] = {}
+        self._removed_dead: set[WorkerKey] = set()
         self._held: dict[tuple[int, int, str], tuple[int, int, int]] = {}
         cluster.broker.watchers.append(self._on_entry)
-        cluster.watchers.append(self._on_happened)
+        cluster.watchers.append(self._on_gossip_event)
 
-    def _say(self, rule: str, words: str) -> None:
-        violation = Violation(self._cluster.clock.now, rule, words)
+    def _report(self, rule: str, detail: str) -> None:
+        violation = Violation(self._cluster.clock.now, rule, detail)
         self.violations.append(violation)
         self._cluster.note(f"violation: {violation}")
 
-    # -------------------------------------------------------------------------------------------------------- worlds
+    # Membership changes
 
     def _on_entry(self, entry: Entry) -> None:
         if isinstance(entry.event, WorldChanged):
             self._world(entry.event)
-        elif isinstance(entry.event, NodeHeld):
-            self._kept_out[entry.event.node] = entry.event.until
+        elif isinstance(entry.event, NodeQuarantined):
+            self._quarantined_until[entry.event.node] = entry.event.until
 
     def _world(self, world: WorldChanged) -> None:
         now = [(m.worker, m.incarnation) for m in world.members]
-        lives, names = frozenset(now), {m.worker for m in world.members}
+        worker_keys, names = frozenset(now), {m.worker for m in world.members}
         if len(names) != len(now):
-            self._say("members", f"world {world.generation} names a worker twice")
+            self._report("members", f"generation {world.generation} lists a worker twice")
         if world.generation != self._generation + 1:
-            self._say("sequence", f"world {world.generation} follows {self._generation}")
-        gone, come = self._members - lives, lives - self._members
-        if {worker for worker, _ in gone} != set(world.removed) or {worker for worker, _ in come} != set(world.added):
-            self._say("difference", f"world {world.generation} does not say who came and went")
-        for life in sorted(gone):
-            self._gone(life, world)
-        for life in sorted(come & self._buried):
-            self._say("dead for good", f"{life[0]} came back dead in world {world.generation}")
-        self._members, self._generation = lives, world.generation
+            self._report("sequence", f"generation {world.generation} follows {self._generation}")
+        gone, joined = self._members - worker_keys, worker_keys - self._members
+        if {worker for worker, _ in gone} != set(world.removed) or {worker for worker, _ in joined} != set(world.added):
+            self._report("difference", f"generation {world.generation} has incorrect `added` or `removed` lists")
+        for worker_key in sorted(gone):
+            self._gone(worker_key, world)
+        for worker_key in sorted(joined & self._removed_dead):
+            self._report(
+                "dead workers stay out", f"dead worker {worker_key[0]} was readmitted in generation {world.generation}"
+            )
+        self._members, self._generation = worker_keys, world.generation
         size = len(msgpack_codec.encode(world))
         self.largest = max(self.largest, size)
         if size > PAYLOAD:
-            self._say("payload", f"world {world.generation} has {size} bytes")
+            self._report("payload", f"world {world.generation} has {size} bytes")
 
-    def _gone(self, life: Life, world: WorldChanged) -> None:
-        node = self._cluster.node_of(life[0])
-        if self._is_dead(life):
-            self._buried.add(life)
+    def _gone(self, worker_key: WorkerKey, world: WorldChanged) -> None:
+        node = self._cluster.node_of(worker_key[0])
+        if self._is_dead(worker_key):
+            self._removed_dead.add(worker_key)
             return
-        if node.troubles or self._cluster.clock.now - node.well_since < GRACE:
+        if node.active_faults or self._cluster.clock.now - node.healthy_since < GRACE:
             return
-        self.evictions.append(life)
-        about = "; ".join(e.detail for e in world.evidence if e.about == life[0])
-        self._say("no healthy node is evicted", f"{life[0]} in world {world.generation}: {about or world.reason}")
+        self.evictions.append(worker_key)
+        about = "; ".join(e.detail for e in world.evidence if e.about == worker_key[0])
+        self._report(
+            "no healthy node is evicted", f"{worker_key[0]} in world {world.generation}: {about or world.reason}"
+        )
 
-    def _is_dead(self, life: Life) -> bool:
-        worker = self._cluster.node_of(life[0]).worker
-        return worker is None or worker.life != life or not worker.lives
+    def _is_dead(self, worker_key: WorkerKey) -> bool:
+        worker = self._cluster.node_of(worker_key[0]).worker
+        return worker is None or worker.worker_key != worker_key or not worker.alive
 
-    # -------------------------------------------------------------------------------------------------------- gossip
+    # Gossip
 
-    def _on_happened(self, node: Node, what: Happening) -> None:
+    def _on_gossip_event(self, node: Node, what: GossipEvent) -> None:
         if what.what not in ("joined", "gone", "refuted", "suspected") or node.gossip is None:
             return
         held = node.gossip.view.get(what.name)
@@ -116,40 +120,46 @@ class Invariants:
         if held is None:
             return
         if before is not None and held.rank < before:
-            self._say("views only get newer", f"{node.name} held {before} of {what.name}, now {held.rank}")
+            self._report(
+                "views are monotonic", f"{node.name}'s entry for {what.name} went from {before} to {held.rank}"
+            )
         self._held[key] = held.rank
 
-    # ------------------------------------------------------------------------------------------------------ afterwards
+    # Final checks
 
     def order(self) -> None:
-        """Each reader has seen the worlds one after the other."""
+        """Check that subscribers saw all generations in order and that the services agree on the log state."""
         for hub in self._cluster.hubs:
             self._consecutive(hub.name, hub.worlds)
-        records = [hub.view.record for hub in self._cluster.hubs if hub.running]
+        records = [hub.view.log_state for hub in self._cluster.hubs if hub.running]
         if any(record != records[0] for record in records[1:]):
-            self._say("one log, one record", "two services hold different ones")
+            self._report("services agree", "two services have different log states")
         for node in self._cluster.nodes:
             if node.worker is not None:
                 self._consecutive(node.worker.name, node.worker.worlds)
 
-    def _consecutive(self, who: str, worlds: list[int]) -> None:
+    def _consecutive(self, subscriber: str, worlds: list[int]) -> None:
         if any(after != before + 1 for before, after in itertools.pairwise(worlds)):
-            self._say("seen in order", f"{who} saw {worlds}")
+            self._report("seen in order", f"{subscriber} saw {worlds}")
 
-    def world_is_whole(self, *, final: bool = False) -> bool:
-        """Everybody who is there is a member, and nobody else is; `final`: if not, that is a violation."""
-        there = {n.worker.life for n in self._cluster.nodes if n.up and n.worker is not None and n.worker.lives}
-        dead = sorted(life for life in self._members if self._is_dead(life))
-        kept_out = {name for name, until in self._kept_out.items() if until > self._cluster.broker.wall}
-        missing = sorted(life for life in there - self._members if self._cluster.node_of(life[0]).name not in kept_out)
+    def membership_is_complete(self, *, final: bool = False) -> bool:
+        """Return whether the members are exactly the live workers. With `final`, a mismatch is a violation."""
+        live = {n.worker.worker_key for n in self._cluster.nodes if n.up and n.worker is not None and n.worker.alive}
+        dead = sorted(worker_key for worker_key in self._members if self._is_dead(worker_key))
+        quarantined = {name for name, until in self._quarantined_until.items() if until > self._cluster.broker.wall}
+        missing = sorted(
+            worker_key
+            for worker_key in live - self._members
+            if self._cluster.node_of(worker_key[0]).name not in quarantined
+        )
         if final and dead:
-            self._say("every crash is evicted", f"still members: {_some(dead)}")
+            self._report("every crash is evicted", f"still members: {_format_names(dead)}")
         if final and missing:
-            self._say("everybody is back", f"not members: {_some(missing)}")
+            self._report("all live workers are members", f"not members: {_format_names(missing)}")
         return not dead and not missing
 
     def views_are_equal(self, *, final: bool = False) -> bool:
-        """All who are there hold each other for there, and nobody else; `final`: if not, that is a violation."""
+        """Return whether each gossip view lists exactly the live nodes. With `final`, a mismatch is a violation."""
         up = [(n.name, n.gossip) for n in self._cluster.nodes if n.up and n.gossip is not None]
         if len({gossip.view.digest for _, gossip in up}) == 1 and up[0][1].view.size == len(up):
             return True
@@ -158,14 +168,17 @@ class Invariants:
         names = {name for name, _ in up}
         for name, gossip in up:
             alive = set(gossip.view.names())
-            missing, ghosts = sorted(names - alive), sorted(alive - names)
-            if missing or ghosts:
-                self._say("views are equal", f"{name} misses {_some(missing)}, holds {_some(ghosts)} for there")
+            missing, stale = sorted(names - alive), sorted(alive - names)
+            if missing or stale:
+                self._report(
+                    "views are equal",
+                    f"{name} misses {_format_names(missing)} and wrongly lists {_format_names(stale)} as alive",
+                )
                 return False
-        self._say("views are equal", "the same names, different lives")
+        self._report("views are equal", "the views list the same nodes with different incarnations")
         return False
 
 
-def _some(items: list[Life] | list[str]) -> str:
+def _format_names(items: list[WorkerKey] | list[str]) -> str:
     names = [item if isinstance(item, str) else f"{item[0]}/{item[1]}" for item in items]
     return some(names, 5) or "nobody"

@@ -1,4 +1,4 @@
-"""Figures for whoever sizes a cluster: how soon a crash is a new world, and what it costs while nothing happens."""
+"""Measures failure detection latency and gossip traffic in a simulated cluster, for capacity planning."""
 
 from __future__ import annotations
 
@@ -9,59 +9,59 @@ from reknit.gossip.config import PRESETS
 from .cluster import Cluster
 from .invariants import Invariants
 
-WARM = 4.0  # seconds before the crash; messages are counted in the last of them
+WARM = 4.0  # Seconds before the crash. Idle traffic is measured from IDLE_FROM until this time.
 IDLE_FROM = 1.0
-SECONDS = 6.0  # seconds that are looked at after the crash
+SECONDS = 6.0  # Default number of seconds to simulate after the crash.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Order:
-    """What is to be simulated."""
+class MeasureConfig:
+    """Parameters of a measurement."""
 
-    nodes: int  # how many, one worker each
-    crash: int = 1  # how many vanish, 4 s after the beginning
-    loss: float = 0.0  # share lost on every path
-    seed: int = 1  # of all chance
-    preset: str = "train"  # of the gossip
-    starved: float = 0.0  # share of nodes that read 0.5 to 2.5 s late
-    seconds: float = SECONDS  # after the crash
+    nodes: int  # Number of nodes, with one worker each.
+    crash: int = 1  # Number of nodes that lose power after WARM seconds.
+    loss: float = 0.0  # Fraction of packets lost on every path.
+    seed: int = 1  # Seed of all random generators.
+    preset: str = "train"  # Name of the gossip preset.
+    starved: float = 0.0  # Fraction of nodes that process packets 0.5 to 2.5 s late.
+    seconds: float = SECONDS  # Seconds to simulate after the crash.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Figures:
-    """What came out; None: it did not happen in the time."""
+class Measurements:
+    """Results of a measurement. A latency is None if the event did not occur within the simulated time."""
 
-    first_s: float | None  # from the crash to the first world without one of the dead
-    last_s: float | None  # to the world without all of them
-    known_s: float | None  # until every worker that lives has heard of that world
-    world_changes: int  # worlds after the crash
-    false_evictions: int  # members taken out although their nodes were well
-    false_views: int  # times that a node's view held another for dead that was well; evicts nobody
-    msgs_per_node_s: float  # packets of gossip that a node sends a second while nothing happens
-    bytes_per_node_s: float  # the same in bytes, with IP and UDP
-    peak_msgs_per_node_s: float  # packets in the busiest second after the crash
-    world_bytes: int  # size of the largest world
-    digest: str  # of all that happened
+    first_s: float | None  # Seconds from the crash until the first crashed worker is evicted.
+    last_s: float | None  # Seconds from the crash until all crashed workers are evicted.
+    known_s: float | None  # Seconds from the crash until every live worker has received that membership change.
+    world_changes: int  # Number of membership changes after the crash.
+    false_evictions: int  # Number of workers evicted although their nodes were healthy.
+    false_views: int  # Number of times that gossip declared a healthy node dead. This alone evicts no worker.
+    msgs_per_node_s: float  # Gossip packets sent per node per second without faults.
+    bytes_per_node_s: float  # Gossip bytes sent per node per second without faults, including IP and UDP headers.
+    peak_msgs_per_node_s: float  # Gossip packets sent per node in the busiest second after the crash.
+    world_bytes: int  # Size of the largest membership event in bytes.
+    digest: str  # Hash of the simulation trace.
 
 
-def measure(order: Order) -> Figures:
-    """Simulate reknit."""
-    cluster = Cluster(nodes=order.nodes, seed=order.seed, preset=PRESETS[order.preset])
+def measure(config: MeasureConfig) -> Measurements:
+    """Simulate a crash and return the detection latency and the gossip traffic."""
+    cluster = Cluster(nodes=config.nodes, seed=config.seed, preset=PRESETS[config.preset])
     invariants = Invariants(cluster)
-    cluster.network.loss = order.loss
-    cluster.begin()
-    if order.starved:
-        cluster.starve(cluster.draw(round(order.starved * order.nodes)), None)
+    cluster.network.loss = config.loss
+    cluster.start()
+    if config.starved:
+        cluster.starve(cluster.draw(round(config.starved * config.nodes)), None)
     cluster.run(IDLE_FROM)
     messages, bytes_ = cluster.messages, cluster.bytes
     cluster.run(WARM - IDLE_FROM)
-    per_node = order.nodes * (WARM - IDLE_FROM)
+    per_node = config.nodes * (WARM - IDLE_FROM)
     idle = (cluster.messages - messages) / per_node, (cluster.bytes - bytes_) / per_node
-    victims = cluster.draw(order.crash)
-    dead = {node.worker.life for node in victims if node.worker is not None}
+    victims = cluster.draw(config.crash)
+    dead = {node.worker.worker_key for node in victims if node.worker is not None}
     crashed, before = cluster.clock.now, len(cluster.worlds)
     cluster.crash(victims, "power")
-    peak, left = 0, order.seconds
+    peak, left = 0, config.seconds
     while left > 0:
         messages = cluster.messages
         cluster.run(min(1.0, left))
@@ -72,8 +72,8 @@ def measure(order: Order) -> Figures:
     ]
     first = next((at - crashed for at, _, held in without if len(held) < len(dead)), None)
     last = next(((at - crashed, number) for at, number, held in without if dead and not held), None)
-    known = cluster.training.heard.get(last[1]) if last is not None else None
-    return Figures(
+    known = cluster.training.received_at.get(last[1]) if last is not None else None
+    return Measurements(
         first_s=_round(first),
         last_s=_round(last[0] if last is not None else None),
         known_s=_round(known - crashed if known is not None else None),
@@ -82,7 +82,7 @@ def measure(order: Order) -> Figures:
         false_views=cluster.false_gone,
         msgs_per_node_s=round(idle[0], 1),
         bytes_per_node_s=round(idle[1]),
-        peak_msgs_per_node_s=round(peak / max(1, order.nodes - order.crash), 1),
+        peak_msgs_per_node_s=round(peak / max(1, config.nodes - config.crash), 1),
         world_bytes=invariants.largest,
         digest=cluster.trace.digest,
     )

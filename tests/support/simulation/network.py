@@ -1,8 +1,8 @@
-"""Paths between hosts: latency, loss, duplication, reorder, one-way loss, partitions.
+"""A simulated network with latency, loss, duplication, reordering, one-way blocks and partitions.
 
-Hosts are numbers; nodes count from 0, the broker and the hubs have negative ones. Datagrams may be lost, doubled and
-overtake each other; streams (TCP) are never lost, a lost segment comes a retransmission later, and everything behind it
-waits. A path that lets nothing through blocks a stream until it is whole again.
+Hosts are integers. Nodes count up from 0, and the broker and the membership services have negative numbers. Datagrams
+can be lost, duplicated or reordered. TCP streams lose no data: a lost segment is retransmitted and delays the segments
+behind it. A blocked path stalls a stream until the path is restored.
 """
 
 from __future__ import annotations
@@ -11,60 +11,60 @@ import dataclasses
 import random
 from collections.abc import Collection
 
-LATENCY = (0.001, 0.003)  # seconds one way: 2 ms give or take 1 ms, evenly
-NEAR = (0.0001, 0.0003)  # the same between the broker and the services, which stand side by side
-RETRANSMIT = 0.2  # seconds until a lost segment is sent again (Linux' least)
-FOLLOWING = 0.25  # seconds until it is sent once more if that is lost too: the next heartbeat arrives and shows the gap
-REORDER = (0.0, 0.02)  # extra seconds of a datagram that is overtaken
+LATENCY = (0.001, 0.003)  # Range of the uniformly distributed one-way latency in seconds.
+NEAR = (0.0001, 0.0003)  # Range of the latency between the broker and the services, which share a host.
+RETRANSMIT = 0.2  # Seconds until the first retransmission, which is the minimum timeout on Linux.
+FOLLOWING = 0.25  # Seconds between further retransmissions, which are triggered by the next heartbeat.
+REORDER = (0.0, 0.02)  # Range of the extra delay of a reordered datagram in seconds.
 _MOST_LOSSES = 40
 _BLOCKED = 1.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Wall:
-    """Nothing goes from one set of hosts to the other, in this direction."""
+class FirewallRule:
+    """A firewall rule that blocks traffic from one set of hosts to another, in that direction only."""
 
     sources: frozenset[int]
     targets: frozenset[int]
 
 
 class Network:
-    """What each datagram meets on its way."""
+    """Decides the delay, loss and duplication of each simulated packet."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self._random = chance.random
+    def __init__(self, rng: random.Random) -> None:
+        self._random = rng.random
         self.loss = 0.0
         self.duplication = 0.0
         self.reorder = 0.0
         self.ingress: dict[int, float] = {}
         self._sides: dict[int, int] = {}
-        self._walls: list[Wall] = []
+        self._walls: list[FirewallRule] = []
 
-    # ------------------------------------------------------------------------------------------------------- faults
+    # Faults
 
-    def part(self, away: Collection[int], side: int = 1) -> None:
-        """Cut these hosts off from all that are on another side; among themselves they talk."""
-        self._sides.update(dict.fromkeys(away, side))
+    def part(self, hosts: Collection[int], side: int = 1) -> None:
+        """Move hosts to one side of a partition, where they can reach only hosts on the same side."""
+        self._sides.update(dict.fromkeys(hosts, side))
 
     def heal(self, hosts: Collection[int]) -> None:
-        """End the partition of these hosts."""
+        """Remove hosts from their partition."""
         for host in hosts:
             self._sides.pop(host, None)
 
-    def wall(self, sources: Collection[int], targets: Collection[int]) -> Wall:
-        """Let nothing go from these to those; returns what `tear_down` wants."""
-        wall = Wall(frozenset(sources), frozenset(targets))
+    def block(self, sources: Collection[int], targets: Collection[int]) -> FirewallRule:
+        """Block traffic from `sources` to `targets`, and return the rule to pass to `unblock`."""
+        wall = FirewallRule(frozenset(sources), frozenset(targets))
         self._walls.append(wall)
         return wall
 
-    def tear_down(self, wall: Wall) -> None:
-        """Let it go again."""
+    def unblock(self, wall: FirewallRule) -> None:
+        """Remove a firewall rule."""
         self._walls.remove(wall)
 
-    # -------------------------------------------------------------------------------------------------------- paths
+    # Packet delivery
 
     def loss_between(self, source: int, target: int) -> float:
-        """Share of what is lost on this path, 1 if nothing goes through."""
+        """Return the fraction of packets lost from `source` to `target`, which is 1 for a blocked path."""
         sides = self._sides
         if sides and sides.get(source, 0) != sides.get(target, 0):
             return _BLOCKED
@@ -77,11 +77,11 @@ class Network:
         return loss
 
     def is_open(self, source: int, target: int) -> bool:
-        """True if something goes through in both directions, so that a stream makes progress."""
+        """Return whether packets can pass in both directions, so that a TCP stream makes progress."""
         return self.loss_between(source, target) < _BLOCKED and self.loss_between(target, source) < _BLOCKED
 
     def datagram(self, source: int, target: int) -> tuple[float, ...]:
-        """Return after how many seconds a datagram arrives: never, once or twice."""
+        """Return the delay in seconds of each delivered copy of a datagram. There are zero, one or two copies."""
         draw = self._random
         loss = self.loss_between(source, target)
         if loss and draw() < loss:
@@ -94,7 +94,7 @@ class Network:
         return (delay,)
 
     def segment(self, source: int, target: int) -> float:
-        """Return the seconds that a message of a stream takes on an open path."""
+        """Return the delay in seconds of a TCP message on an open path, including retransmissions."""
         draw = self._random
         if source < 0 and target < 0:
             return NEAR[0] + (NEAR[1] - NEAR[0]) * draw()

@@ -1,6 +1,6 @@
-"""What happened, line by line, as one hash: two runs of one seed have the same.
+"""A hash of the simulation trace, used to check that two runs with the same seed are identical.
 
-Every line is hashed; lines that a reader wants (worlds, faults, deaths) are kept too.
+Every line is hashed. Lines of interest, such as membership changes and faults, are also kept as text.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ import xxhash
 
 
 class Trace:
-    """A hash over all lines, and those that are kept."""
+    """A running hash of all trace lines, and the text of selected lines."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
         self._hash = xxhash.xxh3_64()
 
     def note(self, now: float, *words: object, keep: bool = False) -> None:
-        """Add one line."""
+        """Add a line to the hash, and also store its text if `keep` is set."""
         line = f"{now:.6f} {' '.join(map(str, words))}"
         self._hash.update(line.encode())
         if keep:
@@ -24,5 +24,5 @@ class Trace:
 
     @property
     def digest(self) -> str:
-        """Hash of all lines so far, hexadecimal."""
+        """The hexadecimal hash of all lines so far."""
         return self._hash.hexdigest()

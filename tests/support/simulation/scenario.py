@@ -1,7 +1,7 @@
-"""A scenario: a cluster and its faults, written down or drawn from a seed; and `play`, which lets it happen.
+"""Simulation scenarios, which are parsed from text or generated from a seed, and `play`, which runs them.
 
-A scenario's text is its lines: `nodes 60`, `hubs 2`, `preset fast`, `storm`, then one line a fault. `Scenario.parse`
-reads what `str` writes.
+The text format has optional setting lines (`nodes 60`, `hubs 2`, `preset fast`, `storm`) and one line per fault.
+`Scenario.parse` reads the format that `str` produces.
 """
 
 from __future__ import annotations
@@ -14,36 +14,36 @@ from reknit.gossip.config import PRESETS
 from reknit.services.membership.decide import decide
 
 from .cluster import STORM, Cluster, stream
-from .fault_spec import Fault, inflict, parse
+from .fault_spec import Fault, inject, parse
 from .invariants import Invariants, Violation
 from .processes.membership_service import Reducer
 
-BEGIN = 3.0  # seconds until the first fault, at least; in a storm that is after it
-RETURN = 20.0  # seconds after the last fault until everybody is back in the world, at most
+FIRST_FAULT = 3.0  # Earliest time of a generated fault in seconds. After a join storm, faults start later.
+REJOIN_TIMEOUT = 20.0  # Maximum seconds from the last fault until all live workers are members again.
 CONVERGE = 60.0
-"""Seconds after the last fault until all views are equal, at most: the longest suspicion, and anti-entropy."""
-_LOOK = 1.0
-_CALM = 5.0  # seconds that are looked at after that: nothing more may happen
+"""Maximum seconds from the last fault until all gossip views agree. Covers the suspicion timeout and anti-entropy."""
+_POLL_INTERVAL = 1.0
+_SETTLE_SECONDS = 5.0  # Extra seconds simulated after convergence, to check that the cluster stays stable.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Scenario:
-    """What is simulated."""
+    """A cluster configuration and the faults to inject into it."""
 
-    nodes: int  # how many, one worker each
-    hubs: int = 1  # membership services
-    preset: str = "train"  # of the gossip
-    storm: bool = False  # all nodes join within seconds, instead of being there
-    faults: tuple[Fault, ...] = ()  # in order of their moments
+    nodes: int  # Number of nodes, with one worker each.
+    hubs: int = 1  # Number of membership service instances.
+    preset: str = "train"  # Name of the gossip preset.
+    storm: bool = False  # Whether the nodes join over a few seconds instead of starting out connected.
+    faults: tuple[Fault, ...] = ()  # Faults sorted by start time.
 
     def __str__(self) -> str:
-        """The lines."""
+        """Format the scenario as text that `parse` accepts."""
         lines = [f"nodes {self.nodes}", f"hubs {self.hubs}", f"preset {self.preset}"]
         return "\n".join([*lines, *(["storm"] if self.storm else []), *map(str, self.faults)])
 
     @staticmethod
     def parse(text: str) -> Scenario:
-        """Read lines; empty ones and those that begin with `#` are passed over."""
+        """Parse a scenario from text, ignoring blank lines and `#` comments."""
         found: dict[str, str] = {}
         faults = []
         for line in filter(None, (raw.partition("#")[0].strip() for raw in text.splitlines())):
@@ -53,7 +53,7 @@ class Scenario:
             elif word in ("nodes", "hubs", "preset", "storm"):
                 found[word] = rest
             else:
-                raise ValueError(f"a scenario has no line {line!r}")
+                raise ValueError(f"invalid scenario line {line!r}")
         return Scenario(
             nodes=int(found.get("nodes", "50")),
             hubs=int(found.get("hubs", "1")),
@@ -65,39 +65,39 @@ class Scenario:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outcome:
-    """How it went."""
+    """The result of running a scenario."""
 
-    violations: tuple[Violation, ...]  # invariants that did not hold
-    digest: str  # of all that happened; equal for equal seeds
-    worlds: int  # how many there were
-    lines: tuple[str, ...]  # what is worth reading
-    whole_after: float  # seconds from the last fault until everybody was back in the world
-    equal_after: float  # seconds from the last fault until all views were equal
-    seconds: float  # simulated
-    largest: int  # bytes of the largest world
+    violations: tuple[Violation, ...]  # Violated invariants.
+    digest: str  # Hash of the trace, which is identical for identical seeds.
+    worlds: int  # Number of membership changes.
+    lines: tuple[str, ...]  # Readable trace of faults and membership changes.
+    whole_after: float  # Seconds from the last fault until all live workers were members again.
+    equal_after: float  # Seconds from the last fault until all gossip views agreed.
+    seconds: float  # Total simulated time.
+    largest: int  # Size of the largest membership event in bytes.
 
 
 def play(scenario: Scenario, seed: int, *, reducer: Reducer = decide) -> Outcome:
-    """Let a scenario happen, and look at it until all has been quiet for long enough."""
+    """Run a scenario until the cluster has converged, and check the invariants."""
     cluster = Cluster(
         nodes=scenario.nodes,
         seed=seed,
         hubs=scenario.hubs,
         preset=PRESETS[scenario.preset],
         reducer=reducer,
-        tells_rtt=True,
+        reports_rtt=True,
     )
     invariants = Invariants(cluster)
-    cluster.begin(storm=scenario.storm)
+    cluster.start(storm=scenario.storm)
     for fault in scenario.faults:
-        cluster.clock.at(fault.at, inflict, cluster, fault)
+        cluster.clock.at(fault.at, inject, cluster, fault)
     over = max((fault.ends for fault in scenario.faults), default=STORM if scenario.storm else 0.0)
-    over = max([over, *(_rolled(fault) for fault in scenario.faults)])
+    over = max([over, *(_end_time(fault) for fault in scenario.faults)])
     cluster.run(over)
-    whole = _wait(cluster, invariants.world_is_whole, RETURN)
+    whole = _wait(cluster, invariants.membership_is_complete, REJOIN_TIMEOUT)
     equal = whole + _wait(cluster, invariants.views_are_equal, CONVERGE - whole)
-    cluster.run(_CALM)
-    invariants.world_is_whole(final=True)
+    cluster.run(_SETTLE_SECONDS)
+    invariants.membership_is_complete(final=True)
     invariants.order()
     return Outcome(
         tuple(invariants.violations),
@@ -111,51 +111,51 @@ def play(scenario: Scenario, seed: int, *, reducer: Reducer = decide) -> Outcome
     )
 
 
-def _wait(cluster: Cluster, holds: Callable[..., bool], most: float) -> float:
-    """Let time pass until it holds; what does not hold in time is a violation. Returns the seconds it took."""
+def _wait(cluster: Cluster, condition: Callable[..., bool], timeout: float) -> float:
+    """Advance time until `condition` is true, and return the elapsed seconds. A timeout is a violation."""
     begin = cluster.clock.now
-    while not holds() and cluster.clock.now - begin < most:
-        cluster.run(_LOOK)
-    holds(final=True)
+    while not condition() and cluster.clock.now - begin < timeout:
+        cluster.run(_POLL_INTERVAL)
+    condition(final=True)
     return cluster.clock.now - begin
 
 
-def _rolled(fault: Fault) -> float:
-    """When a rolling restart is over."""
-    return fault.ends + (int(fault.words[0]) * float(fault.words[1]) if fault.verb == "rolling" else 0.0)
+def _end_time(fault: Fault) -> float:
+    """Return the time at which a fault ends, including all rounds of a rolling restart."""
+    return fault.ends + (int(fault.words[0]) * float(fault.words[1]) if fault.kind == "rolling" else 0.0)
 
 
-# -------------------------------------------------------------------------------------------------------------- drawn
+# Random scenarios
 
 
 def draw(seed: int, *, nodes: int = 50, long: bool = False) -> Scenario:
-    """Draw a scenario: a network that is good or bad for all, and two to four faults that may overlap."""
-    chance = stream(seed, "scenario")
-    storm = chance.random() < 0.15
-    begin = STORM + 5.0 if storm else BEGIN
+    """Generate a scenario with random network quality and two to four faults that may overlap."""
+    rng = stream(seed, "scenario")
+    storm = rng.random() < 0.15
+    begin = STORM + 5.0 if storm else FIRST_FAULT
     faults: list[Fault] = []
-    loss = chance.choice(("0%", "0%", "1%", "3%", "5%"))
+    loss = rng.choice(("0%", "0%", "1%", "3%", "5%"))
     if loss != "0%":
         faults.append(Fault(0.0, "loss", (loss,)))
-    if chance.random() < 0.3:
+    if rng.random() < 0.3:
         faults += [Fault(0.0, "duplicate", ("2%",)), Fault(0.0, "reorder", ("5%",))]
-    starved = chance.choice(("1%", "5%", "10%")) if chance.random() < 0.3 else ""
+    starved = rng.choice(("1%", "5%", "10%")) if rng.random() < 0.3 else ""
     at = begin
-    for _ in range(chance.randint(2, 4)):
-        fault = chance.choice(_DRAWN)(chance, round(at, 2))
+    for _ in range(rng.randint(2, 4)):
+        fault = rng.choice(_DRAWN)(rng, round(at, 2))
         faults.append(fault)
-        if chance.random() < 0.25:
-            seconds = 60.0 if long and chance.random() < 0.3 else 5.0
-            faults.append(Fault(round(at + 2 * chance.random() - 1, 2), "outage", (), seconds))
-        at += chance.choice((0.0, 0.5, 2.0, 8.0, _rolled(fault) - at))
-    hubs = chance.choice((1, 2))
-    if chance.random() < 0.4:
-        verb = chance.choice(("hub-kill", "hub-stop"))
-        faults.append(Fault(round(begin + 1.5 * chance.random(), 2), verb, ("0",), round(1 + 3 * chance.random(), 2)))
-    last = max(_rolled(fault) for fault in faults)
-    if starved:  # who reads seconds late for ever is suspected and refutes for ever: views differ by that much
+        if rng.random() < 0.25:
+            seconds = 60.0 if long and rng.random() < 0.3 else 5.0
+            faults.append(Fault(round(at + 2 * rng.random() - 1, 2), "outage", (), seconds))
+        at += rng.choice((0.0, 0.5, 2.0, 8.0, _end_time(fault) - at))
+    hubs = rng.choice((1, 2))
+    if rng.random() < 0.4:
+        kind = rng.choice(("hub-kill", "hub-stop"))
+        faults.append(Fault(round(begin + 1.5 * rng.random(), 2), kind, ("0",), round(1 + 3 * rng.random(), 2)))
+    last = max(_end_time(fault) for fault in faults)
+    if starved:  # Starvation must end, because a starved node is suspected continually and the views would never agree.
         faults.append(Fault(0.0, "starve", (starved,), round(last, 2)))
-    if any(fault.verb == "crash" for fault in faults) and chance.random() < 0.5:
+    if any(fault.kind == "crash" for fault in faults) and rng.random() < 0.5:
         faults.append(Fault(round(last + 2.0, 2), "boot"))
     return Scenario(nodes, hubs, "train", storm, tuple(sorted(faults, key=lambda fault: fault.at)))
 
@@ -163,12 +163,12 @@ def draw(seed: int, *, nodes: int = 50, long: bool = False) -> Scenario:
 Drawer = Callable[[random.Random, float], Fault]
 
 
-def _how(chance: random.Random) -> str:
-    return chance.choice(("power", "killed"))
+def _how(rng: random.Random) -> str:
+    return rng.choice(("power", "killed"))
 
 
-def _count(chance: random.Random) -> str:
-    return chance.choice(("1", "1", "2", "5%", "10%"))
+def _count(rng: random.Random) -> str:
+    return rng.choice(("1", "1", "2", "5%", "10%"))
 
 
 _DRAWN: tuple[Drawer, ...] = (

@@ -1,7 +1,7 @@
 """Makes the Horovod calls of Horovod's examples/elastic/pytorch/pytorch_mnist_elastic.py in the same order, on synthetic data.
 
 Like the example, it resumes an epoch at the first batch and only shortens it. With EXACT=1, it has the changes that
-docs/horovod.md recommends.
+docs/how-to/horovod.md recommends.
 """
 import itertools
 import os

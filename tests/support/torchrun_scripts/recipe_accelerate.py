@@ -1,4 +1,4 @@
-"""The Accelerate recipe of docs/framework-recipes.md, with shuffling, dropout and gradient accumulation."""
+"""The Accelerate recipe of docs/how-to/frameworks.md, with shuffling, dropout and gradient accumulation."""
 import os
 import torch
 import torch.nn.functional as F

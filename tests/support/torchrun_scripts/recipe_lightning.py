@@ -1,4 +1,4 @@
-"""The Lightning recipe of docs/framework-recipes.md. With KILL_AT, rank 0 dies while it saves that step."""
+"""The Lightning recipe of docs/how-to/frameworks.md. With KILL_AT, rank 0 dies while it saves that step."""
 import os, shutil, signal
 import lightning as L
 import torch

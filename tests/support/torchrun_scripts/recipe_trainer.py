@@ -1,4 +1,4 @@
-"""The transformers recipe of docs/framework-recipes.md. With KILL_AT, rank 0 dies while it saves that step."""
+"""The transformers recipe of docs/how-to/frameworks.md. With KILL_AT, rank 0 dies while it saves that step."""
 import os, signal
 from pathlib import Path
 import torch

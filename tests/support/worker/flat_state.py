@@ -1,4 +1,4 @@
-"""The state of tracked objects as bytes, in two steps that need nothing in between."""
+"""Helpers that serialize tracked state in two independent steps: describe the layout, then copy the tensors."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from reknit.worker.state.tracked import Tracked
 
 
 def describe(tracked: Tracked) -> Layout:
-    """Return the layout of the present state; no tensor is copied or changed.
+    """Return the layout of the current state without copying or changing any tensor.
 
     Raises:
-        StateError: as `capture`.
+        StateError: If `capture` cannot serialize the state.
     """
     return capture(tracked).layout
 
 
 def copy_out(tracked: Tracked, layout: Layout, memory: Memory) -> None:
-    """Copy all tensors to their places in `memory`, which has at least `layout.total` bytes.
+    """Copy all tensors to their offsets in `memory`, which must have at least `layout.total` bytes.
 
-    May run on another thread while the main thread computes, as long as nothing changes the tensors.
+    This may run on another thread, as long as the tensors do not change.
 
     Raises:
-        StateError: the state is not as the layout says any more, or the memory is too small.
+        StateError: If the state no longer matches the layout, or the memory is too small.
     """
     now = capture(tracked)
     if now.layout.entries != layout.entries:
-        raise StateError("the tracked state has changed its form since it was described")
+        raise StateError("the tracked state has changed its layout since it was described")
     write(now, memory)

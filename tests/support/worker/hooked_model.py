@@ -1,4 +1,4 @@
-"""A model whose gradients are copied during backward, with the test in the place of the ring."""
+"""A harness for copying gradients during the backward pass, in which the test takes the place of the ring."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from reknit.worker.training.flat_buffer import FlatLayout
 from reknit.worker.training.overlap import DRY_RUNS, STABLE_SLOTS, BackwardOverlap
 from support.ring.exchange import exchange
 
-LEARNING = STABLE_SLOTS + DRY_RUNS
+WARMUP_SLOTS = STABLE_SLOTS + DRY_RUNS
 WIDTH = 192
 Script = Callable[[nn.Module, int], None]
-"""What a script does with a micro-batch: forward, backward, and what else it likes; gets the slot's number."""
+"""A function that runs one micro-batch (forward, backward and anything else), given the model and step index."""
 
 
-class Desk:
-    """A main thread's side for one worker with one slot a step; the test plays the engine."""
+class OverlapHarness:
+    """The training thread's side of a single worker. The test acts as the ring thread."""
 
     def __init__(self, model: nn.Module, slots: int = 1, *, enabled: bool = True) -> None:
         self.model = model
         self.flat = FlatLayout(Tracked(model=model))
         self.shared = exchange("a", self.flat.shape, slots=slots, total=1000)
         self.stock(slots)
-        self.said: list[str] = []
+        self.warnings: list[str] = []
         self.broken: list[int] = []
         self.shared.network.abort_links = lambda before: self.broken.append(before - 1)
-        self.overlap = BackwardOverlap(self.flat, self.shared, self.said.append, enabled=enabled)
+        self.overlap = BackwardOverlap(self.flat, self.shared, self.warnings.append, enabled=enabled)
         self.slots = slots
         self.step = -1
-        self.given: list[int] = []
+        self.early_chunks: list[int] = []
         self.cut = self.flat.shape.chunks()
 
     def begin(self) -> None:
-        """A step and its reduction begin."""
+        """Start the next step and its all-reduce."""
         self.step += 1
         with self.shared.lock:
             self.shared.state._release_slots()
@@ -50,12 +50,12 @@ class Desk:
         self.shared.partial_slot.start_all_reduce(7)
 
     def slot(self, script: Script, slot: int = 0, *, full: bool = True) -> np.ndarray:
-        """Run one slot; what was handed in."""
+        """Compute one slot and return the submitted buffer."""
         torch.manual_seed(1000 * self.step + slot)
         self.flat.begin_slot()
         self.overlap.begin(self.step, slot, full=full)
         script(self.model, self.step)
-        self.given.append(self.looked())
+        self.early_chunks.append(self.ready_chunks())
         if self.flat.update_layout():
             self.overlap.layout_changed()
             self.shared.send(ev.SlotShapeChanged(self.flat.shape))
@@ -70,16 +70,16 @@ class Desk:
         return out
 
     def stock(self, slots: int) -> None:
-        """Buffers of zeros: what is no number is never written."""
+        """Fill the pool with zeroed buffers, because padding bytes are never written."""
         self.shared.pool.give(self.shared.pool.take(self.flat.shape))
         self.shared.pool._free = [np.zeros(self.flat.shape.nbytes, np.uint8) for _ in range(slots + 4)]
 
-    def look(self, _parameter: torch.Tensor) -> None:
-        """A hook that looks in the middle of backward."""
-        self.looked()
+    def poll_hook(self, _parameter: torch.Tensor) -> None:
+        """A hook that polls for ready chunks in the middle of the backward pass."""
+        self.ready_chunks()
 
-    def looked(self) -> int:
-        """As the engine: how many pieces may be used now."""
+    def ready_chunks(self) -> int:
+        """Return the number of chunks that are ready for the ring thread, or -1 if they were invalidated."""
         try:
             return sum(self.shared.partial_slot.ready(n) is not None for n in range(len(self.cut)))
         except LinkBroken:
@@ -87,7 +87,7 @@ class Desk:
 
 
 def expected(model: nn.Module, script: Script, steps: int) -> list[bytes]:
-    """The same without any of it."""
+    """Return the buffer of each step as computed without overlap."""
     model = copy.deepcopy(model)
     flat = FlatLayout(Tracked(model=model))
     found = []

@@ -1,4 +1,4 @@
-"""A small training around a body of the loop that the test gives."""
+"""A small training run whose loop body is supplied by the test."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from support.scripts.passes import ROWS, backward, net
 
 
 def train(in_step: Callable[[Any, nn.Module, torch.optim.Optimizer], None], **more: Any) -> nn.Module:
-    """Train, with all that is done in a step given."""
+    """Train a small model, calling `in_step` for each step, and return the model."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with reknit.join() as ring:

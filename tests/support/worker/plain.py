@@ -1,4 +1,4 @@
-"""The cases in plain torch: what a ring must have the bits of, written down once more, without any of its code."""
+"""An independent plain PyTorch implementation of the test cases, which ring mode must match bitwise."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import default_collate
 
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
-from support.cases import SEED, hashes, make, told
+from support.cases import SEED, hashes, make, step_state
 
 
 class PlainStep:
-    """The step of a plain loop."""
+    """A stand-in for reknit's step object in the plain loop."""
 
-    def __init__(self, index: int, course: SampleSchedule) -> None:
-        self.index, self.epoch = index, course.epoch_of(index)
-        self.ends_epoch = (index + 1) % course.steps_an_epoch == 0
+    def __init__(self, index: int, schedule: SampleSchedule) -> None:
+        self.index, self.epoch = index, schedule.epoch_of(index)
+        self.ends_epoch = (index + 1) % schedule.steps_per_epoch == 0
         self.loss: float | None = None
         self.metrics: dict[str, float] = {}
         self.slot_loss: float | None = None
@@ -35,7 +35,7 @@ class PlainStep:
 
 
 class PlainRing:
-    """What `after` may ask of a ring, written down once more."""
+    """A stand-in for the ring methods that a case's `after` function may call."""
 
     def __init__(self, parameters: list[nn.Parameter]) -> None:
         self.parameters = parameters
@@ -45,33 +45,33 @@ class PlainRing:
 
 
 def plain(name: str) -> dict[str, Any]:
-    """Run a case in plain torch: slot by slot, gradients kept apart in fp32, summed in slot order, divided once."""
+    """Run a case in plain PyTorch: compute each slot separately, sum in fp32 in slot order, and divide once."""
     c = make(name)
-    course = SampleSchedule(len(c.dataset), c.micro, c.slots, c.epochs, SEED)  # type: ignore[arg-type]
+    schedule = SampleSchedule(len(c.dataset), c.micro, c.slots, c.epochs, SEED)  # type: ignore[arg-type]
     modules = [m for m in c.objects().values() if isinstance(m, nn.Module)]
     trained = [m for m in modules if not isinstance(m, AveragedModel)]
     parameters = [p for m in trained for p in m.parameters() if p.requires_grad]
     ring = PlainRing(parameters)
     trail = {}
-    for t in range(course.steps):
-        step, sums = PlainStep(t, course), _Sums(modules, parameters)
-        for slot in range(course.slots):
-            ids = course.slot_samples(t, slot)
+    for t in range(schedule.steps):
+        step, sums = PlainStep(t, schedule), _Sums(modules, parameters)
+        for slot in range(schedule.slots):
+            ids = schedule.slot_samples(t, slot)
             if len(ids):
                 sums.begin()
                 seed_all(slot_seed(SEED, t, slot))
                 step.slot_loss, step.slot_metrics = None, {}
                 c.inner(step, default_collate([c.dataset[int(i)] for i in ids]))
-                sums.add(slot, step, len(ids), len(ids) / course.micro_batch)
-        sums.finish(step, course.micro_batch)
-        seed_all(slot_seed(SEED, t, course.slots))
+                sums.add(slot, step, len(ids), len(ids) / schedule.micro_batch)
+        sums.finish(step, schedule.micro_batch)
+        seed_all(slot_seed(SEED, t, schedule.slots))
         c.after(step, ring)
-        trail[str(t)] = told(c, step)
+        trail[str(t)] = step_state(c, step)
     return {"trail": trail, "final": hashes(c)}
 
 
 class _Sums:
-    """Gradients, buffers, loss and metrics of a step, folded slot by slot."""
+    """Accumulates the gradients, buffers, loss and metrics of a step in slot order."""
 
     def __init__(self, modules: list[nn.Module], parameters: list[nn.Parameter]) -> None:
         self.parameters = parameters
@@ -120,7 +120,7 @@ class _Sums:
                 p.grad = None
             else:
                 mean = _narrow(total / ((self.taken or self.samples) / micro_batch), p)
-                p.grad = torch.empty_like(p).copy_(mean)  # laid out as the parameter is, as autograd leaves it
+                p.grad = torch.empty_like(p).copy_(mean)  # Use the parameter's strides, as autograd does.
         for i, (m, n) in enumerate(self.places):
             new = self.then[i]
             if self.changed[i]:
@@ -132,7 +132,7 @@ class _Sums:
 
 
 def _wide(tensor: torch.Tensor) -> torch.Tensor:
-    """In the arithmetic that sums it: fp64 as it is, complex as pairs, all else fp32."""
+    """Convert a tensor for accumulation: complex becomes real pairs, fp64 is kept, and the rest becomes fp32."""
     real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
     return (real if real.dtype == torch.float64 else real.float()).clone()
 
@@ -143,7 +143,7 @@ def _narrow(total: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
 
 
 def seed_all(seed: int) -> None:
-    """All three generators, as a slot begins."""
+    """Seed the PyTorch, NumPy and Python generators, as at the start of a slot."""
     torch.manual_seed(seed)
     np.random.seed(seed & 0xFFFFFFFF)
     random.seed(seed)

@@ -1,15 +1,17 @@
-"""What a power cut may leave of files: every operation is recorded, and played again up to a cut.
+"""Simulates power failures by recording file operations and replaying a prefix of them.
+
+Example:
 
     with Recorder(root) as recorder:
-        …                               # any code that works below `root`, on any thread
-        recorder.promise(3)             # from now on this must be found
+        ...                  # Any code that writes under `root`, on any thread.
+        recorder.promise(3)  # Step 3 must be recoverable from here on.
     for promised, tree in cuts(recorder.operations):
-        lay(tree, folder)               # … and look what can be read there
+        lay(tree, directory)  # Then check what can be read from the directory.
 
-A file system promises little (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014): bytes are on disk
-once their file was synced, a name once its folder was. Of all since then any part may be there, bytes also torn or as
-zeros; only a rename is whole. Operations are taken where Python asks the kernel for them, and at the end the files are
-compared with what was recorded: so none goes by unseen.
+The crash model follows Pillai et al., "All File Systems Are Not Created Equal" (OSDI 2014). Data is durable once its
+file is synced, and a name once its directory is synced. Any subset of later operations may survive, and data may be
+truncated or zeroed; only renames are atomic. The recorder patches the `os` functions, and on exit compares the files
+with the recording to ensure that it missed nothing.
 """
 
 from __future__ import annotations
@@ -26,35 +28,35 @@ from typing import Any, Literal
 import pytest
 
 Tree = dict[str, bytes | None]
-"""Path below the root -> what the file holds, None for a folder."""
+"""Maps each path relative to the root to the file's contents, or to None for a directory."""
 ROOT = 0
-"""Files and folders are numbered: folders from here down, files up."""
+"""The root directory's ID. Other directories have negative IDs, and files have positive IDs."""
 
 
 class Killed(SystemExit):
-    """The process that works here was killed; a thread ends by it without a word."""
+    """Simulates a kill of the writing process. A thread that raises this exits silently."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Operation:
-    """One operation on the file or folder `node`."""
+    """One operation on the file or directory `node`."""
 
     what: Literal["names", "data", "sync", "promise"]
     node: int = ROOT
-    names: tuple[tuple[str, int | None], ...] = ()  # what folder `node` calls by a name from now on, None: nothing
-    data: bytes = b""  # appended to file `node`
-    promise: int = 0  # must be found from now on
+    names: tuple[tuple[str, int | None], ...] = ()  # New entries of directory `node`; None removes a name.
+    data: bytes = b""  # Data appended to file `node`.
+    promise: int = 0  # The step that must be recoverable from now on.
 
 
 class Recorder:
-    """Records what happens below `root`; with `kill_at` that operation and all after it fail, until `restart`."""
+    """Records file operations under `root`. From operation number `kill_at` on, all fail until `restart`."""
 
     def __init__(self, root: Path, kill_at: int = -1) -> None:
         self.operations: list[Operation] = []
         self.killed = False
         self._root, self._kill_at = str(root), kill_at
         self._nodes, self._count = {self._root: ROOT}, 0
-        self._files: dict[int, int] = {}  # descriptor -> what is open
+        self._files: dict[int, int] = {}  # Maps open file descriptors to node IDs.
         self._lock = threading.RLock()
         self._patch = pytest.MonkeyPatch()
 
@@ -62,7 +64,7 @@ class Recorder:
         self.operations.append(Operation("promise", promise=step))
 
     def restart(self) -> None:
-        """Another process works here from now on."""
+        """Simulate a new process, whose operations succeed again."""
         self.killed, self._kill_at = False, -1
 
     def __enter__(self) -> Recorder:
@@ -75,7 +77,7 @@ class Recorder:
             real(fd)
 
         self._patch.setattr(os, "close", close)
-        self._patch.setattr(threading, "excepthook", lambda _: None)  # of the threads that were killed
+        self._patch.setattr(threading, "excepthook", lambda _: None)  # Ignore exceptions of killed threads.
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
@@ -88,7 +90,7 @@ class Recorder:
                 str(path.relative_to(self._root)): None if path.is_dir() else path.read_bytes()
                 for path in Path(self._root).rglob("*")
             }
-            assert disk.after_cut(lambda operation: operation) == there, "something was written unseen"
+            assert disk.after_cut(lambda operation: operation) == there, "a file operation was not recorded"
 
     def _recorded(self, real: Callable[..., Any], record: Callable[..., Operation | None]) -> Callable[..., Any]:
         def call(where: Any, *args: Any, **named: Any) -> Any:
@@ -113,8 +115,9 @@ class Recorder:
         return self._names((path, node))
 
     def _names(self, *names: tuple[str, int | None]) -> Operation:
-        (folder,) = {str(Path(name).parent) for name, _ in names}  # between folders a rename would be two operations
-        return Operation("names", self._nodes[folder], tuple((Path(name).name, node) for name, node in names))
+        # A rename across directories would be two operations.
+        (directory,) = {str(Path(name).parent) for name, _ in names}
+        return Operation("names", self._nodes[directory], tuple((Path(name).name, node) for name, node in names))
 
     def _on_open(self, fd: int, path: str, flags: int, *_: Any) -> Operation | None:
         made = self._fresh(path, 1) if flags & os.O_CREAT else None
@@ -144,33 +147,33 @@ class Recorder:
 
 
 class Disk:
-    """What is on disk for certain, and what may be."""
+    """A disk model that separates durable state from operations that have not been synced."""
 
     def __init__(self) -> None:
         self._names: dict[int, dict[str, int]] = {}
         self._data: dict[int, bytes] = {}
-        self._loose: list[Operation] = []
+        self._unsynced: list[Operation] = []
 
     def take(self, operation: Operation) -> None:
-        """Do an operation; a sync makes all before it certain for its node."""
+        """Apply an operation. A sync makes all earlier operations on its node durable."""
         if operation.what == "sync":
-            self._apply(self._names, self._data, [one for one in self._loose if one.node == operation.node])
-            self._loose = [one for one in self._loose if one.node != operation.node]
+            self._apply(self._names, self._data, [one for one in self._unsynced if one.node == operation.node])
+            self._unsynced = [one for one in self._unsynced if one.node != operation.node]
         elif operation.what != "promise":
-            self._loose.append(operation)
+            self._unsynced.append(operation)
 
     def after_cut(self, survives: Callable[[Operation], Operation | None]) -> Tree:
-        """What is there if of each operation that is not certain only so much came to disk."""
+        """Return the file tree after a power failure. `survives` returns what remains of each unsynced operation."""
         names, data = {node: dict(known) for node, known in self._names.items()}, dict(self._data)
-        self._apply(names, data, [left for one in self._loose if (left := survives(one)) is not None])
+        self._apply(names, data, [left for one in self._unsynced if (left := survives(one)) is not None])
         tree: Tree = {}
-        folders = [("", ROOT)]
-        while folders:
-            path, folder = folders.pop()
-            for name, node in names.get(folder, {}).items():
+        directories = [("", ROOT)]
+        while directories:
+            path, directory = directories.pop()
+            for name, node in names.get(directory, {}).items():
                 tree[path + name] = data.get(node, b"") if node > 0 else None
                 if node < 0:
-                    folders.append((f"{path}{name}/", node))
+                    directories.append((f"{path}{name}/", node))
         return tree
 
     @staticmethod
@@ -194,9 +197,9 @@ def _zeros(operation: Operation) -> Operation:
 
 
 def cuts(operations: Sequence[Operation], first: int = 0, draws: int = 0) -> Iterator[tuple[int, Tree]]:
-    """Yield what was promised and what may be there, for a cut after each operation from the `first` on.
+    """Yield the promised step and a possible file tree for a power failure after each operation from `first` on.
 
-    Extremes, and so many `draws` at random.
+    Each failure yields the extreme outcomes and `draws` random ones.
     """
     disk, promised = Disk(), 0
     for number, operation in enumerate(operations):
@@ -209,16 +212,16 @@ def cuts(operations: Sequence[Operation], first: int = 0, draws: int = 0) -> Ite
         yield promised, disk.after_cut(_torn)
         yield promised, disk.after_cut(_zeros)
         for draw in range(draws):
-            chance = random.Random(number * draws + draw)
-            yield promised, disk.after_cut(lambda one, chance=chance: chance.choice((None, one, _torn(one))))
+            rng = random.Random(number * draws + draw)
+            yield promised, disk.after_cut(lambda one, rng=rng: rng.choice((None, one, _torn(one))))
 
 
-def lay(tree: Tree, folder: Path) -> None:
-    """Put a tree into a folder, in place of all that it holds."""
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir()
+def lay(tree: Tree, directory: Path) -> None:
+    """Replace the contents of a directory with `tree`."""
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir()
     for name, data in sorted(tree.items(), key=lambda item: item[0]):
-        path = folder / name
+        path = directory / name
         if data is None:
             path.mkdir()
         else:

@@ -1,4 +1,4 @@
-"""Small models that are trained a little, and whose state is sent to another."""
+"""Small models and helpers for testing state transfer."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.worker.flat_state import copy_out, describe
 
 
 def send(donor: Tracked, receiver: Tracked) -> Layout:
-    """Take the donor's state over the wire format into the receiver."""
+    """Transfer the donor's state to the receiver through the wire format."""
     layout = describe(donor)
     memory = bytearray(b"\xaa" * layout.total)
     copy_out(donor, layout, memory)

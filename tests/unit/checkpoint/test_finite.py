@@ -1,4 +1,4 @@
-"""A checkpoint whose weights are NaN or Inf never takes the place of a sound one."""
+"""Tests that a checkpoint with NaN or Inf weights never replaces a valid checkpoint."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 
 from reknit.checkpoint.manifest import read_manifest, write_manifest
 from reknit.worker.state.serialization import weights_are_finite
-from support.checkpoints import JOB, Model, newest_verified, save, snapshot
+from support.checkpoints import JOB, Model, latest_verified, save, snapshot
 
 
 class Masked(Model):
@@ -29,7 +29,7 @@ class Masked(Model):
         ("mask", float("nan"), False),
     ],
 )
-def test_parameters_are_numbers_and_buffers_are_not_nan(tensor: str, value: float, finite: bool) -> None:
+def test_parameters_must_be_finite_and_buffers_not_nan(tensor: str, value: float, finite: bool) -> None:
     model = Masked()
     with torch.no_grad():
         getattr(model, tensor)[3] = value
@@ -38,7 +38,7 @@ def test_parameters_are_numbers_and_buffers_are_not_nan(tensor: str, value: floa
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16, torch.complex64])
-def test_large_numbers_whose_sum_is_none_are_finite(dtype: torch.dtype) -> None:
+def test_large_values_are_finite_even_if_their_sum_overflows(dtype: torch.dtype) -> None:
     model = torch.nn.Module()
     model.weight = torch.nn.Parameter(torch.full((1000,), 6e4 if dtype == torch.float16 else 3e38, dtype=dtype))
     copied = snapshot(0, model=model)  # type: ignore[arg-type]
@@ -49,12 +49,12 @@ def test_large_numbers_whose_sum_is_none_are_finite(dtype: torch.dtype) -> None:
     assert not weights_are_finite(copied.layout, copied.memory, {"model.weight"})
 
 
-def test_the_newest_sound_one_is_begun_from(tmp_path: Path) -> None:
+def test_resume_skips_non_finite_checkpoint(tmp_path: Path) -> None:
     save(tmp_path, 10)
     save(tmp_path, 20)
-    spoilt = save(tmp_path, 30)
-    write_manifest(spoilt, msgspec.structs.replace(read_manifest(spoilt), finite=False))
-    found, skipped = newest_verified(tmp_path, JOB)
+    non_finite = save(tmp_path, 30)
+    write_manifest(non_finite, msgspec.structs.replace(read_manifest(non_finite), finite=False))
+    found, skipped = latest_verified(tmp_path, JOB)
     assert found is not None
     assert found.step == 20
-    assert skipped == (f"{spoilt.name}: weights in it are NaN or Inf",)
+    assert skipped == (f"{non_finite.name}: the weights contain NaN or Inf",)

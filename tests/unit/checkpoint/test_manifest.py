@@ -1,4 +1,4 @@
-"""Which checkpoint counts: verified, newest by number, of this job; and what is said about the others."""
+"""Tests for selecting the latest verified checkpoint of a job and reporting the ones that are skipped."""
 
 from __future__ import annotations
 
@@ -22,36 +22,36 @@ from reknit.checkpoint.manifest import (
     verify,
     write_manifest,
 )
-from reknit.checkpoint.restore import newest_state, read_checkpoint
+from reknit.checkpoint.restore import latest_state, read_checkpoint
 from reknit.runtime.errors import CheckpointError
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
-from support.checkpoints import JOB, Model, newest_verified, save
+from support.checkpoints import JOB, Model, latest_verified, save
 
 
 def steps(found: tuple[Manifest | None, tuple[str, ...]]) -> int | None:
     return found[0].step if found[0] else None
 
 
-def test_no_checkpoint_at_all_is_a_fresh_start(tmp_path: Path) -> None:
-    assert newest_verified(tmp_path / "nowhere", JOB) == (None, ())
-    assert newest_state(tmp_path, JOB) == (None, ())
+def test_missing_checkpoints_mean_fresh_start(tmp_path: Path) -> None:
+    assert latest_verified(tmp_path / "nowhere", JOB) == (None, ())
+    assert latest_state(tmp_path, JOB) == (None, ())
 
 
-def test_the_newest_is_found_and_holds_the_state(tmp_path: Path) -> None:
+def test_latest_checkpoint_is_found_and_restores_state(tmp_path: Path) -> None:
     for step in (10, 20, 30):
         save(tmp_path, step)
-    assert steps(newest_verified(tmp_path, JOB)) == 30
-    restored, skipped = newest_state(tmp_path, JOB)
+    assert steps(latest_verified(tmp_path, JOB)) == 30
+    restored, skipped = latest_state(tmp_path, JOB)
     assert restored is not None
     assert skipped == ()
     model = Model(0)
     load(Tracked(model=model), restored.layout, restored.memory)
-    assert model.says() == 30
+    assert model.encoded_step() == 30
     assert restored.manifest.chain == 7
 
 
-def test_a_manifest_comes_back_as_it_was() -> None:
+def test_manifest_round_trips() -> None:
     stored = StoredFile(number=0, file="chunk-00000-w0.safetensors", bytes=3, hash="ab", worker="w0")
     index = StoredFile(number=-1, file="index-w0.msgpack", bytes=3, hash="ab", worker="w0")
     manifest = Manifest(
@@ -60,7 +60,7 @@ def test_a_manifest_comes_back_as_it_was() -> None:
     assert decode_manifest(encode_manifest(manifest)) == manifest
 
 
-# ------------------------------------------------------------------------------------------------------- damage
+# --------------------------------------------------------------------------------------------------- corruption
 
 
 def flip(path: Path) -> str:
@@ -124,13 +124,13 @@ def change_number(path: Path) -> str:
 DAMAGE = [flip, truncate, empty, swap, lengthen, remove, tear_manifest, empty_manifest, change_number]
 
 
-# https://github.com/llnl/scr/issues/174: begun from a corrupt one, over and over
+# https://github.com/llnl/scr/issues/174: a job kept restarting from a corrupt checkpoint.
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_a_damaged_newest_is_skipped_by_name_and_the_one_before_is_used(tmp_path: Path, damage) -> None:  # type: ignore[no-untyped-def]
+def test_corrupt_latest_checkpoint_falls_back_to_previous(tmp_path: Path, damage) -> None:  # type: ignore[no-untyped-def]
     save(tmp_path, 10)
     save(tmp_path, 20)
     bad = damage(save(tmp_path, 30))
-    for find in (newest_verified, newest_state):
+    for find in (latest_verified, latest_state):
         found, skipped = find(tmp_path, JOB)
         assert found is not None
         manifest = found if isinstance(found, Manifest) else found.manifest
@@ -141,130 +141,130 @@ def test_a_damaged_newest_is_skipped_by_name_and_the_one_before_is_used(tmp_path
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_all_bad_is_an_error_and_never_a_silent_start_from_zero(tmp_path: Path, damage) -> None:  # type: ignore[no-untyped-def]
+def test_error_is_raised_when_all_checkpoints_are_corrupt(tmp_path: Path, damage) -> None:  # type: ignore[no-untyped-def]
     bad = [damage(save(tmp_path, step)) for step in (10, 20)]
-    for find in (newest_verified, newest_state):
+    for find in (latest_verified, latest_state):
         with pytest.raises(CheckpointError) as caught:
             find(tmp_path, JOB)
         assert all(name in str(caught.value) for name in bad)
         assert caught.value.hint
 
 
-def test_every_single_flipped_byte_of_a_manifest_is_found(tmp_path: Path) -> None:
+def test_any_bit_flip_in_manifest_is_detected(tmp_path: Path) -> None:
     good = (save(tmp_path, 10) / MANIFEST).read_bytes()
     whole = decode_manifest(good)
     for at in range(len(good)):
         data = bytearray(good)
         data[at] ^= 4
         try:
-            assert decode_manifest(bytes(data)) == whole  # white space at the end
+            assert decode_manifest(bytes(data)) == whole  # Only a change to trailing whitespace can go undetected.
         except CheckpointError:
             continue
 
 
-def test_half_a_checkpoint_without_manifest_does_not_exist(tmp_path: Path) -> None:
+def test_checkpoint_without_manifest_is_ignored(tmp_path: Path) -> None:
     save(tmp_path, 10)
     (save(tmp_path, 20) / MANIFEST).unlink()
-    assert steps(newest_verified(tmp_path, JOB)) == 10
+    assert steps(latest_verified(tmp_path, JOB)) == 10
     shutil.rmtree(tmp_path / JOB / "step-00000010-run-a-10")
-    assert newest_verified(tmp_path, JOB) == (None, ())
+    assert latest_verified(tmp_path, JOB) == (None, ())
 
 
-# --------------------------------------------------------------------------------------------- what is not ours
+# ---------------------------------------------------------------------------------------- other jobs and runs
 
 
-def test_foreign_directories_are_left_out(tmp_path: Path) -> None:
-    mine = save(tmp_path, 40)
+def test_foreign_directories_are_ignored(tmp_path: Path) -> None:
+    own = save(tmp_path, 40)
     (tmp_path / JOB / "ckpt-9999").mkdir()
     (tmp_path / JOB / "ckpt-9999" / MANIFEST).write_text("{}")
     other = tmp_path / JOB / "step-00009999-x"
-    shutil.copytree(mine, other)
-    manifest = msgspec.structs.replace(read_manifest(mine), job="another", checkpoint="x", step=9999, number=99)
+    shutil.copytree(own, other)
+    manifest = msgspec.structs.replace(read_manifest(own), job="another", checkpoint="x", step=9999, number=99)
     write_manifest(other, manifest)
-    found, skipped = newest_verified(tmp_path, JOB)
+    found, skipped = latest_verified(tmp_path, JOB)
     assert found is not None
     assert found.step == 40
     assert skipped == ()
     assert [item.foreign for item in list_manifests(tmp_path, JOB)] == [True, False]
 
 
-def test_a_copied_directory_under_another_name_is_not_another_checkpoint(tmp_path: Path) -> None:
+def test_renamed_copy_of_checkpoint_is_skipped(tmp_path: Path) -> None:
     shutil.copytree(save(tmp_path, 40), tmp_path / JOB / "step-00009999-y")
-    found, skipped = newest_verified(tmp_path, JOB)
+    found, skipped = latest_verified(tmp_path, JOB)
     assert found is not None
     assert found.step == 40
     assert skipped[0].startswith("step-00009999-y: its manifest belongs to")
 
 
-def test_newest_is_by_number_not_by_step(tmp_path: Path) -> None:
+def test_latest_is_determined_by_commit_number_not_step(tmp_path: Path) -> None:
     save(tmp_path, 40)
     save(tmp_path, 60)
-    save(tmp_path, 50, parent="run-a-40")  # went on from 40: 60 belongs to a lost line
-    assert steps(newest_verified(tmp_path, JOB)) == 50
+    save(tmp_path, 50, parent="run-a-40")  # The run rolled back to step 40, so step 60 is obsolete.
+    assert steps(latest_verified(tmp_path, JOB)) == 50
 
 
-def test_only_the_same_run_unless_asked(tmp_path: Path) -> None:
+def test_run_argument_restricts_search_to_that_run(tmp_path: Path) -> None:
     save(tmp_path, 100, run="old")
-    assert steps(newest_verified(tmp_path, JOB, run="new")) is None
-    assert steps(newest_verified(tmp_path, JOB, run="old")) == 100
-    assert steps(newest_verified(tmp_path, JOB)) == 100
+    assert steps(latest_verified(tmp_path, JOB, run="new")) is None
+    assert steps(latest_verified(tmp_path, JOB, run="old")) == 100
+    assert steps(latest_verified(tmp_path, JOB)) == 100
     save(tmp_path, 10, run="new")
-    assert steps(newest_verified(tmp_path, JOB, run="new")) == 10
-    assert steps(newest_verified(tmp_path, JOB)) == 10
-    assert steps(newest_verified(tmp_path, JOB, run="old")) == 100
+    assert steps(latest_verified(tmp_path, JOB, run="new")) == 10
+    assert steps(latest_verified(tmp_path, JOB)) == 10
+    assert steps(latest_verified(tmp_path, JOB, run="old")) == 100
 
 
-def test_all_of_a_line_damaged_is_an_error_though_another_line_is_whole(tmp_path: Path) -> None:
+def test_corrupt_lineage_does_not_fall_back_to_other_lineage(tmp_path: Path) -> None:
     save(tmp_path, 100, run="old")
     flip(save(tmp_path, 10, run="new"))
     with pytest.raises(CheckpointError, match="step-00000010") as caught:
-        newest_verified(tmp_path, JOB)
+        latest_verified(tmp_path, JOB)
     assert "--resume RUN" in caught.value.hint
-    for find in (newest_verified, newest_state):
+    for find in (latest_verified, latest_state):
         with pytest.raises(CheckpointError):
             find(tmp_path, JOB, run="next", resume=True, after="new")
-    assert steps(newest_verified(tmp_path, JOB, run="next", resume=True, after="old")) == 100
-    # the line goes on with what the run wrote itself, and falls back within it
+    assert steps(latest_verified(tmp_path, JOB, run="next", resume=True, after="old")) == 100
+    # The lineage includes the run's own checkpoints, and the fallback stays within the lineage.
     flip(save(tmp_path, 110, run="next", parent="old-100"))
-    found, skipped = newest_verified(tmp_path, JOB, run="next", resume=True, after="old")
+    found, skipped = latest_verified(tmp_path, JOB, run="next", resume=True, after="old")
     assert found is not None
     assert (found.run, found.step) == ("old", 100)
     assert len(skipped) == 1
 
 
-def test_a_torn_manifest_of_another_run_does_not_stop_a_fresh_one(tmp_path: Path) -> None:
+def test_corrupt_manifest_of_other_run_does_not_block_fresh_run(tmp_path: Path) -> None:
     tear_manifest(save(tmp_path, 100, run="old"))
-    assert newest_verified(tmp_path, JOB, run="new") == (None, ())
+    assert latest_verified(tmp_path, JOB, run="new") == (None, ())
     with pytest.raises(CheckpointError):
-        newest_verified(tmp_path, JOB, run="old")
+        latest_verified(tmp_path, JOB, run="old")
     with pytest.raises(CheckpointError):
-        newest_verified(tmp_path, JOB)
+        latest_verified(tmp_path, JOB)
 
 
-def test_names_outside_the_directory_are_refused(tmp_path: Path) -> None:
+def test_invalid_manifest_contents_are_rejected(tmp_path: Path) -> None:
     path = save(tmp_path, 10)
     manifest = read_manifest(path)
     bad = StoredFile(number=0, file="../../etc/passwd", bytes=1, hash="")
-    with pytest.raises(CheckpointError, match="not a name of a checkpoint's file"):
+    with pytest.raises(CheckpointError, match="not a valid checkpoint file name"):
         decode_manifest(encode_manifest(msgspec.structs.replace(manifest, chunks=(bad,))))
-    with pytest.raises(CheckpointError, match="every chunk once"):
+    with pytest.raises(CheckpointError, match="each chunk exactly once"):
         decode_manifest(encode_manifest(msgspec.structs.replace(manifest, chunks=manifest.chunks[1:])))
     with pytest.raises(CheckpointError, match="format 2"):
         decode_manifest(encode_manifest(msgspec.structs.replace(manifest, format=2)))
 
 
-def test_verify_accepts_what_was_written_and_a_manifest_is_readable_json(tmp_path: Path) -> None:
+def test_written_checkpoint_verifies_and_manifest_is_json(tmp_path: Path) -> None:
     path = save(tmp_path, 10)
     assert verify(path) == read_manifest(path) == read_checkpoint(path).manifest
     assert json.loads((path / MANIFEST).read_text())["manifest"]["step"] == 10
 
 
-# ------------------------------------------------------------------------------------------------------- parts
+# --------------------------------------------------------------------------------------------- file assignment
 
 
 @pytest.mark.parametrize("chunks", [1, 2, 3, 7, 100])
 @pytest.mark.parametrize("workers", [1, 2, 3, 8])
-def test_every_file_is_given_to_exactly_one_worker(chunks: int, workers: int) -> None:
+def test_each_file_is_assigned_to_exactly_one_worker(chunks: int, workers: int) -> None:
     names = [f"w{i}" for i in range(workers)]
     parts = assign(file_numbers(chunks), names)
     assert list(parts) == names
@@ -274,6 +274,6 @@ def test_every_file_is_given_to_exactly_one_worker(chunks: int, workers: int) ->
     assert max(counts) - min(counts) <= 1
 
 
-def test_nobody_to_write_is_an_error() -> None:
+def test_assignment_without_workers_is_rejected() -> None:
     with pytest.raises(CheckpointError):
         assign(file_numbers(2), [])

@@ -1,4 +1,4 @@
-"""What may be deleted, as a table: never the newest, never pinned, never foreign, never another line's."""
+"""Tests for retention, which never deletes the latest, pinned or foreign checkpoints, or those of other lineages."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def item(
     return Listed(Path(manifest.directory), manifest, problem, foreign=job != "j", pinned=pinned)
 
 
-def going(listed: list[Listed], **rule: int) -> list[int]:
+def deleted_steps(listed: list[Listed], **rule: int) -> list[int]:
     return [manifest.step for _, manifest, _ in expendable(listed, run="r", keep=rule.pop("keep", 2), **rule)]
 
 
@@ -49,7 +49,7 @@ STEPS = [60, 50, 40, 30, 20, 10]
 
 
 @pytest.mark.parametrize(
-    ("listed", "rule", "gone"),
+    ("listed", "rule", "expected"),
     [
         ([item(s) for s in STEPS], {"keep": 2}, [10, 20, 30, 40]),
         ([item(s) for s in STEPS], {"keep": 6}, []),
@@ -62,12 +62,14 @@ STEPS = [60, 50, 40, 30, 20, 10]
         ([item(s, finite=False) for s in STEPS], {"keep": 3}, [10, 20, 30, 40, 50]),
     ],
 )
-def test_latest_n_and_pinned(listed: list[Listed], rule: dict[str, int], gone: list[int]) -> None:
-    assert going(listed, **rule) == gone
+def test_latest_and_pinned_checkpoints_are_kept(
+    listed: list[Listed], rule: dict[str, int], expected: list[int]
+) -> None:
+    assert deleted_steps(listed, **rule) == expected
 
 
 @pytest.mark.parametrize(
-    ("goal", "gone"),
+    ("goal", "expected"),
     [
         ("min:val_loss", [10, 30]),
         ("max:val_loss", [20, 30]),
@@ -75,13 +77,13 @@ def test_latest_n_and_pinned(listed: list[Listed], rule: dict[str, int], gone: l
         ("", [10, 20, 30]),
     ],
 )
-def test_the_best_stays_beside_the_newest(goal: str, gone: list[int]) -> None:
+def test_best_checkpoint_is_kept_in_addition_to_latest(goal: str, expected: list[int]) -> None:
     values = {10: 0.9, 20: 0.3, 30: 0.5, 40: 0.3}
     listed = [item(60), item(50), *(item(s, measured=values[s]) for s in (40, 30, 20, 10))]
-    assert [m.step for _, m, _ in expendable(listed, run="r", keep=3, goal=goal)] == gone
+    assert [m.step for _, m, _ in expendable(listed, run="r", keep=3, goal=goal)] == expected
 
 
-def test_foreign_and_unreadable_ones_are_not_counted_and_not_named() -> None:
+def test_foreign_and_unreadable_checkpoints_are_ignored() -> None:
     listed = [
         item(9999, job="other", problem="belongs to job other"),
         item(60),
@@ -89,15 +91,15 @@ def test_foreign_and_unreadable_ones_are_not_counted_and_not_named() -> None:
         item(40),
         Listed(Path("step-00000070-z"), None, "torn"),
     ]
-    assert going(listed, keep=2) == [40]
+    assert deleted_steps(listed, keep=2) == [40]
 
 
-def test_a_fresh_run_deletes_nothing_of_the_run_before() -> None:
+def test_fresh_run_keeps_checkpoints_of_previous_run() -> None:
     listed = [item(30), item(20), item(10), item(500, run="old"), item(400, run="old")]
-    assert going(listed, keep=1) == [10, 20]
+    assert deleted_steps(listed, keep=1) == [10, 20]
 
 
-def test_a_resumed_run_goes_on_with_the_line_it_came_from() -> None:
+def test_resumed_run_applies_retention_to_its_lineage() -> None:
     listed = [
         item(520),
         item(510, parent="old-500"),
@@ -105,17 +107,17 @@ def test_a_resumed_run_goes_on_with_the_line_it_came_from() -> None:
         item(400, run="old"),
         item(450, run="other"),
     ]
-    assert going(listed, keep=2) == [400, 500]
+    assert deleted_steps(listed, keep=2) == [400, 500]
 
 
 @given(
     st.lists(st.tuples(st.integers(1, 500), st.booleans(), st.booleans()), unique_by=lambda x: x[0], max_size=12),
     st.integers(-1, 5),
 )
-def test_the_newest_good_one_always_stays(rows: list[tuple[int, bool, bool]], keep: int) -> None:
+def test_latest_valid_checkpoint_is_always_kept(rows: list[tuple[int, bool, bool]], keep: int) -> None:
     listed = [item(s, pinned=p, problem="bad" if b else "") for s, p, b in sorted(rows, reverse=True)]
-    gone = going(listed, keep=keep)
+    expected = deleted_steps(listed, keep=keep)
     good = [s for s, _, bad in sorted(rows, reverse=True) if not bad]
-    assert not set(gone) & set(good[: max(1, keep)])
-    assert set(gone) <= set(good)
-    assert all(not pinned for s, pinned, _ in rows if s in gone)
+    assert not set(expected) & set(good[: max(1, keep)])
+    assert set(expected) <= set(good)
+    assert all(not pinned for s, pinned, _ in rows if s in expected)

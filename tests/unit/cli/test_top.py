@@ -14,7 +14,7 @@ from reknit.cli.top.drawing import draw
 from reknit.cli.top.screen import Drain, Quit, Scale, Screen, press
 from reknit.events import WorkerStuck
 from reknit.status.json_report import report
-from support.services.watched import Watched
+from support.services.watched import MonitoredJob
 
 WORKERS = [("n-0", "n"), ("n-1", "n"), ("m-0", "m")]
 
@@ -68,8 +68,8 @@ def drawn(status: dict[str, Any], screen: Screen, height: int = 24, width: int =
 
 
 def test_table_scrolls_to_the_selected_worker() -> None:
-    job = Watched(*(f"w{i:03}-0" for i in range(1000)))
-    lines = drawn(report(job.state.status, job.now), Screen(chosen="w500-0"))
+    job = MonitoredJob(*(f"w{i:03}-0" for i in range(1000)))
+    lines = drawn(report(job.state.status, job.now), Screen(selected="w500-0"))
     assert len(lines) <= 24
     text = "\n".join(lines)
     assert "w500-0" in text
@@ -78,7 +78,7 @@ def test_table_scrolls_to_the_selected_worker() -> None:
 
 
 def test_alerts_of_one_kind_share_a_row() -> None:
-    job = Watched(*(f"w{i}-0" for i in range(6)))
+    job = MonitoredJob(*(f"w{i}-0" for i in range(6)))
     job.publish(*(WorkerStuck(worker=w, incarnation=1, node="n", state="T stopped") for w in job.workers))
     (row,) = (row for row in status_lines.alerts(report(job.state.status)) if row[1] == "worker-stuck")
     assert row[:3] == ("warning", "worker-stuck", "w0-0, w1-0, w2-0 and 3 more")

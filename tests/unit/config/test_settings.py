@@ -76,7 +76,7 @@ def test_environment(tmp_path: Path, variable: str, text: str, where: tuple[str,
 @pytest.mark.parametrize(
     ("text", "value"), [("s3://bucket/x", "s3://bucket/x"), ("file:///tmp/x", "/tmp/x"), ("a:b/c", "a:b/c")]
 )
-def test_checkpoints_go_to_a_folder_or_an_address(tmp_path: Path, text: str, value: str) -> None:
+def test_checkpoint_dir_accepts_path_or_url(tmp_path: Path, text: str, value: str) -> None:
     assert resolve({"checkpoint_dir": text}, {}, tmp_path).checkpoint.checkpoint_dir == value
 
 
@@ -85,19 +85,23 @@ def test_overlap_is_off_unless_enabled(tmp_path: Path) -> None:
     assert resolve({}, {}, tmp_path).node.overlap is False
 
 
-def test_our_own_variable_goes_before_torchruns(tmp_path: Path) -> None:
+def test_reknit_variable_overrides_torchrun_variable(tmp_path: Path) -> None:
     found = resolve({}, {"PET_NNODES": "1:4", "REKNIT_NNODES": "2"}, tmp_path)
     assert found.job.nnodes == NodeSpan(2, 2)
 
 
 @pytest.mark.parametrize(
-    ("content", "said", "hint"),
+    ("content", "expected", "hint"),
     [
         ("slot = 3", "'slot' is not a setting", "did you mean 'slots'?"),
         ("checkpoint-every-step = 3", "is not a setting", "did you mean 'checkpoint_every_steps'?"),
-        ("zzz = 3", "'zzz' is not a setting", "`reknit config show` lists them all"),
+        ("zzz = 3", "'zzz' is not a setting", "list all settings with `reknit config show`"),
         ("slots = ", "is not valid TOML", ""),
-        ("slots = 'many'", "slots must be an integer from 0 to 2147483647, not 'many' (from file", "Slots of a step"),
+        (
+            "slots = 'many'",
+            "slots must be an integer from 0 to 2147483647, not 'many' (from file",
+            "micro-batches per training step",
+        ),
         ("slots = true", "slots must be an integer", ""),
         ("slots = 1.5", "slots must be an integer", ""),
         ("job = 3", "job must be a name", ""),
@@ -111,11 +115,13 @@ def test_our_own_variable_goes_before_torchruns(tmp_path: Path) -> None:
         ("nnodes = '1:2:3'", "nnodes must be a number of nodes, or MIN:MAX", ""),
     ],
 )
-def test_a_bad_file_is_named_with_the_nearest_known_key(tmp_path: Path, content: str, said: str, hint: str) -> None:
+def test_invalid_config_file_error_names_file_and_gives_hint(
+    tmp_path: Path, content: str, expected: str, hint: str
+) -> None:
     (tmp_path / "reknit.toml").write_text(content + "\n")
     with pytest.raises(UsageError) as raised:
         resolve({}, {}, tmp_path)
-    assert said in str(raised.value)
+    assert expected in str(raised.value)
     assert "reknit.toml" in str(raised.value)
     assert hint in raised.value.hint
 
@@ -128,7 +134,7 @@ def test_keys_may_be_written_with_hyphens(tmp_path: Path) -> None:
     assert found.job.nproc_per_node == "auto"
 
 
-def test_somebody_elses_broken_pyproject_stops_nothing(tmp_path: Path) -> None:
+def test_invalid_pyproject_is_ignored_without_reknit_section(tmp_path: Path) -> None:
     (tmp_path / "pyproject.toml").write_text("[broken")
     assert resolve({}, {}, tmp_path).job.slots == 0
     (tmp_path / "pyproject.toml").write_text("[tool.reknit\nslots = 3")
@@ -182,11 +188,12 @@ def test_child_process_receives_the_exported_settings_of_the_file(tmp_path: Path
     assert "REKNIT_SECRET" not in found.exported()
 
 
-def test_variables_that_nothing_reads_are_found() -> None:
+def test_unknown_variables_are_detected() -> None:
     env = {"REKNIT_SLOT": "1", "REKNIT_SLOTS": "1", "REKNIT_TRACE_DIR": "x", "PATH": "x", "PET_OTHER": "x"}
     assert unknown_env(env) == [("REKNIT_SLOT", "REKNIT_SLOTS")]
 
 
-def test_what_the_pages_tell_people_to_set_for_the_monitor_is_known() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "monitor.md").read_text()
-    assert unknown_env(dict.fromkeys(re.findall(r"REKNIT_[A-Z_]+[A-Z]\b", page), "")) == []
+def test_variables_in_the_monitoring_guides_are_known_settings() -> None:
+    guides = Path(__file__).parents[3] / "docs/how-to"
+    text = (guides / "alerts.md").read_text() + (guides / "monitor-a-job.md").read_text()
+    assert unknown_env(dict.fromkeys(re.findall(r"REKNIT_[A-Z_]+[A-Z]\b", text), "")) == []

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.gossip.codec import MOST, SEAL, WIDTH, Rejected, Replay, Seal
-from reknit.gossip.members import PARTS, Rumour
-from reknit.gossip.messages import Ack, Ask, Nack, Packet, Ping, Sync
+from reknit.gossip.codec import MAX_DATAGRAM, OVERHEAD, REPLAY_WINDOW, PacketCodec, Rejected, ReplayFilter
+from reknit.gossip.members import BUCKETS, MemberUpdate
+from reknit.gossip.messages import Ack, Nack, Packet, Ping, PingReq, Sync
 from reknit.runtime.errors import WireError
 
 numbers = st.integers(0, 2**64 - 1)
@@ -16,12 +16,12 @@ names = st.text("abcdefghijklmnopqrstuvwxyz0123456789-", min_size=1, max_size=30
 messages = st.one_of(
     st.builds(Ping, numbers, numbers),
     st.builds(Ack, numbers, numbers),
-    st.builds(Ask, numbers, names, names, st.integers(0, 65535)),
+    st.builds(PingReq, numbers, names, names, st.integers(0, 65535)),
     st.builds(Nack, numbers),
-    st.builds(Sync, st.lists(numbers, min_size=PARTS, max_size=PARTS).map(tuple), st.booleans()),
+    st.builds(Sync, st.lists(numbers, min_size=BUCKETS, max_size=BUCKETS).map(tuple), st.booleans()),
 )
-rumours = st.builds(
-    Rumour, names, numbers, st.integers(0, 2**32), st.integers(0, 3), names, st.integers(0, 65535), names
+updates = st.builds(
+    MemberUpdate, names, numbers, st.integers(0, 2**32), st.integers(0, 3), names, st.integers(0, 65535), names
 )
 packets = st.builds(
     Packet,
@@ -29,39 +29,39 @@ packets = st.builds(
     numbers,
     names,
     st.lists(messages, max_size=2).map(tuple),
-    st.lists(rumours, max_size=3).map(tuple),
+    st.lists(updates, max_size=3).map(tuple),
 )
 
 
 @given(packets)
 def test_packet_round_trips_within_its_estimated_size(packet: Packet) -> None:
-    data = Seal("s").close(packet)
-    assert Seal("s").open(data) == packet
-    assert len(data) <= packet.size + SEAL
+    data = PacketCodec("s").close(packet)
+    assert PacketCodec("s").open(data) == packet
+    assert len(data) <= packet.size + OVERHEAD
 
 
 def test_oversized_packet_is_not_sent() -> None:
-    rumour = Rumour("n" * 60, 1, 0, 0, "h" * 60, 1, "b" * 60)
-    with pytest.raises(WireError, match=str(MOST)):
-        Seal("s").close(Packet("a", 1, "b", (), (rumour,) * 12))
+    update = MemberUpdate("n" * 60, 1, 0, 0, "h" * 60, 1, "b" * 60)
+    with pytest.raises(WireError, match=str(MAX_DATAGRAM)):
+        PacketCodec("s").close(Packet("a", 1, "b", (), (update,) * 12))
 
 
 @given(st.integers(0, 10_000), st.integers(0, 7))
 def test_flipped_bit_is_rejected(place: int, bit: int) -> None:
-    data = bytearray(Seal("s").close(Packet("a", 1, "b", (Ping(1),))))
+    data = bytearray(PacketCodec("s").close(Packet("a", 1, "b", (Ping(1),))))
     data[place % len(data)] ^= 1 << bit
     with pytest.raises(Rejected):
-        Seal("s").open(bytes(data))
+        PacketCodec("s").open(bytes(data))
 
 
 @given(st.binary(max_size=1500))
 def test_garbage_is_rejected(data: bytes) -> None:
     with pytest.raises(Rejected):
-        Seal("s").open(data)
+        PacketCodec("s").open(data)
 
 
 def test_replayed_packet_is_rejected() -> None:
-    sender, receiver = Seal("s"), Seal("s")
+    sender, receiver = PacketCodec("s"), PacketCodec("s")
     sent = [sender.close(Packet("a", 1, "b", (Ping(i),))) for i in range(3)]
     for i in (2, 0, 1):  # Reordering is allowed.
         assert receiver.open(sent[i]).parts == (Ping(i),)
@@ -70,16 +70,16 @@ def test_replayed_packet_is_rejected() -> None:
             receiver.open(data)
 
 
-@given(st.lists(st.integers(0, 3 * WIDTH), max_size=200))
+@given(st.lists(st.integers(0, 3 * REPLAY_WINDOW), max_size=200))
 def test_replay_window_accepts_each_counter_once(counters: list[int]) -> None:
-    replay, seen, highest = Replay(), set(), -1
+    replay, seen, highest = ReplayFilter(), set(), -1
     for counter in counters:
         fresh = replay.fresh(b"s", counter)
-        assert fresh == (counter not in seen and highest - counter < WIDTH)
+        assert fresh == (counter not in seen and highest - counter < REPLAY_WINDOW)
         seen.add(counter)
         highest = max(highest, counter)
 
 
 def test_packet_with_another_secret_is_rejected() -> None:
     with pytest.raises(Rejected):
-        Seal("s").open(Seal("other").close(Packet("a", 1, "b")))
+        PacketCodec("s").open(PacketCodec("other").close(Packet("a", 1, "b")))

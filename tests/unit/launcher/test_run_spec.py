@@ -23,13 +23,13 @@ def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
     """Return the submission and the agent's program for a command with the given flags."""
     (directory / "train.py").touch()
     settings = resolve(flags, {}, directory)
-    folder = Home.at(str(directory / "home")).job("job")
-    folder.make()
+    job_dir = Home.at(str(directory / "home")).job("job")
+    job_dir.make()
     script = find(str(directory / "train.py"), (), module=False, no_python=False)
     interpreted = torchrun_flags.interpret(settings, unique_id="id")
-    order = order_of(settings, interpreted, script, folder, secret="", key=None, meeting=None)
+    order = order_of(settings, interpreted, script, job_dir, secret="", key=None, meeting=None)
     endpoint = Endpoint(url="nats://127.0.0.1:1", system_user="system", system_password="hunter2")
-    program = agent_program(order, order.spec, node="n", endpoint=endpoint, host="127.0.0.1", folder=folder)
+    program = agent_program(order, order.spec, node="n", endpoint=endpoint, host="127.0.0.1", directory=job_dir)
     for descriptor in program.pass_fds:
         os.close(descriptor)
     return order.spec, program
@@ -37,11 +37,13 @@ def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
 
 def test_settings_are_copied_to_fields_of_the_same_name(tmp_path: Path) -> None:
     """Decoding validates the type of every field, which mypy cannot do for the copied ones."""
-    spec, program = prepare(tmp_path, slots=6, checkpoint_every_steps=7, foresee="act", threads=3, lanes=False)
+    spec, program = prepare(
+        tmp_path, slots=6, checkpoint_every_steps=7, predict_failures="act", threads=3, shared_memory=False
+    )
     assert msgspec.json.decode(msgspec.json.encode(spec), type=JobSubmitted) == spec
-    assert (spec.slots, spec.checkpoint_every_steps, spec.foresee) == (6, 7, "act")
+    assert (spec.slots, spec.checkpoint_every_steps, spec.predict_failures) == (6, 7, "act")
     agent = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
-    assert (agent.slots, agent.checkpoint_every_steps, agent.threads, agent.lanes) == (6, 7, 3, False)
+    assert (agent.slots, agent.checkpoint_every_steps, agent.threads, agent.shared_memory) == (6, 7, 3, False)
 
 
 def test_agent_receives_no_secret_settings(tmp_path: Path) -> None:

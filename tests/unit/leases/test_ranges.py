@@ -1,4 +1,4 @@
-"""Ranges behave as the sets that they stand for, and stay in their one form."""
+"""Tests that range lists behave like the sets they represent and stay in canonical form."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from reknit.leases import ranges
 SETS = st.frozensets(st.integers(0, 40))
 
 
-def in_form(found: Spans) -> set[int]:
-    """The numbers, after a look at the form."""
+def checked_set(found: Spans) -> set[int]:
+    """Assert that the ranges are sorted, nonempty and nonadjacent, and return their numbers as a set."""
     assert all(first < end for first, end in found)
     assert all(before[1] < after[0] for before, after in itertools.pairwise(found))
     return set(ranges.numbers(found))
@@ -27,20 +27,20 @@ def in_form(found: Spans) -> set[int]:
     ("of_spans", "of_sets"),
     [
         (ranges.union, frozenset.union),
-        (ranges.meet, frozenset.intersection),
+        (ranges.intersection, frozenset.intersection),
         (ranges.minus, frozenset.difference),
     ],
 )
-def test_two_sets(
+def test_binary_operations_match_set_operations(
     of_spans: Callable[..., Spans], of_sets: Callable[..., frozenset[int]], a: frozenset[int], b: frozenset[int]
 ) -> None:
-    assert in_form(of_spans(ranges.of(a), ranges.of(b))) == of_sets(a, b)
+    assert checked_set(of_spans(ranges.of(a), ranges.of(b))) == of_sets(a, b)
 
 
 @given(SETS, st.integers(0, 45))
-def test_one_set(a: frozenset[int], count: int) -> None:
+def test_unary_operations_match_set_operations(a: frozenset[int], count: int) -> None:
     one = ranges.of(a)
-    assert in_form(one) == a
+    assert checked_set(one) == a
     assert ranges.size(one) == len(a)
-    assert in_form(ranges.take(one, count)) == set(sorted(a)[:count])
-    assert ranges.holds(one, count) == (count in a)
+    assert checked_set(ranges.take(one, count)) == set(sorted(a)[:count])
+    assert ranges.contains(one, count) == (count in a)

@@ -1,4 +1,4 @@
-"""Random histories: whatever happens in whatever order, these things hold."""
+"""Property-based tests that the membership invariants hold under random sequences of faults."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from support.membership.random_faults import NAMES, Upheaval
+from support.membership.random_faults import NAMES, FaultInjector
 
 LAGS = [0.0, 0.003, 0.3]
 PAUSES = [0.0, 0.001, 0.01, 0.05, 0.12, 0.3, 0.4, 1.0, 3.0]
@@ -35,19 +35,19 @@ KINDS = [
     "drain",
     "node-leaves",
     "outage",
-    "unheard",
+    "drop-publications",
     "service-restarts",
-    "service-forgets",
+    "service-restarts-cold",
     "scale",
     "commit",
-    "stale-news",
+    "stale-report",
 ]
 Action = tuple[str, int, float]
 ACTIONS = st.lists(
     st.tuples(st.sampled_from(KINDS), st.integers(0, len(NAMES) - 1), st.sampled_from(PAUSES)), min_size=1, max_size=30
 )
 
-# No explaining of failures: it traces every line and takes minutes.
+# The explain phase is disabled because it traces every line and takes minutes.
 FEW = settings(
     max_examples=30,
     deadline=None,
@@ -56,21 +56,21 @@ FEW = settings(
 )
 
 
-def play(houses: int, actions: list[Action], min_nodes: int, max_nodes: int, spares: int, lag: float = 0.0) -> None:
-    upheaval = Upheaval(houses, min(min_nodes, max_nodes), max_nodes, spares, lag)
-    for action, who, pause in actions:
-        upheaval.act(action, who)
-        upheaval.town.run(pause)
-    upheaval.town.muted = upheaval.town.lost = False
-    upheaval.town.run(20.0)
-    upheaval.check()
-    worlds = len(upheaval.town.worlds)
-    upheaval.town.run(20.0)
-    assert len(upheaval.town.worlds) == worlds, "nothing changes any more when nothing happens"
-    upheaval.end()
+def play(services: int, actions: list[Action], min_nodes: int, max_nodes: int, spares: int, lag: float = 0.0) -> None:
+    injector = FaultInjector(services, min(min_nodes, max_nodes), max_nodes, spares, lag)
+    for action, index, pause in actions:
+        injector.act(action, index)
+        injector.cluster.run(pause)
+    injector.cluster.broker_down = injector.cluster.drop_publications = False
+    injector.cluster.run(20.0)
+    injector.check()
+    worlds = len(injector.cluster.worlds)
+    injector.cluster.run(20.0)
+    assert len(injector.cluster.worlds) == worlds, "the membership must be stable without faults"
+    injector.end()
 
 
-@pytest.mark.parametrize("houses", [1, 2])
+@pytest.mark.parametrize("services", [1, 2])
 @settings(FEW)
 @given(
     actions=ACTIONS,
@@ -79,25 +79,24 @@ def play(houses: int, actions: list[Action], min_nodes: int, max_nodes: int, spa
     spares=st.integers(0, 2),
     lag=st.sampled_from(LAGS),
 )
-def test_whatever_happens(
-    houses: int, actions: list[Action], min_nodes: int, max_nodes: int, spares: int, lag: float
+def test_invariants_hold_under_random_faults(
+    services: int, actions: list[Action], min_nodes: int, max_nodes: int, spares: int, lag: float
 ) -> None:
-    play(houses, actions, min_nodes, max_nodes, spares, lag)
+    play(services, actions, min_nodes, max_nodes, spares, lag)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_whatever_happens_for_longer() -> None:
-    """REKNIT_HISTORIES and REKNIT_SEED say how many and from which seed on; a failure names its own."""
+def test_invariants_hold_in_many_seeded_histories() -> None:
+    """REKNIT_HISTORIES sets the number of histories and REKNIT_SEED the first seed. A failure reports its seed."""
     begin, count = int(os.environ.get("REKNIT_SEED", "0")), int(os.environ.get("REKNIT_HISTORIES", "1000"))
     for seed in range(begin, begin + count):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         actions = [
-            (chance.choice(KINDS), chance.randrange(len(NAMES)), chance.choice(PAUSES))
-            for _ in range(chance.randint(1, 40))
+            (rng.choice(KINDS), rng.randrange(len(NAMES)), rng.choice(PAUSES)) for _ in range(rng.randint(1, 40))
         ]
         try:
-            numbers = [chance.randint(*span) for span in ((1, 3), (1, 3), (1, 4), (0, 2))]
-            play(numbers[0], actions, *numbers[1:], lag=chance.choice(LAGS))
+            numbers = [rng.randint(*span) for span in ((1, 3), (1, 3), (1, 4), (0, 2))]
+            play(numbers[0], actions, *numbers[1:], lag=rng.choice(LAGS))
         except Exception as error:
             raise AssertionError(f"seed {seed}: {actions}") from error

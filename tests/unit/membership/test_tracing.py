@@ -1,4 +1,4 @@
-"""Which trace a world is told in."""
+"""Tests for which trace a membership change is recorded in."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from reknit.services.membership.state import LocalObservations, LogState
 
 MEMBERS = tuple(Member(worker=w, incarnation=1, node=w, pid=1, address="h:1") for w in "abc")
 BREAK = RingBroken(worker="a", incarnation=1, generation=1, step=3, peer="b", side="next", error="reset")
-CALM = LogState(world=WorldChanged(generation=1, run="r", status="running", members=MEMBERS))
-BROKEN = LogState(world=CALM.world, breaks=(BREAK,))
+HEALTHY = LogState(world=WorldChanged(generation=1, run="r", status="running", members=MEMBERS))
+BROKEN = LogState(world=HEALTHY.world, breaks=(BREAK,))
 
 
 def world(*names: str, status: str = "running", **more: object) -> WorldChanged:
@@ -20,40 +20,40 @@ def world(*names: str, status: str = "running", **more: object) -> WorldChanged:
 
 
 @pytest.mark.parametrize(
-    ("record", "after", "dead", "name", "error"),
+    ("log_state", "after", "dead", "name", "error"),
     [
-        (CALM, world("a", "b", removed=("c",)), {"c"}, "worker.died", "why"),
+        (HEALTHY, world("a", "b", removed=("c",)), {"c"}, "worker.died", "why"),
         (BROKEN, world("a", "b", removed=("c",)), {"c"}, "worker.died", "why"),
-        (CALM, world(status="paused", removed=("a", "b", "c")), {"a", "b", "c"}, "worker.died", "why"),
-        (CALM, world("a", "b", removed=("c",)), set(), "worker.left", ""),
+        (HEALTHY, world(status="paused", removed=("a", "b", "c")), {"a", "b", "c"}, "worker.died", "why"),
+        (HEALTHY, world("a", "b", removed=("c",)), set(), "worker.left", ""),
         (BROKEN, world("a", "b", "c"), set(), "ring.broken", "why"),
-        (BROKEN, world("a", "b", removed=("c",), apart=("c",)), set(), "ring.split", "why"),
-        (CALM, world("a", "b", "c", added=("c",)), set(), "worker.joined", ""),
-        (CALM, world("a", "b", "c"), set(), "ring.changed", ""),
+        (BROKEN, world("a", "b", removed=("c",), partitioned=("c",)), set(), "ring.split", "why"),
+        (HEALTHY, world("a", "b", "c", added=("c",)), set(), "worker.joined", ""),
+        (HEALTHY, world("a", "b", "c"), set(), "ring.changed", ""),
     ],
 )
-def test_a_world_begins_a_trace_by_what_happened(
-    record: LogState, after: WorldChanged, dead: set[str], name: str, error: str
+def test_membership_change_starts_trace_named_after_cause(
+    log_state: LogState, after: WorldChanged, dead: set[str], name: str, error: str
 ) -> None:
-    trace, opening = tracing.of_world(record, LocalObservations(), after, frozenset(dead))
-    assert opening is not None
-    assert (trace, opening.name, opening.error) == ("", name, error)
+    trace, trace_start = tracing.of_world(log_state, LocalObservations(), after, frozenset(dead))
+    assert trace_start is not None
+    assert (trace, trace_start.name, trace_start.error) == ("", name, error)
 
 
-def test_who_comes_brings_the_trace_unless_somebody_died() -> None:
+def test_join_continues_worker_trace_unless_worker_died() -> None:
     terms = Terms(slots=1, micro_batch=1, samples=1, epochs=1, seed=0, parameters="")
-    came = WorkerRegistered(worker="c", incarnation=1, node="c", run="r", pid=1, address="h:1", terms=terms)
-    sight = tracing.note(CALM, LocalObservations(), came, "its trace", 5.0)
-    assert tracing.of_world(CALM, sight, world("a", "b", "c", added=("c",)), frozenset()) == ("its trace", None)
-    trace, opening = tracing.of_world(CALM, sight, world("a", "c", removed=("b",), added=("c",)), frozenset("b"))
+    registration = WorkerRegistered(worker="c", incarnation=1, node="c", run="r", pid=1, address="h:1", terms=terms)
+    local = tracing.note(HEALTHY, LocalObservations(), registration, "its trace", 5.0)
+    assert tracing.of_world(HEALTHY, local, world("a", "b", "c", added=("c",)), frozenset()) == ("its trace", None)
+    trace, trace_start = tracing.of_world(HEALTHY, local, world("a", "c", removed=("b",), added=("c",)), frozenset("b"))
     assert trace == ""
-    assert opening is not None
-    # it is told in the first running world that it is in, not in one that waits for more
-    assert tracing.begun(sight, world("a", "b", "c", status="paused")).comes == sight.comes
-    assert tracing.begun(sight, world("a", "b", "c")).comes == {}
+    assert trace_start is not None
+    # The join trace is kept until the worker is part of a running membership.
+    assert tracing.reset(local, world("a", "b", "c", status="paused")).join_traces == local.join_traces
+    assert tracing.reset(local, world("a", "b", "c")).join_traces == {}
 
 
-def test_a_world_that_only_waits_is_no_story() -> None:
+def test_paused_membership_starts_no_trace() -> None:
     assert tracing.of_world(
         LogState(), LocalObservations(), world("a", status="paused", added=("a",)), frozenset()
     ) == (
@@ -62,15 +62,15 @@ def test_a_world_that_only_waits_is_no_story() -> None:
     )
 
 
-def test_a_trace_begins_with_the_first_word_but_not_with_what_has_passed() -> None:
-    def told(sight: LocalObservations, wall: float) -> LocalObservations:
-        return tracing.note(CALM, sight, WorkerExited(worker="c", incarnation=1, node="c", pid=1, code=-9), "", wall)
+def test_trace_starts_at_earliest_recent_evidence() -> None:
+    def note_exit(local: LocalObservations, wall: float) -> LocalObservations:
+        return tracing.note(HEALTHY, local, WorkerExited(worker="c", incarnation=1, node="c", pid=1, code=-9), "", wall)
 
-    sight = told(
-        told(LocalObservations(), 1000.2), 1000.0
-    )  # the second speaker's clock, or way to the log, was another
-    assert sight.since == 1000.0
-    assert told(sight, 1000.5).since == 1000.0
-    assert told(sight, 1000.0 + tracing.PASSED + 1.0).since == 1011.0
-    stranger = WorkerExited(worker="x", incarnation=1, node="x", pid=1, code=-9)
-    assert tracing.note(CALM, LocalObservations(), stranger, "", 1000.0).since == 0.0
+    local = note_exit(
+        note_exit(LocalObservations(), 1000.2), 1000.0
+    )  # The second publisher has a different clock or a slower path to the broker.
+    assert local.since == 1000.0
+    assert note_exit(local, 1000.5).since == 1000.0
+    assert note_exit(local, 1000.0 + tracing.STALE_AFTER + 1.0).since == 1011.0
+    unknown = WorkerExited(worker="x", incarnation=1, node="x", pid=1, code=-9)
+    assert tracing.note(HEALTHY, LocalObservations(), unknown, "", 1000.0).since == 0.0

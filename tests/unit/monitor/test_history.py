@@ -1,4 +1,4 @@
-"""What the page tells of the past: curves in bounded memory, changes with their stories, runs."""
+"""Tests for the dashboard's history: bounded time series, membership change timelines and earlier runs."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.services.monitor.history import MOST_CHANGES, History
+from reknit.services.monitor.history import MAX_CHANGES, History
 from reknit.services.monitor.time_series import KEPT, Series, add, along_steps, between, speed
-from reknit.status.reducer import see
+from reknit.status.reducer import apply_event
 from reknit.status.status import Status
 from support.services.history import member, registered, world
 
@@ -40,7 +40,7 @@ def curve_of(values: list[float], every: float = 1.0) -> Series:
 
 
 @given(st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=3000), st.integers(2, 400))
-def test_joined_points_keep_extremes_weight_and_order(values: list[float], most: int) -> None:
+def test_downsampling_preserves_extremes_weight_and_order(values: list[float], most: int) -> None:
     points = between(curve_of(values), 0.0, math.inf, most)
     assert len(points) <= most
     assert sum(p.weight for p in points) == len(values)
@@ -49,17 +49,17 @@ def test_joined_points_keep_extremes_weight_and_order(values: list[float], most:
     assert points[-1].step == len(values) - 1
 
 
-def test_a_month_takes_some_thousand_points_and_the_last_minutes_are_whole() -> None:
+def test_long_series_is_bounded_and_keeps_recent_points_unmerged() -> None:
     hours = 30 * 24
     curve: Series = ()
-    for n in range(hours * 40):  # a record each 90 s: the levels are those of as many records
+    for n in range(hours * 40):  # One record every 90 s. The number of levels depends only on the record count.
         curve = add(curve, n * 90.0, n, 1.0)
     assert sum(map(len, curve)) < 3000
     assert [p.weight for p in curve[0]] == [1] * len(curve[0])
     assert len(curve[0]) >= KEPT
 
 
-def test_speed_is_told_between_points_and_a_fall_back_counts_once() -> None:
+def test_speed_is_computed_between_points_and_rolled_back_steps_count_once() -> None:
     growing = curve_of([0.0, 10.0, 10.0, 40.0], every=2.0)[0]
     assert [p.mean for p in speed(growing)] == [5.0, 0.0, 15.0]
     curve = add(add(add(add((), 1.0, 5, 0.9), 2.0, 10, 0.8), 3.0, 6, 0.85), 4.0, 12, 0.7)
@@ -74,86 +74,88 @@ def committed(first: int, last: int, generation: int = 1, **more: object) -> Ste
 
 
 class Job:
-    """Events one second apart, and what is known after them."""
+    """Applies events one second apart and holds the resulting status and history."""
 
     def __init__(self) -> None:
         self.status, self.history, self.time = Status("j"), History(), 1000.0
 
-    def hear(self, *events: Event, trace: str = "", source: str = "") -> Job:
+    def receive(self, *events: Event, trace: str = "", source: str = "") -> Job:
         for event in events:
-            after = see(self.status, event, self.time, self.time)
-            self.history = self.history.see(event, self.status, after, time=self.time, trace=trace, source=source)
+            after = apply_event(self.status, event, self.time, self.time)
+            self.history = self.history.apply(event, self.status, after, time=self.time, trace=trace, source=source)
             self.status, self.time = after, self.time + 1.0
         return self
 
-    def begin(self, run: str = "r1") -> Job:
+    def start(self, run: str = "r1") -> Job:
         spec = JobSubmitted(run=run, script="t.py", max_nodes=2)
         two = (member("n-0"), member("n-1"))
-        return self.hear(spec, *(registered(m.worker, TERMS, run) for m in two), world(1, *two, run=run))
+        return self.receive(spec, *(registered(m.worker, TERMS, run) for m in two), world(1, *two, run=run))
 
 
-def test_a_death_is_told_from_the_first_sign_to_the_first_commit() -> None:
-    job = Job().begin()
+def test_timeline_covers_worker_failure_from_detection_to_first_commit() -> None:
+    job = Job().start()
     evidence = (Evidence(about="n-1", source="dying", observer="n", certain=True),)
-    job.hear(WorkerDying(worker="n-1", incarnation=1, node="n", pid=7))
+    job.receive(WorkerDying(worker="n-1", incarnation=1, node="n", pid=7))
     trace = f"00-{'a' * 32}-{'b' * 16}-01"
-    job.hear(world(2, member("n-0"), removed=("n-1",), evidence=evidence, reason="n-1 died"), trace=trace)
-    job.hear(ShardsPlanned(generation=2, version=1, slots=4, ranges=split(4, ["n-0"])), source="shards")
-    job.hear(RingLinked(worker="n-0", incarnation=1, generation=2, step=3, link_seconds=0.01, roll_call_seconds=0.02))
-    job.hear(RingRecovered(worker="n-0", generation=2, step=3, seconds=0.14, computed_again=2))
-    job.hear(WorkerExited(worker="n-1", incarnation=1, node="n", pid=7, code=-9, signal="SIGKILL"))
+    job.receive(world(2, member("n-0"), removed=("n-1",), evidence=evidence, reason="n-1 died"), trace=trace)
+    job.receive(ShardsPlanned(generation=2, version=1, slots=4, ranges=split(4, ["n-0"])), source="shards")
+    job.receive(
+        RingLinked(worker="n-0", incarnation=1, generation=2, step=3, link_seconds=0.01, handshake_seconds=0.02)
+    )
+    job.receive(RingRecovered(worker="n-0", generation=2, step=3, seconds=0.14, computed_again=2))
+    job.receive(WorkerExited(worker="n-1", incarnation=1, node="n", pid=7, code=-9, signal="SIGKILL"))
     change = job.history.changes.known[-1]
     assert (change.kind, change.recovered, change.trace, change.size) == ("lost", 0.14, "a" * 32, 1)
-    assert [(line.what, line.who) for line in change.spans] == [
-        ("seen", "n"),
+    assert [(line.stage, line.source) for line in change.spans] == [
+        ("detected", "n"),
         ("decided", "membership"),
-        ("planned", "shards"),
-        ("linked", "n-0"),
-        ("roll call", "n-0"),
+        ("assigned", "shards"),
+        ("connected", "n-0"),
+        ("handshake", "n-0"),
         ("first commit", "n-0"),
-        ("seen", "n"),
+        ("detected", "n"),
     ]
-    assert change.spans[-2].said == "step 3, 2 slots computed again"
+    assert change.spans[-2].message == "step 3, 2 slots recomputed"
 
 
-def test_curves_and_what_is_logged_and_a_run_that_falls_back() -> None:
-    job = Job().begin()
-    job.hear(committed(0, 9, metrics={"accuracy": 0.5, "broken": math.nan}), committed(10, 19, compared=3))
-    job.hear(CheckpointRestored(run="r1", checkpoint="c", step=10, worker="n-0", generation=2, chain=0))
-    job.hear(committed(10, 14, 2))
+def test_history_tracks_metrics_rollbacks_and_earlier_runs() -> None:
+    job = Job().start()
+    job.receive(committed(0, 9, metrics={"accuracy": 0.5, "broken": math.nan}), committed(10, 19, compared=3))
+    job.receive(CheckpointRestored(run="r1", checkpoint="c", step=10, worker="n-0", generation=2, chain=0))
+    job.receive(committed(10, 14, 2))
     history = job.history
-    assert [p.high for p in history.samples[0]] == [200.0, 400.0, 500.0]  # what was done again counts as work
+    assert [p.high for p in history.samples[0]] == [200.0, 400.0, 500.0]  # Recomputed steps count as processed samples.
     assert list(history.logged) == ["accuracy"]
     assert history.compared == 3
-    job.hear(JobFinished(run="r1", outcome="failed", step=15))
-    job.begin("r2")
+    job.receive(JobFinished(run="r1", outcome="failed", step=15))
+    job.start("r2")
     (run,) = job.history.earlier
     assert (run.run, run.outcome, run.steps, run.workers) == ("r1", "failed", 15, 2)
     assert [p.step for p in run.loss] == [10, 15]
     assert job.history.loss == ()
 
 
-def test_two_worlds_at_once_leave_the_number_of_workers_of_the_second() -> None:
-    job = Job().begin()
-    job.hear(world(2, member("n-0")))
+def test_worker_series_keeps_both_of_two_rapid_membership_changes() -> None:
+    job = Job().start()
+    job.receive(world(2, member("n-0")))
     job.time -= 0.95
-    job.hear(world(3, member("n-0"), member("n-1")))
+    job.receive(world(3, member("n-0"), member("n-1")))
     assert [p.mean for p in job.history.workers[0]] == [2, 1, 2]
 
 
-def test_what_is_kept_of_a_run_that_is_over_is_small_and_loses_no_extreme() -> None:
-    job = Job().begin()
+def test_downsampled_history_is_small_and_preserves_extremes() -> None:
+    job = Job().start()
     for step in range(3000):
-        job.hear(committed(step, step))
-    kept = job.history.thinned()
+        job.receive(committed(step, step))
+    kept = job.history.downsampled()
     assert len(kept.loss[0]) <= 400
     assert (kept.loss[0][0].high, kept.loss[0][-1].low) == (1.0, 1 / 3000)
     assert kept.samples[0][-1].high == 3000 * 20
 
 
-def test_changes_are_bounded_and_those_that_are_forgotten_are_counted() -> None:
-    job = Job().begin()
-    for generation in range(2, MOST_CHANGES + 12):
-        job.hear(WorldChanged(generation=generation, run="r1", status="running", members=(member("n-0"),)))
-    assert len(job.history.changes.known) == MOST_CHANGES
-    assert job.history.changes.forgotten == 11
+def test_change_history_is_bounded_and_counts_discarded_changes() -> None:
+    job = Job().start()
+    for generation in range(2, MAX_CHANGES + 12):
+        job.receive(WorldChanged(generation=generation, run="r1", status="running", members=(member("n-0"),)))
+    assert len(job.history.changes.known) == MAX_CHANGES
+    assert job.history.changes.discarded == 11

@@ -1,4 +1,4 @@
-"""What the pages name exists."""
+"""Tests that the files and links mentioned in the documentation exist."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DIRECTORIES = ["tests", "bench", "infra", "examples", *(path.name for path in (R
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_file_of_the_code_that_a_page_names_is_there(page: Path) -> None:
+def test_source_files_named_in_docs_exist(page: Path) -> None:
     named = set(
         re.findall(
             rf"`((?:{'|'.join(DIRECTORIES)})/[\w/.-]+\.py)`",
@@ -27,7 +27,7 @@ def test_every_file_of_the_code_that_a_page_names_is_there(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_between_pages_lead_somewhere(page: Path) -> None:
+def test_relative_links_resolve(page: Path) -> None:
     targets = re.findall(r"\]\((?!https?:)([^)#\s]+)", page.read_text())
     assert [target for target in targets if not (page.parent / target).exists()] == []
 

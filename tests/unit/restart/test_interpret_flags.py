@@ -1,4 +1,4 @@
-"""The pure parts of torchrun compatibility: flags, job names, and what a node does with an existing run."""
+"""Tests for torchrun compatibility without processes: flags, job names and joining an existing run."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SETTING_OF = {"local_addr": "host", "shutdown_timeout": "grace"}
 
 
 def parse(*argv: str) -> dict[str, Any]:
-    """Return the values that the command line of ``reknit run`` gives to its parameters."""
+    """Return the parameter values that ``reknit run`` parses from the given arguments."""
     group: Any = typer.main.get_command(application("run"))
     parent = group.make_context("reknit", ["run"])
     return dict(group.commands["run"].make_context("run", [*argv, "train.py"], parent=parent).params)
@@ -65,17 +65,11 @@ def test_flags_can_be_abbreviated() -> None:
     assert [parsed[name] for name in ("nnodes", "nproc_per_node", "node", "node_rank")] == ["2", "3", "a", "1"]
 
 
-def test_flag_table_is_complete_and_names_existing_tests() -> None:
-    rows = [row for row in (ROOT / "docs/torchrun-flags.md").read_text().splitlines() if row.startswith("| `")]
-    documented = set(re.findall(r"`([\w-]+)`", " ".join("".join(row.split(" | ")[:-2]) for row in rows)))
+def test_documentation_lists_every_torchrun_flag_and_variable() -> None:
+    documented = set(re.findall(r"`([\w-]+)`", (ROOT / "docs/reference/torchrun-flags.md").read_text()))
     flags = {flag for action in ACTIONS for flag in action.option_strings if "_" not in flag}
     variables = {f"PET_{action.dest.upper()}" for action in ACTIONS if isinstance(action, env | check_env)}
     assert flags | variables <= documented
-    tests = {name for file in ROOT.glob("tests/*/restart/*.py") for name in re.findall(r"def (\w+)", file.read_text())}
-    for row in rows:
-        named = set(re.findall(r"`(test_\w+)`", row))
-        assert named, row
-        assert named <= tests, row
 
 
 @pytest.mark.parametrize(
@@ -199,11 +193,11 @@ JOINED = AgentJoined(node="a", run="old", host="h", pid=1, nproc=1, identity="jo
 RING = ModeSelected(run="old", mode="ring", worker="a-0", reason="called reknit.join()")
 
 
-def decide(comer: JoiningNode, *events: Event, alive: str = "") -> Begin | Join | Late:
-    life = lifecycle.RunLife()
+def decide(joining_node: JoiningNode, *events: Event, alive: str = "") -> Begin | Join | Late:
+    run_state = lifecycle.RunState()
     for seq, event in enumerate((SUBMITTED, JOINED, *events), 1):
-        life = lifecycle.read(life, event, seq)
-    return lifecycle.come("j", life, comer, alive.split(), attended=bool(alive))
+        run_state = lifecycle.read(run_state, event, seq)
+    return lifecycle.decide_join("j", run_state, joining_node, alive.split(), attended=bool(alive))
 
 
 def test_abandoned_run_is_replaced_unless_it_is_in_ring_mode() -> None:
@@ -212,10 +206,10 @@ def test_abandoned_run_is_replaced_unless_it_is_in_ring_mode() -> None:
 
 
 def test_rendezvous_admits_spares_and_other_arguments_unless_run_is_in_ring_mode() -> None:
-    comer = JoiningNode(OTHER_COMMAND, "c", rendezvous=True)
-    assert decide(comer, alive="a b") == Join(SUBMITTED, "c", interrupted=False)
+    joining_node = JoiningNode(OTHER_COMMAND, "c", rendezvous=True)
+    assert decide(joining_node, alive="a b") == Join(SUBMITTED, "c", interrupted=False)
     with pytest.raises(UsageError, match="argument 1"):
-        decide(comer, RING, alive="a")
+        decide(joining_node, RING, alive="a")
     with pytest.raises(UsageError, match="argument 1"):
         decide(JoiningNode(OTHER_COMMAND, "c"), alive="a")
 

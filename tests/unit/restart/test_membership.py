@@ -1,4 +1,4 @@
-"""The membership service's decisions in restart mode, without processes."""
+"""Tests for the membership service's decisions in restart mode, without starting processes."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from reknit.events import (
     AgentJoined,
     AgentLeft,
     JobFinished,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
     Member,
     ModeSelected,
     NodeHeartbeat,
-    NodeHeld,
+    NodeQuarantined,
     NodeReady,
     RankError,
     Stall,
@@ -29,18 +29,18 @@ from reknit.events import (
 from reknit.run.hangs import find_hang
 from reknit.services.membership.decide import decide
 from reknit.services.membership.restart_mode import RETURN_TIMEOUT
-from reknit.services.membership.state import View
-from support.services.reducer_harness import Desk
+from reknit.services.membership.state import MembershipState
+from support.services.reducer_harness import ReducerHarness
 
 VALUE_ERROR = RankError(summary="ValueError: bad batch", traceback="Traceback", origin="ValueError at train.py:7")
 PEER_LOST = RankError(summary="RuntimeError: Connection closed", traceback="", origin="gloo", communication=True)
 
 
 class Cluster:
-    """Plays the agents of a job with two ranks per node."""
+    """Simulates the agents of a job with two ranks per node."""
 
     def __init__(self, nodes: str, **spec: Any) -> None:
-        self.desk = Desk(decide, View("j", "membership"), now=0.0)
+        self.desk = ReducerHarness(decide, MembershipState("j", "membership"), now=0.0)
         self.alive: list[str] = []
         self.stalls: dict[int, Stall] = {}
         self._incarnations = itertools.count(1)
@@ -89,7 +89,7 @@ class Cluster:
                     for rank, m in enumerate(members)
                     if m.node == node
                 )
-                self.desk.pulse(NodeHeartbeat(node=node, ranks=ranks))
+                self.desk.heartbeat(NodeHeartbeat(node=node, ranks=ranks))
             self.desk.tick()
 
     def exit(self, rank: int, code: int, error: RankError | None = None, *, expected: bool = False) -> None:
@@ -142,7 +142,7 @@ def test_attempt_is_not_completed_when_a_lost_node_returns_and_stops_its_ranks()
 
 def test_elastic_job_shrinks_without_waiting_and_grows_without_counting_a_restart() -> None:
     cluster = Cluster("ab", min_nodes=1)
-    cluster.desk.publish(AgentLeft(node="b", reason="its agent ended"))
+    cluster.desk.publish(AgentLeft(node="b", reason="its agent exited"))
     cluster.stop_others(2, 3)
     cluster.ready("a")
     assert (cluster.layout, cluster.attempts[-1].restarts) == ("aa", 1)
@@ -238,7 +238,7 @@ def test_node_that_fails_twice_is_quarantined_and_a_script_error_still_ends_the_
     cluster.join("c")
     cluster.fail(0)
     cluster.fail(0)
-    assert [held.node for held in cluster.desk.events(NodeHeld)] == ["a"]
+    assert [held.node for held in cluster.desk.events(NodeQuarantined)] == ["a"]
     assert (cluster.layout, cluster.end) == ("ccbb", None)
     cluster.fail(0)
     assert cluster.end.outcome == "failed"
@@ -261,7 +261,7 @@ def test_hang_restarts_the_ranks_only_after_stuck_after(stuck_after: float, rank
 
 def test_stop_request_ends_the_run_as_stopped() -> None:
     cluster = Cluster("a")
-    cluster.desk.publish(JobStopAsked())
+    cluster.desk.publish(JobStopRequested())
     for rank in range(2):
         cluster.exit(rank, 0, expected=True)
     assert cluster.end.outcome == "stopped"
@@ -279,7 +279,7 @@ def test_restarted_service_has_the_same_state() -> None:
     cluster = Cluster("ab")
     cluster.fail(2)
     cluster.exit(0, -9)
-    assert cluster.desk.replayed(View("j", "other")).record == cluster.desk.state.record
+    assert cluster.desk.replayed(MembershipState("j", "other")).log_state == cluster.desk.state.log_state
 
 
 def waits(collective: str, shapes: str = "") -> Stall:

@@ -1,4 +1,4 @@
-"""What `reknit status` and `reknit top` show in restart mode."""
+"""Tests for the output of `reknit status` and `reknit top` in restart mode."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from reknit.cli import status_lines
 from reknit.events import Alert, Event, JobFinished, JobSubmitted, Member, WorkerFailed, WorkerStarted, WorldChanged
 from reknit.status.json_report import report
-from reknit.status.reducer import see
+from reknit.status.reducer import apply_event
 from reknit.status.status import Status
 
 ERROR = "rank 1 on a was killed"
@@ -31,25 +31,28 @@ def after_restart(*later: Event) -> dict[str, Any]:
         *attempt(2),
         *later,
     ):
-        status = see(status, event, 0.0)
+        status = apply_event(status, event, 0.0)
     return report(status)
 
 
 def test_status_shows_ranks() -> None:
-    told = after_restart()
-    rows = [dict(zip(status_lines.worker_columns(told), row, strict=True)) for row in status_lines.workers(told)]
+    status_report = after_restart()
+    rows = [
+        dict(zip(status_lines.worker_columns(status_report), row, strict=True))
+        for row in status_lines.workers(status_report)
+    ]
     assert [(row["worker"], row["rank"], row["note"]) for row in rows] == [("a-0", 0, ""), ("a-1", 1, "")]
-    assert "2 ranks" in dict(status_lines.about(told))["world"]
-    assert len(status_lines.alerts(told)) == 1
+    assert "2 ranks" in dict(status_lines.summary_lines(status_report))["world"]
+    assert len(status_lines.alerts(status_report)) == 1
 
 
 def test_status_shows_failure_only_as_history_when_job_has_completed() -> None:
-    told = after_restart(JobFinished(run="r", outcome="completed", reason=""))
-    lines = dict(status_lines.about(told))
+    status_report = after_restart(JobFinished(run="r", outcome="completed", reason=""))
+    lines = dict(status_lines.summary_lines(status_report))
     assert list(lines) == ["job", "state", "mode", "restarts", "world"]
     assert lines["restarts"].startswith("1 ")
     assert ERROR in lines["restarts"]
-    assert status_lines.alerts(told) == []
+    assert status_lines.alerts(status_report) == []
 
 
 def test_status_keeps_alert_when_job_has_failed() -> None:

@@ -1,4 +1,4 @@
-"""The pure decisions of `reknit.State`."""
+"""Tests for the snapshot and checkpoint scheduling logic of `reknit.State`."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def test_snapshot_is_due_when_its_cost_is_within_the_budget() -> None:
     assert planned(Intervals(), snapshot_seconds=0).snapshot
 
 
-def test_ranks_meet_at_multiples_of_the_intervals() -> None:
-    assert planned(Intervals()).next_meeting == 107
-    assert planned(Intervals(snapshot_steps=4)).next_meeting == 8
-    assert planned(Intervals(checkpoint_steps=10)).next_meeting == 10
+def test_ranks_coordinate_at_multiples_of_the_intervals() -> None:
+    assert planned(Intervals()).next_coordination == 107
+    assert planned(Intervals(snapshot_steps=4)).next_coordination == 8
+    assert planned(Intervals(checkpoint_steps=10)).next_coordination == 10
     assert not planned(Intervals(snapshot_steps=4)).snapshot
     assert planned(Intervals(snapshot_steps=4), step=9).snapshot
 
@@ -46,7 +46,7 @@ def test_stop_saves_but_not_after_the_last_iteration_of_a_loop() -> None:
     stop = planned(Intervals(), stop_requested=1)
     assert (stop.snapshot, stop.checkpoint, stop.stop) == (True, True, True)
     postponed = planned(Intervals(), stop_requested=1, postpone=1)
-    assert (postponed.snapshot, postponed.stop, postponed.next_meeting) == (False, False, 8)
+    assert (postponed.snapshot, postponed.stop, postponed.next_coordination) == (False, False, 8)
 
 
 def test_replicated_tensors_are_stored_once_and_spread_over_the_ranks() -> None:
@@ -69,8 +69,9 @@ def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> l
     ("latest", "fixed_interval", "world_size", "expected"),
     [
         (copies(2, 20, digests={21: 0}), False, 2, 2),
-        (copies(2, 20, ranks=[1], digests={21: 0}), False, 2, 1),  # Rank 0 died while it wrote.
-        (copies(2, 20, seconds_since_previous=1.0), False, 2, 1),  # Nothing could be verified otherwise.
+        (copies(2, 20, ranks=[1], digests={21: 0}), False, 2, 1),  # Rank 0 died while writing the snapshot.
+        # Resuming from the latest snapshot would leave no repeated step to verify.
+        (copies(2, 20, seconds_since_previous=1.0), False, 2, 1),
         (copies(2, 20, seconds_since_previous=60.0), False, 2, 2),
         (copies(2, 20), True, 2, 2),
         (copies(2, 11), True, 2, 1),

@@ -1,4 +1,4 @@
-"""What whoever comes does in each state of a run, as a table."""
+"""Table-driven tests for whether a launcher starts a run, joins one or exits, in each state of the run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobScaled, JobSubmitted
-from reknit.run.lifecycle import Begin, Join, JoiningNode, Late, come, first_difference, identity, life_of
+from reknit.run.lifecycle import Begin, Join, JoiningNode, Late, decide_join, first_difference, identity, run_state_of
 from reknit.runtime.errors import Unauthorized, UsageError
 
 
@@ -30,7 +30,7 @@ def left(node: str, **more: object) -> AgentLeft:
     return msgspec.structs.replace(AgentLeft(node=node), **more)
 
 
-def over(outcome: str, run: str = "r1") -> JobFinished:
+def finished(outcome: str, run: str = "r1") -> JobFinished:
     return JobFinished(run=run, outcome=outcome)  # type: ignore[arg-type]
 
 
@@ -46,19 +46,19 @@ def decision(
     alive: str = "",
     identity: str = "",
 ) -> Begin | Join | Late:
-    comer = JoiningNode(mine or spec("r9"), node, asked, identity)
-    return come("j", life_of(log(*events)), comer, set(alive.split()))
+    joining_node = JoiningNode(mine or spec("r9"), node, asked, identity)
+    return decide_join("j", run_state_of(log(*events)), joining_node, set(alive.split()))
 
 
-# ---------------------------------------------------------------------------------------------------------- the table
+# Decision table
 
-BEGUN = (spec(), joined("a"), joined("b"))
-INTERRUPTED = (*BEGUN, left("a"), left("b"))
-KILLED = (*BEGUN, left("a", arrival=2, swept=True), left("b", arrival=3, swept=True))
-DONE = (*BEGUN, over("completed"), left("a", done=True), left("b", done=True))
-ONE_LOST = (*BEGUN, left("b", arrival=3, swept=True), over("completed"), left("a", done=True))
-ONE_DRAINED = (*BEGUN, left("b"), over("completed"), left("a", done=True))
-OF_A_PLATFORM = (spec(), joined("a", "uid-1"), over("completed"), left("a", done=True))
+STARTED = (spec(), joined("a"), joined("b"))
+INTERRUPTED = (*STARTED, left("a"), left("b"))
+KILLED = (*STARTED, left("a", arrival=2, swept=True), left("b", arrival=3, swept=True))
+DONE = (*STARTED, finished("completed"), left("a", done=True), left("b", done=True))
+ONE_LOST = (*STARTED, left("b", arrival=3, swept=True), finished("completed"), left("a", done=True))
+ONE_DRAINED = (*STARTED, left("b"), finished("completed"), left("a", done=True))
+WITH_RUN_ID = (spec(), joined("a", "uid-1"), finished("completed"), left("a", done=True))
 FRESH = spec("r9", fresh=True)
 RESUMES = spec("r9", resume=True)
 
@@ -66,15 +66,15 @@ RESUMES = spec("r9", resume=True)
 def test_phases() -> None:
     logs = {
         "new": (),
-        "begun": BEGUN,
+        "started": STARTED,
         "interrupted": INTERRUPTED,
-        "going on": (*INTERRUPTED, joined("a")),
+        "resumed": (*INTERRUPTED, joined("a")),
         "completed": DONE,
-        "failed": (*BEGUN, over("failed")),
-        "given up": (*BEGUN, over("stopped")),
+        "failed": (*STARTED, finished("failed")),
+        "stopped": (*STARTED, finished("stopped")),
     }
-    assert {phase: life_of(log(*events)).phase for phase, events in logs.items()} == {p: p for p in logs}
-    assert life_of(log(*KILLED)).phase == "interrupted"
+    assert {phase: run_state_of(log(*events)).phase for phase, events in logs.items()} == {p: p for p in logs}
+    assert run_state_of(log(*KILLED)).phase == "interrupted"
 
 
 @pytest.mark.parametrize(
@@ -83,154 +83,154 @@ def test_phases() -> None:
         ((), {}, Begin(spec("r9"), 0)),
         ((), {"mine": FRESH}, Begin(FRESH, 0)),
         # A node joins a running job even with `--resume never`, because all nodes have the same command.
-        (BEGUN, {"alive": "a"}, Join(spec(max_nodes=4), "n", interrupted=False)),
-        (BEGUN, {"alive": "a", "mine": FRESH}, Join(spec(max_nodes=4), "n", interrupted=False)),
-        (BEGUN, {"alive": "a", "mine": RESUMES}, Join(spec(max_nodes=4), "n", interrupted=False)),
-        # interrupted, in whatever way
+        (STARTED, {"alive": "a"}, Join(spec(max_nodes=4), "n", interrupted=False)),
+        (STARTED, {"alive": "a", "mine": FRESH}, Join(spec(max_nodes=4), "n", interrupted=False)),
+        (STARTED, {"alive": "a", "mine": RESUMES}, Join(spec(max_nodes=4), "n", interrupted=False)),
+        # A node joins an interrupted run, regardless of how it was interrupted.
         (INTERRUPTED, {}, Join(spec(max_nodes=4), "n", interrupted=True)),
         (KILLED, {}, Join(spec(max_nodes=4), "n", interrupted=True)),
-        (BEGUN, {}, Join(spec(max_nodes=4), "n", interrupted=True)),
+        (STARTED, {}, Join(spec(max_nodes=4), "n", interrupted=True)),
         (INTERRUPTED, {"mine": FRESH}, Begin(FRESH, 1, gives_up="r1")),
         (INTERRUPTED, {"mine": RESUMES}, Begin(RESUMES, 1, gives_up="r1")),
-        # completed: who knows it asks for another run, who was cut off from it does not
+        # After completion, a node that saw the run finish starts a new run, and a node that missed the end exits.
         (DONE, {"node": "a"}, Begin(spec("r9"), 1)),
         (DONE, {"node": "x"}, Begin(spec("r9"), 1)),
-        (ONE_LOST, {"node": "b"}, Late(over("completed"))),
-        (ONE_LOST, {"node": "x"}, Late(over("completed"))),
+        (ONE_LOST, {"node": "b"}, Late(finished("completed"))),
+        (ONE_LOST, {"node": "x"}, Late(finished("completed"))),
         (ONE_LOST, {"node": "a"}, Begin(spec("r9"), 1)),
         (ONE_LOST, {"node": "b", "mine": FRESH}, Begin(FRESH, 1)),
         (ONE_LOST, {"node": "b", "mine": RESUMES}, Begin(RESUMES, 1)),
         (ONE_LOST, {"node": "b", "mine": spec("r9", args=("2",))}, Begin(spec("r9", args=("2",)), 1)),
-        (ONE_DRAINED, {"node": "b"}, Late(over("completed"))),
-        # the platform says which run it means: then everybody that comes after the end is late
-        (OF_A_PLATFORM, {"node": "a", "identity": "uid-1"}, Late(over("completed"))),
-        (OF_A_PLATFORM, {"node": "x", "identity": "uid-1"}, Late(over("completed"))),
-        (OF_A_PLATFORM, {"node": "a", "identity": "uid-2"}, Begin(spec("r9"), 1)),
-        (OF_A_PLATFORM, {"node": "a", "identity": "uid-1", "mine": RESUMES}, Late(over("completed"))),
-        (OF_A_PLATFORM, {"node": "a", "identity": "uid-1", "mine": FRESH}, Begin(FRESH, 1)),
-        # a node that was started for this very run begins no other one, however it ended
-        (DONE, {"identity": "r1"}, Late(over("completed"))),
-        ((*BEGUN, over("stopped")), {"identity": "r1"}, Late(over("stopped"))),
-        (BEGUN, {"identity": "r1", "alive": "a"}, Join(spec(max_nodes=4), "n", interrupted=False)),
+        (ONE_DRAINED, {"node": "b"}, Late(finished("completed"))),
+        # With a scheduler-assigned run ID, every node that starts after the end of that run exits.
+        (WITH_RUN_ID, {"node": "a", "identity": "uid-1"}, Late(finished("completed"))),
+        (WITH_RUN_ID, {"node": "x", "identity": "uid-1"}, Late(finished("completed"))),
+        (WITH_RUN_ID, {"node": "a", "identity": "uid-2"}, Begin(spec("r9"), 1)),
+        (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": RESUMES}, Late(finished("completed"))),
+        (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": FRESH}, Begin(FRESH, 1)),
+        # A node that was started for a specific run never starts another, regardless of the outcome.
+        (DONE, {"identity": "r1"}, Late(finished("completed"))),
+        ((*STARTED, finished("stopped")), {"identity": "r1"}, Late(finished("stopped"))),
+        (STARTED, {"identity": "r1", "alive": "a"}, Join(spec(max_nodes=4), "n", interrupted=False)),
         # After a failure or a stop, every command starts a new run. The module `resume` decides where it starts.
-        ((*BEGUN, over("failed")), {}, Begin(spec("r9"), 1)),
-        ((*BEGUN, over("stopped")), {}, Begin(spec("r9"), 1)),
-        ((*BEGUN, over("failed")), {"mine": FRESH}, Begin(FRESH, 1)),
-        ((*BEGUN, over("failed")), {"mine": spec("r9", args=("2",))}, Begin(spec("r9", args=("2",)), 1)),
+        ((*STARTED, finished("failed")), {}, Begin(spec("r9"), 1)),
+        ((*STARTED, finished("stopped")), {}, Begin(spec("r9"), 1)),
+        ((*STARTED, finished("failed")), {"mine": FRESH}, Begin(FRESH, 1)),
+        ((*STARTED, finished("failed")), {"mine": spec("r9", args=("2",))}, Begin(spec("r9", args=("2",)), 1)),
     ],
 )
-def test_what_whoever_comes_does(events: tuple[Event, ...], given: dict, found: Begin | Join | Late) -> None:
+def test_join_decision(events: tuple[Event, ...], given: dict, found: Begin | Join | Late) -> None:
     wide = [msgspec.structs.replace(e, max_nodes=4) if isinstance(e, JobSubmitted) else e for e in events]
     assert decision(*wide, **given) == found
 
 
 @pytest.mark.parametrize(
-    ("scaled", "nproc", "identity", "wishes"),
+    ("scaled", "nproc", "identity", "expected_scale"),
     [(0, 3, "", 0), (4, 3, "", 3), (4, 4, "", 0), (0, 2, "", 2), (4, 3, "uid-1", 0)],
 )
-def test_the_newest_wish_for_a_number_of_workers_holds(scaled: int, nproc: int, identity: str, wishes: int) -> None:
-    """A person who types the command again wishes anew; a platform that repeats it does not."""
-    wish = (JobScaled(workers=scaled),) if scaled else ()
-    run = (spec(nproc_per_node=3), joined("a", "uid-1"), *wish, left("a"))
+def test_latest_requested_worker_count_applies(scaled: int, nproc: int, identity: str, expected_scale: int) -> None:
+    """Rerunning the command by hand is a new scaling request, but a restart by the scheduler is not."""
+    scale_events = (JobScaled(workers=scaled),) if scaled else ()
+    run = (spec(nproc_per_node=3), joined("a", "uid-1"), *scale_events, left("a"))
     found = decision(*run, mine=spec("r9", nproc_per_node=nproc), identity=identity)
     assert isinstance(found, Join)
-    assert found.scale == wishes
+    assert found.scale == expected_scale
 
 
-def test_a_command_that_the_platform_repeats_is_obeyed_once() -> None:
+def test_resume_never_applies_once_per_run_id() -> None:
     """`--resume never` in a pod's manifest applies to the first start, and not again after each interruption."""
     run = (spec(fresh=True), joined("a", "uid-1"), left("a"))
     assert isinstance(decision(*run, mine=FRESH, identity="uid-1"), Join)
     assert isinstance(decision(*run, mine=FRESH, identity="uid-2"), Begin)
-    assert isinstance(decision(*run, over("completed"), mine=FRESH, identity="uid-1"), Late)
-    assert decision(*run, over("failed"), mine=FRESH, identity="uid-1") == Begin(FRESH, 1, obeyed=True)
+    assert isinstance(decision(*run, finished("completed"), mine=FRESH, identity="uid-1"), Late)
+    assert decision(*run, finished("failed"), mine=FRESH, identity="uid-1") == Begin(FRESH, 1, obeyed=True)
 
 
-def test_an_interrupted_run_of_another_command_is_no_trap() -> None:
-    with pytest.raises(UsageError, match="was interrupted and is not finished, with another argument 1") as raised:
+def test_interrupted_run_with_different_command_gives_hint() -> None:
+    with pytest.raises(UsageError, match="has an interrupted run with a different script argument 1") as raised:
         decision(*INTERRUPTED, mine=spec("r9", args=("2",)))
     assert "--resume latest" in raised.value.hint
     assert "--resume never" in raised.value.hint
 
 
-# -------------------------------------------------------------------------------------------------- what the log tells
+# State derived from the event log
 
 
-def test_the_end_of_another_run_is_no_end() -> None:
-    assert life_of(log(spec("r1"), over("failed", "r0"))).open
+def test_finish_event_of_different_run_is_ignored() -> None:
+    assert run_state_of(log(spec("r1"), finished("failed", "r0"))).open
 
 
-def test_a_second_submission_while_a_run_is_open_does_not_count() -> None:
-    life = life_of(log(spec("r1"), spec("r2"), joined("a")))
-    assert life.spec is not None
-    assert (life.spec.run, life.nodes) == ("r1", ("a",))
-    assert life.seq == 2, "the next submission must name the last one on the log, whether it counted or not"
+def test_submission_during_open_run_is_ignored() -> None:
+    state = run_state_of(log(spec("r1"), spec("r2"), joined("a")))
+    assert state.spec is not None
+    assert (state.spec.run, state.nodes) == ("r1", ("a",))
+    assert state.seq == 2, "compare-and-set must use the last submission, even if it was ignored"
 
 
-def test_nodes_are_those_that_did_not_leave() -> None:
-    assert life_of(log(spec(), joined("a"), joined("b"), left("a"), joined("b"))).nodes == ("b",)
+def test_nodes_exclude_those_that_left() -> None:
+    assert run_state_of(log(spec(), joined("a"), joined("b"), left("a"), joined("b"))).nodes == ("b",)
     late = (spec(), joined("a"), joined("a"), left("a", joined=2), left("a", arrival=2))
-    assert life_of(log(*late)).nodes == ("a",), "said of the agent before"
+    assert run_state_of(log(*late)).nodes == ("a",), "the leave events refer to the previous agent"
 
 
-# ------------------------------------------------------------------------------------------------------- who is let in
+# Admission
 
 
-def test_an_interrupted_job_is_gone_on_with_under_the_same_name_of_the_node() -> None:
+def test_interrupted_run_is_resumed_under_same_node_name() -> None:
     found = decision(spec("r1"), joined("n"), node="n", asked=True)
     assert found == Join(spec("r1"), "n", interrupted=True)
 
 
-def test_a_default_name_that_is_taken_gets_a_number_a_wish_is_refused() -> None:
+def test_duplicate_node_name_is_numbered_if_default_and_rejected_if_explicit() -> None:
     live = (spec("r1", max_nodes=4), joined("n"))
     found = decision(*live, alive="n n-2")
     assert isinstance(found, Join)
     assert found.node == "n-3"
-    with pytest.raises(UsageError, match="node 'n' takes part in job 'j' already"):
+    with pytest.raises(UsageError, match="job 'j' already has a node named 'n'"):
         decision(*live, alive="n", asked=True)
 
 
 @pytest.mark.parametrize(("spares", "nproc", "most"), [(0, 1, 2), (1, 1, 3), (1, 4, 3), (5, 4, 4)])
-def test_no_more_nodes_than_the_job_takes_spares_included(spares: int, nproc: int, most: int) -> None:
+def test_node_limit_includes_spares(spares: int, nproc: int, most: int) -> None:
     live = spec("r1", max_nodes=2, spares=spares, nproc_per_node=nproc)
     names = " ".join(f"a{i}" for i in range(most))
     assert isinstance(decision(live, alive=names.rpartition(" ")[0]), Join)
-    with pytest.raises(UsageError, match=f"takes no more nodes: {most} of {most}"):
+    with pytest.raises(UsageError, match=f"is full: {most} of {most}"):
         decision(live, alive=names)
 
 
-def test_another_secret_is_refused_clearly_and_before_anything_else() -> None:
-    with pytest.raises(Unauthorized, match="secret is not the one of job 'j'") as raised:
+def test_wrong_secret_is_rejected_before_other_checks() -> None:
+    with pytest.raises(Unauthorized, match="does not match the secret of job 'j'") as raised:
         decision(spec("r1", args=("1",)), mine=spec("r9", secret_check="other"), alive="a")
     assert "--secret-file" in raised.value.hint
     assert raised.value.exit_code == 77
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         ({"script": "/b/train.py"}, ""),
-        ({"script": "/a/other.py"}, "script: train.py there, other.py here"),
-        ({"args": ("x", "2")}, "argument 2 of the script: '1' there, '2' here"),
-        ({"args": ("x", "1", "y")}, "argument 3 of the script: nothing there, 'y' here"),
-        ({"args": ("x",)}, "argument 2 of the script: '1' there, nothing here"),
-        ({"slots": 3}, "number of slots: 0 there, 3 here"),
+        ({"script": "/a/other.py"}, "script: train.py in the job, other.py in this command"),
+        ({"args": ("x", "2")}, "script argument 2: '1' in the job, '2' in this command"),
+        ({"args": ("x", "1", "y")}, "script argument 3: nothing in the job, 'y' in this command"),
+        ({"args": ("x",)}, "script argument 2: '1' in the job, nothing in this command"),
+        ({"slots": 3}, "number of slots: 0 in the job, 3 in this command"),
         ({"nproc_per_node": 4, "run": "r2"}, ""),
     ],
 )
-def test_the_first_difference_is_named(change: dict[str, object], said: str) -> None:
-    theirs = spec(args=("x", "1"))
-    mine = msgspec.structs.replace(theirs, **change)
-    assert first_difference(theirs, mine) == said
-    if said:
+def test_first_difference_is_reported(change: dict[str, object], expected: str) -> None:
+    job_spec = spec(args=("x", "1"))
+    mine = msgspec.structs.replace(job_spec, **change)
+    assert first_difference(job_spec, mine) == expected
+    if expected:
         with pytest.raises(UsageError) as raised:
-            decision(theirs, mine=mine, alive="a")
-        assert said in str(raised.value)
-        assert "runs on a" in str(raised.value)
+            decision(job_spec, mine=mine, alive="a")
+        assert expected in str(raised.value)
+        assert "running on a" in str(raised.value)
         assert "reknit stop --job j" in raised.value.hint
 
 
-# ------------------------------------------------------------------------------------------------------------ identity
+# Run ID
 
 
 @pytest.mark.parametrize(
@@ -245,5 +245,7 @@ def test_the_first_difference_is_named(change: dict[str, object], said: str) -> 
         ("", {"TORCHELASTIC_RUN_ID": "x"}, False, "torchelastic-x"),
     ],
 )
-def test_what_the_platform_calls_a_run(given: str, env: dict[str, str], terminal: bool, found: str) -> None:
+def test_run_id_is_derived_from_scheduler_environment(
+    given: str, env: dict[str, str], terminal: bool, found: str
+) -> None:
     assert identity(given, env, at_terminal=terminal) == found

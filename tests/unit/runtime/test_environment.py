@@ -1,4 +1,4 @@
-"""What OpenTelemetry's variables ask for, and the one line that says why nothing would arrive."""
+"""Tests for reading OpenTelemetry's environment variables and warning about misconfiguration."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ import sys
 
 import pytest
 
-from reknit.runtime.telemetry.environment import exporters, trouble
+from reknit.runtime.telemetry.environment import configuration_warning, exporters
 
-TO = "OTEL_EXPORTER_OTLP_ENDPOINT"
-HOW = "OTEL_EXPORTER_OTLP_PROTOCOL"
+ENDPOINT = "OTEL_EXPORTER_OTLP_ENDPOINT"
+PROTOCOL = "OTEL_EXPORTER_OTLP_PROTOCOL"
 
 
 @pytest.mark.parametrize(
     ("env", "names"),
     [
         ({}, []),
-        ({TO: "http://c:4318"}, ["otlp"]),
+        ({ENDPOINT: "http://c:4318"}, ["otlp"]),
         ({"OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": "http://c/v1/traces"}, ["otlp"]),
         ({"OTEL_TRACES_EXPORTER": "otlp"}, ["otlp"]),
-        ({"OTEL_TRACES_EXPORTER": "none", TO: "http://c:4318"}, []),
+        ({"OTEL_TRACES_EXPORTER": "none", ENDPOINT: "http://c:4318"}, []),
         ({"OTEL_TRACES_EXPORTER": "console, otlp"}, ["console", "otlp"]),
     ],
 )
-def test_who_gets_spans(env: dict[str, str], names: list[str]) -> None:
+def test_exporters_are_selected_from_environment(env: dict[str, str], names: list[str]) -> None:
     assert exporters(env) == names
 
 
@@ -31,39 +31,39 @@ def test_who_gets_spans(env: dict[str, str], names: list[str]) -> None:
     "env",
     [
         {},
-        {TO: "http://c:4318"},
-        {TO: "https://c.example"},
-        {TO: "http://c:4318", HOW: "http/protobuf"},
-        {HOW: "grpc"},  # nobody asked for traces
-        {TO: "http://c:4317", "OTEL_SDK_DISABLED": "TRUE"},
-        {TO: "http://c:4317", "OTEL_TRACES_EXPORTER": "none"},
-        {TO: "http://c:4317", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": "http://c:4318/v1/traces"},
+        {ENDPOINT: "http://c:4318"},
+        {ENDPOINT: "https://c.example"},
+        {ENDPOINT: "http://c:4318", PROTOCOL: "http/protobuf"},
+        {PROTOCOL: "grpc"},  # Tracing is not enabled.
+        {ENDPOINT: "http://c:4317", "OTEL_SDK_DISABLED": "TRUE"},
+        {ENDPOINT: "http://c:4317", "OTEL_TRACES_EXPORTER": "none"},
+        {ENDPOINT: "http://c:4317", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": "http://c:4318/v1/traces"},
     ],
 )
-def test_nothing_is_said_where_nothing_is_wrong(env: dict[str, str]) -> None:
-    assert trouble(env) == ""
+def test_valid_configuration_gives_no_warning(env: dict[str, str]) -> None:
+    assert configuration_warning(env) == ""
 
 
-def test_http_to_the_port_of_grpc_is_said() -> None:
-    said = trouble({TO: "http://c:4317"})
-    assert "http://c:4317 takes gRPC" in said
-    assert "use port 4318, or set OTEL_EXPORTER_OTLP_PROTOCOL=grpc" in said
+def test_http_protocol_on_grpc_port_warns() -> None:
+    warning = configuration_warning({ENDPOINT: "http://c:4317"})
+    assert "http://c:4317 is the standard gRPC port" in warning
+    assert "use port 4318, or set OTEL_EXPORTER_OTLP_PROTOCOL=grpc" in warning
 
 
-def test_grpc_without_the_extra_says_what_to_install_or_to_change(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_grpc_without_extra_suggests_install_or_http(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "grpc", None)
-    said = trouble({TO: "http://c:4317", HOW: "grpc"})
-    assert "pip install 'reknit[grpc]'" in said
-    assert "http/protobuf" in said
-    assert "4318" in said
-    assert "\n" not in said
+    warning = configuration_warning({ENDPOINT: "http://c:4317", PROTOCOL: "grpc"})
+    assert "pip install 'reknit[grpc]'" in warning
+    assert "http/protobuf" in warning
+    assert "4318" in warning
+    assert "\n" not in warning
 
 
-def test_grpc_with_the_extra_is_right_on_its_own_port() -> None:
+def test_grpc_with_extra_warns_only_on_http_port() -> None:
     pytest.importorskip("grpc", reason="reknit[grpc] is not installed")
-    assert trouble({TO: "http://c:4317", HOW: "grpc"}) == ""
-    assert "use port 4317" in trouble({TO: "http://c:4318", HOW: "grpc"})
+    assert configuration_warning({ENDPOINT: "http://c:4317", PROTOCOL: "grpc"}) == ""
+    assert "use port 4317" in configuration_warning({ENDPOINT: "http://c:4318", PROTOCOL: "grpc"})
 
 
-def test_a_protocol_that_is_not_spoken_is_named() -> None:
-    assert "http/json is not spoken" in trouble({TO: "http://c:4318", HOW: "http/json"})
+def test_unsupported_protocol_warns() -> None:
+    assert "http/json is not supported" in configuration_warning({ENDPOINT: "http://c:4318", PROTOCOL: "http/json"})

@@ -1,4 +1,4 @@
-"""One line a record on stderr."""
+"""Tests that each log record is written to stderr as a single line."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from reknit.runtime import log
 
 
 @pytest.fixture(autouse=True)
-def unnamed_afterwards() -> Iterator[None]:
+def reset_process_fields() -> Iterator[None]:
     yield
     log._process.clear()
 
@@ -20,7 +20,7 @@ def fail() -> None:
     raise ValueError("two\nlines")
 
 
-def test_for_people(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_text_format(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(log.FORMAT, raising=False)
     log.setup("monitor", job="j")
     log.get("bus").warning("bad\nmessage", subject="a.b", text="with space", n=3, empty="")
@@ -32,7 +32,7 @@ def test_for_people(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.Monk
     assert rest == "monitor/bus: bad\\nmessage  subject=a.b  text='with space'  n=3  empty=''  job=j\n"
 
 
-def test_an_error_is_one_line_with_its_place(capsys: pytest.CaptureFixture[str]) -> None:
+def test_exception_is_logged_on_one_line_with_location(capsys: pytest.CaptureFixture[str]) -> None:
     try:
         fail()
     except ValueError as error:
@@ -44,7 +44,7 @@ def test_an_error_is_one_line_with_its_place(capsys: pytest.CaptureFixture[str])
     assert " fail" in err
 
 
-def test_json(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_json_format(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(log.FORMAT, "json")
     log.setup("shards")
     try:

@@ -1,4 +1,4 @@
-"""msgpack bytes: what goes in comes out; what is wrong is named by its path; nothing is ever executed."""
+"""Tests for the msgpack codec: round trips, error messages for invalid input, and compression."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ plain = st.recursive(
 
 
 @given(plain)
-def test_plain_values_come_back(value: object) -> None:
+def test_plain_values_round_trip(value: object) -> None:
     assert msgpack_codec.unpack(msgpack_codec.pack(value)) == value
     assert msgpack_codec.unpack(memoryview(msgpack_codec.pack(value))) == value
 
@@ -37,18 +37,18 @@ def test_plain_values_come_back(value: object) -> None:
 @example(math.nan)
 @example(-0.0)
 @example(5e-324)
-def test_floats_keep_their_bits(value: float) -> None:
+def test_floats_round_trip_bitwise(value: float) -> None:
     assert struct.pack("<d", msgpack_codec.unpack(msgpack_codec.pack(value))) == struct.pack("<d", value)
 
 
 @given(st.binary())
 @example(b"")
 @example(b"\xc1")
-@example(b"\xdd\xff\xff\xff\xff")  # says it holds four thousand million elements
+@example(b"\xdd\xff\xff\xff\xff")  # An array header that declares four billion elements.
 @example(b"\xc6\xff\xff\xff\xff")
 @example(b"\x91" * 5000)
 @example(msgpack_codec.pack({"kind": "world.changed"}))
-def test_any_bytes_decode_or_are_a_wire_error(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_wire_error(data: bytes) -> None:
     for union in AREAS.values():
         with contextlib.suppress(WireError):
             msgpack_codec.decode(data, union)
@@ -67,7 +67,7 @@ def test_any_bytes_decode_or_are_a_wire_error(data: bytes) -> None:
         ({"kind": 5}, r"\$\.kind"),
     ],
 )
-def test_a_wrong_value_is_named_by_its_path(change: dict[str, object], path: str) -> None:
+def test_error_names_path_of_invalid_value(change: dict[str, object], path: str) -> None:
     data = msgpack_codec.pack({**msgpack_codec.unpack(msgpack_codec.encode(WORLD)), **change})
     with pytest.raises(WireError, match=path):
         msgpack_codec.decode(data, AREAS["world"])
@@ -80,22 +80,22 @@ def test_a_wrong_value_is_named_by_its_path(change: dict[str, object], path: str
         (b"\xc1", "not a msgpack message"),
         (msgpack_codec.encode(WORLD)[:-1], "not a msgpack message"),
         (msgpack_codec.encode(WORLD) + b"\x00", "not a msgpack message"),
-        (msgpack_codec.pack([1]), "does not fit its schema"),
-        (msgpack_codec.pack(None), "does not fit its schema"),
-        (b"\xa1\xff", "does not fit its schema"),  # a name that is not UTF-8: some files have one
+        (msgpack_codec.pack([1]), "does not match its schema"),
+        (msgpack_codec.pack(None), "does not match its schema"),
+        (b"\xa1\xff", "does not match its schema"),  # Invalid UTF-8, which can occur in file names.
     ],
 )
-def test_bytes_that_are_no_event(data: bytes, text: str) -> None:
+def test_malformed_message_is_rejected(data: bytes, text: str) -> None:
     with pytest.raises(WireError, match=text):
         msgpack_codec.decode(data, AREAS["world"])
 
 
-def test_large_numbers_and_odd_texts_travel() -> None:
+def test_large_integers_and_control_characters_round_trip() -> None:
     event = WorkerFailed(worker="w", incarnation=2**63, error="\x00\n\t🧶", traceback="", samples=(0, 2**64 - 1))
     assert msgpack_codec.decode(msgpack_codec.encode(event), AREAS["worker"]) == event
 
 
-def test_small_messages_stay_as_they_are_and_large_ones_are_deflated() -> None:
+def test_only_large_messages_are_compressed() -> None:
     members = tuple(msgspec.structs.replace(WORLD.members[0], worker=f"n{i}-0", pid=i) for i in range(1000))
     large = msgpack_codec.encode(msgspec.structs.replace(WORLD, members=members))
     assert msgpack_codec.deflate(msgpack_codec.encode(WORLD)) == msgpack_codec.encode(WORLD)
@@ -110,13 +110,13 @@ def test_small_messages_stay_as_they_are_and_large_ones_are_deflated() -> None:
 @example(b"\x78")
 @example(zlib.compress(b"a" * 9000)[:-1])
 @example(zlib.compress(b"a" * 9000) + b"!")
-def test_any_bytes_inflate_or_are_a_wire_error(data: bytes) -> None:
+def test_arbitrary_bytes_inflate_or_raise_wire_error(data: bytes) -> None:
     for tried in (data, b"\x78" + data, b"\x78\x01" + data):
         with contextlib.suppress(WireError):
             msgpack_codec.inflate(tried)
 
 
-def test_no_message_inflates_beyond_all_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decompressed_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(msgpack_codec, "LARGEST", 10_000)
     assert len(msgpack_codec.inflate(zlib.compress(bytes(10_000)))) == 10_000
     with pytest.raises(WireError, match="at most 10000 bytes"):
@@ -124,5 +124,5 @@ def test_no_message_inflates_beyond_all_bounds(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("sample", SAMPLES)
-def test_nothing_that_is_sent_looks_deflated(sample: object) -> None:
+def test_encoded_events_never_start_with_zlib_header(sample: object) -> None:
     assert msgpack_codec.encode(sample)[:1] != b"\x78"

@@ -1,4 +1,4 @@
-"""Orders that a sampler draws, cut into micro-batches: no sample is lost or added, and the steps stay as many."""
+"""Tests that splitting a sampler's order into micro-batches preserves the samples and the number of steps."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def flat(batches: list[list[int]]) -> list[int]:
 
 
 @given(st.integers(0, 60), st.integers(1, 9))
-def test_cut_keeps_the_order_and_leaves_no_sample_alone(samples: int, size: int) -> None:
+def test_cut_preserves_order_and_avoids_single_sample_batches(samples: int, size: int) -> None:
     batches = cut(list(range(samples)), size)
     assert flat(batches) == list(range(samples))
     assert {len(batch) for batch in batches[:-1]} <= {size}
@@ -32,15 +32,15 @@ def test_drop_last_leaves_full_batches(samples: int, size: int) -> None:
 
 @given(st.integers(1, 80), st.integers(1, 6), st.integers(1, 7))
 @example(37, 4, 8)
-def test_what_processes_share_is_there_once_step_by_step(samples: int, ranks: int, size: int) -> None:
+def test_steps_match_distributed_sampler_without_padding(samples: int, ranks: int, size: int) -> None:
     each = -(-samples // ranks)
     padding = each * ranks - samples
     order = list(range(samples))
     padded = (order + order * padding)[: each * ranks]
     batches = of_ranks(padded, ranks, size, padding=padding)
     assert sorted(flat(batches)) == order
-    course = SampleSchedule(samples, size, ranks, 1, 0, order="drawn", batches=len(batches))
-    steps = [flat(batches[slice(*course.span(step))]) for step in range(course.steps)]
+    schedule = SampleSchedule(samples, size, ranks, 1, 0, order="drawn", batches=len(batches))
+    steps = [flat(batches[slice(*schedule.span(step))]) for step in range(schedule.steps)]
     torchrun = [
         {padded[i * ranks + rank] for rank in range(ranks) for i in range(begin, min(begin + size, each))}
         for begin in range(0, each, size)
@@ -48,21 +48,21 @@ def test_what_processes_share_is_there_once_step_by_step(samples: int, ranks: in
     assert len(steps) == len(torchrun)
     for ours, theirs in zip(steps[:-1], torchrun, strict=False):
         assert set(ours) == theirs
-    assert set(steps[-1]) <= torchrun[-1], "padding is left out"
+    assert set(steps[-1]) <= torchrun[-1], "the last step must omit the padding"
 
 
-def test_a_slot_is_a_process() -> None:
+def test_each_slot_corresponds_to_one_rank() -> None:
     assert of_ranks(list(range(12)), 3, 2) == [[0, 3], [1, 4], [2, 5], [6, 9], [7, 10], [8, 11]]
 
 
-def test_processes_with_batches_of_their_own() -> None:
+def test_per_rank_batches_are_interleaved() -> None:
     assert interleave([[[1], [2]], [[3]], [[4], [5]]]) == [[1], [3], [4], [2], [5]]
 
 
 @given(st.lists(st.lists(st.integers(0, 99), min_size=1, max_size=5), min_size=1, max_size=12), st.integers(1, 14))
-def test_an_epoch_fits_the_steps_of_the_first(batches: list[list[int]], count: int) -> None:
+def test_fit_rebatches_epoch_to_given_batch_count(batches: list[list[int]], count: int) -> None:
     if sum(map(len, batches)) < count:
-        with pytest.raises(ValueError, match="fewer"):
+        with pytest.raises(ValueError, match="cannot split"):
             fit(batches, count)
         return
     fitted = fit(batches, count)
@@ -72,25 +72,25 @@ def test_an_epoch_fits_the_steps_of_the_first(batches: list[list[int]], count: i
 
 
 @given(st.integers(1, 40), st.integers(1, 9), st.integers(1, 3))
-def test_a_course_of_drawn_batches(batches: int, slots: int, epochs: int) -> None:
-    course = SampleSchedule(1, 4, slots, epochs, 0, order="drawn", batches=batches)
-    taken = [n for step in range(course.steps_an_epoch) for n in range(*course.span(step))]
+def test_schedule_covers_all_sampler_batches(batches: int, slots: int, epochs: int) -> None:
+    schedule = SampleSchedule(1, 4, slots, epochs, 0, order="drawn", batches=batches)
+    taken = [n for step in range(schedule.steps_per_epoch) for n in range(*schedule.span(step))]
     assert taken == list(range(batches))
-    assert all(1 <= course.used(step) <= slots for step in range(course.steps))
+    assert all(1 <= schedule.used(step) <= slots for step in range(schedule.steps))
 
 
-def test_a_drawn_order_goes_on_only_as_it_was_cut() -> None:
-    course = SampleSchedule(40, 4, 2, 3, 0, order="drawn", batches=10)
+def test_sampler_order_resumes_with_different_slots_only_at_epoch_boundary() -> None:
+    schedule = SampleSchedule(40, 4, 2, 3, 0, order="drawn", batches=10)
     other = SampleSchedule(40, 4, 5, 3, 0, order="drawn", batches=10)
-    assert course.after(course, 7) == 7
-    assert other.after(course, 10) == 4, "after two epochs"
+    assert schedule.after(schedule, 7) == 7
+    assert other.after(schedule, 10) == 4, "step 10 is the end of the second epoch"
     with pytest.raises(UsageError, match="in the middle of epoch 2"):
-        other.after(course, 7)
+        other.after(schedule, 7)
 
 
-def test_drop_last_and_in_order() -> None:
-    course = SampleSchedule(11, 3, 2, 1, 0, order="in order", left_out=2)
-    slots = [course.slot_samples(step, slot).tolist() for step in range(course.steps) for slot in range(2)]
+def test_sequential_order_with_drop_last() -> None:
+    schedule = SampleSchedule(11, 3, 2, 1, 0, order="in order", left_out=2)
+    slots = [schedule.slot_samples(step, slot).tolist() for step in range(schedule.steps) for slot in range(2)]
     assert slots == [[0, 1, 2], [3, 4, 5], [6, 7, 8], []]
-    with pytest.raises(UsageError, match="drop_last leaves nothing"):
+    with pytest.raises(UsageError, match="drop_last drops all samples"):
         SampleSchedule(2, 3, 2, 1, 0, left_out=2)

@@ -1,4 +1,4 @@
-"""Streams in slots: each sample once an epoch, for lanes of any length, and everybody knows when an epoch is over."""
+"""Tests that streaming datasets use each sample once per epoch for stream partitions of any length."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from reknit.sampling.stream_position import Cut, LaneNote, Position, count
 
 
 def run(lengths: list[int], cut: Cut, epochs: int) -> tuple[list[list[tuple[int, int]]], list[int]]:
-    """Samples (lane, place) of each step, and the steps that end an epoch, as workers find them reading ahead."""
+    """Simulate workers that read ahead in the stream partitions.
+
+    Returns:
+        The (partition, offset) samples of each step, and the steps that end an epoch.
+    """
     position, steps, ends = Position(), [], []
     while not position.over:
         step = len(steps)
@@ -39,7 +43,7 @@ def run(lengths: list[int], cut: Cut, epochs: int) -> tuple[list[list[tuple[int,
 )
 @example([1, 1], 2, False, 1)
 @example([5, 0, 9], 4, False, 2)
-def test_each_sample_once_an_epoch(lengths: list[int], size: int, drop: bool, epochs: int) -> None:
+def test_each_sample_is_used_once_per_epoch(lengths: list[int], size: int, drop: bool, epochs: int) -> None:
     cut = Cut(len(lengths), size, len(lengths), drop_last=drop)
     steps, ends = run(lengths, cut, epochs)
     left = [length - length % size if drop else length for length in lengths]
@@ -48,19 +52,19 @@ def test_each_sample_once_an_epoch(lengths: list[int], size: int, drop: bool, ep
     assert len(ends) == epochs
     for end in ends:
         assert sorted(sample for step in steps[begin : end + 1] for sample in step) == everything
-        assert all(steps[begin + 1 : end + 1]), "no step is empty but one of an epoch without samples"
+        assert all(steps[begin + 1 : end + 1]), "only an epoch without samples may have an empty step"
         begin = end + 1
 
 
 @given(st.integers(1, 60), st.integers(1, 5), st.integers(1, 6), st.booleans())
-def test_one_lane_that_all_read(length: int, slots: int, size: int, drop: bool) -> None:
+def test_single_partition_is_shared_by_all_slots(length: int, slots: int, size: int, drop: bool) -> None:
     steps, ends = run([length], Cut(slots, size, 1, drop_last=drop), 1)
     taken = [place for step in steps for _, place in step]
     assert taken == list(range(length - length % size if drop else length))
     assert ends == [len(steps) - 1]
 
 
-def test_states_are_told_in_turn_and_forgotten_with_their_epoch() -> None:
+def test_partition_states_are_saved_in_turn_and_reset_each_epoch() -> None:
     cut = Cut(2, 4, 2)
     assert [place for place in range(4, 200) if cut.marked(1, place)] == [60, 124, 188]
     position = Position().after(15, [(1, LaneNote(4, state=b"s"))], cut)

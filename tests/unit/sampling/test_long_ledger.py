@@ -1,4 +1,4 @@
-"""A run of months: what its ledger takes, and where each sample was used."""
+"""Tests for the sample ledger's memory usage on long runs and for looking up where a sample was used."""
 
 from __future__ import annotations
 
@@ -12,36 +12,36 @@ from hypothesis import strategies as st
 
 from reknit.bus.bus import Received
 from reknit.events import CheckpointRestored, Event, JobSubmitted, Logged, StepsCommitted, Terms
-from reknit.ledger.committed_steps import Line
+from reknit.ledger.committed_steps import StepHistory
 from reknit.ledger.exactly_once import Ledger, prove, read
 from reknit.ledger.sample_lookup import Use, uses
 from reknit.runtime.errors import UsageError
 from reknit.sampling.micro_batch_assignment import split
-from reknit.sampling.sample_order import course_of
+from reknit.sampling.sample_order import schedule_of
 from support.services.history import chain_of, member, random_history, registered, world
 
 MIB = 1 << 20
 
 
-def memory(what: str) -> int:
-    """Bytes of this process, as the kernel counts them."""
-    (line,) = (text for text in Path("/proc/self/status").read_text().splitlines() if text.startswith(what))
+def memory(field: str) -> int:
+    """Return a memory field of /proc/self/status in bytes."""
+    (line,) = (text for text in Path("/proc/self/status").read_text().splitlines() if text.startswith(field))
     return int(line.split()[1]) << 10
 
 
-def test_ten_million_steps_take_no_more_memory_than_a_few() -> None:
-    """Eight bytes a step would be 76 MiB."""
+def test_memory_is_bounded_for_ten_million_steps() -> None:
+    """Storing even eight bytes per step would take 76 MiB."""
     each, steps = 500, 10**7
     terms = Terms(slots=10, micro_batch=10, samples=10**9, epochs=1, seed=1)
     chains = tuple(range(1, each + 1))
 
     async def log(sink: Callable[[Logged], None]) -> None:
-        def tell(seq: int, event: Event) -> None:
+        def emit(seq: int, event: Event) -> None:
             sink(Received(event, "j", seq, "", "", 0.0, ""))
 
-        tell(1, registered("a", terms))
+        emit(1, registered("a", terms))
         for first in range(0, steps, each):
-            generation = 1 + first // (steps // 100)  # a hundred worlds
+            generation = 1 + first // (steps // 100)  # 100 generations in total.
             ranges = split(10, ["a", "b"] if generation % 2 else ["a", "b", "c"])
             record = StepsCommitted(
                 run="r1",
@@ -52,22 +52,22 @@ def test_ten_million_steps_take_no_more_memory_than_a_few() -> None:
                 slots=10,
                 chains=chains,
             )
-            tell(2 + first // each, record)
+            emit(2 + first // each, record)
 
-    Path("/proc/self/clear_refs").write_text("5")  # the most memory that was had is counted from now on
+    Path("/proc/self/clear_refs").write_text("5")  # Reset the peak resident set size.
     before = memory("VmRSS")
     line = asyncio.run(read(log)).line()
     proof = prove(line)
-    most = memory("VmHWM") - before
+    peak = memory("VmHWM") - before
     assert proof.ok, proof.text()
     assert (proof.steps, proof.samples, proof.generations) == (steps, 10**9, 100)
-    assert most < 32 * MIB, f"{most / MIB:.0f} MiB"
+    assert peak < 32 * MIB, f"{peak / MIB:.0f} MiB"
     assert line is not None
     (use,) = uses(line, 123_456_789)
     assert use.worker in {"a", "b", "c"}
 
 
-def lines_of(events: list[Event]) -> Ledger:
+def ledger_of(events: list[Event]) -> Ledger:
     ledger = Ledger()
     for seq, event in enumerate(events, start=1):
         ledger.add(event, seq)
@@ -76,20 +76,20 @@ def lines_of(events: list[Event]) -> Ledger:
 
 @given(seed=st.integers(0, 2**32))
 @settings(max_examples=20, deadline=None)
-def test_where_each_sample_was_used(seed: int) -> None:
-    """Computed from the sample's number; compared with what the workers take by theirs."""
+def test_sample_lookup_matches_schedule(seed: int) -> None:
+    """The lookup by sample index agrees with the samples that workers select by step and slot."""
     history = random_history(seed)
-    line = lines_of(history.events).line()
+    line = ledger_of(history.events).line()
     assert line is not None
     found = {sample: list(uses(line, sample)) for sample in range(history.terms.samples)}
-    course = history.course
-    for step in range(course.steps):
+    schedule = history.schedule
+    for step in range(schedule.steps):
         span = line.at(step)
         assert span is not None
         for worker, first, end in line.known_owners[span.owner]:
             for slot in range(first, end):
-                for sample in course.slot_samples(step, slot):
-                    epoch = course.epoch_of(step)
+                for sample in schedule.slot_samples(step, slot):
+                    epoch = schedule.epoch_of(step)
                     assert found[int(sample)][epoch] == Use(epoch, step, slot, worker, span.generation, "r1")
 
 
@@ -105,7 +105,7 @@ def record(run: str, step: int, slots: int, worker: str, generation: int) -> Ste
     )
 
 
-def test_a_run_that_went_on_with_other_batches_names_the_earlier_runs_steps() -> None:
+def test_sample_lookup_spans_runs_with_different_batch_sizes() -> None:
     terms = Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)
     other = Terms(slots=2, micro_batch=3, samples=50, epochs=1, seed=7)
     events: list[Event] = [JobSubmitted(run="r1", script="t.py"), registered("a", terms), world(1, member("a"))]
@@ -115,28 +115,32 @@ def test_a_run_that_went_on_with_other_batches_names_the_earlier_runs_steps() ->
         CheckpointRestored(run="r2", checkpoint="c", step=4, worker="b", generation=2, chain=chain_of(1), counted=2)
     )
     events += [record("r2", step, 2, "b", 2) for step in range(4, 6)]
-    line = lines_of(events).line()
+    line = ledger_of(events).line()
     assert line is not None
-    for step, run, course in [(1, "r1", course_of(terms)), (5, "r2", course_of(other))]:
-        sample = int(course.slot_samples(step, 1)[0])
+    for step, run, schedule in [(1, "r1", schedule_of(terms)), (5, "r2", schedule_of(other))]:
+        sample = int(schedule.slot_samples(step, 1)[0])
         assert [(use.run, use.step, use.slot, use.worker) for use in uses(line, sample)] == [
             (run, step, 1, "a" if run == "r1" else "b")
         ]
-    later = int(course_of(other).slot_samples(7, 0)[0])
+    later = int(schedule_of(other).slot_samples(7, 0)[0])
     assert [use.missing for use in uses(line, later)] == ["no record of this step"]
 
 
-def only_terms(terms: Terms) -> Line:
-    line = lines_of([JobSubmitted(run="r1", script="t.py"), registered("a", terms)]).line()
+def empty_history(terms: Terms) -> StepHistory:
+    line = ledger_of([JobSubmitted(run="r1", script="t.py"), registered("a", terms)]).line()
     assert line is not None
     return line
 
 
-def test_what_cannot_be_said_of_a_sample() -> None:
-    with pytest.raises(UsageError, match="no sample 50"):
-        list(uses(only_terms(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)), 50))
-    with pytest.raises(UsageError, match="a sampler of the script's own"):
-        list(uses(only_terms(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="drawn", batches=9)), 1))
-    line = only_terms(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="in order", left_out=2))
+def test_sample_lookup_explains_missing_results() -> None:
+    with pytest.raises(UsageError, match="sample index 50 is out of range"):
+        list(uses(empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)), 50))
+    with pytest.raises(UsageError, match="uses its own sampler"):
+        list(
+            uses(
+                empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="drawn", batches=9)), 1
+            )
+        )
+    line = empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="in order", left_out=2))
     line.commit(record("r1", 0, 4, "a", 1), 9)
-    assert [use.missing for use in uses(line, 49)] == ["left out by drop_last"]
+    assert [use.missing for use in uses(line, 49)] == ["skipped by drop_last"]

@@ -1,4 +1,4 @@
-"""Splitting slots among workers: contiguous, covering, near to the weights."""
+"""Tests that slots are split among workers into contiguous ranges in proportion to their weights."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def weighted(draw: st.DrawFn) -> tuple[int, list[str], list[float]]:
 
 
 @given(weighted())
-def test_ranges_are_contiguous_in_the_order_given_and_cover_all(case: tuple[int, list[str], list[float]]) -> None:
+def test_ranges_are_contiguous_ordered_and_complete(case: tuple[int, list[str], list[float]]) -> None:
     slots, names, weights = case
     ranges = split(slots, names, weights)
     assert [r.worker for r in ranges] == names
@@ -30,8 +30,8 @@ def test_ranges_are_contiguous_in_the_order_given_and_cover_all(case: tuple[int,
 
 
 @given(weighted())
-def test_sizes_are_near_to_the_weights(case: tuple[int, list[str], list[float]]) -> None:
-    """Within one slot of the exact share, unless somebody's minimum of one slot had to be paid by others."""
+def test_sizes_are_proportional_to_weights(case: tuple[int, list[str], list[float]]) -> None:
+    """Each size is within one slot of the exact share, apart from slots given up so that every worker gets one."""
     slots, names, weights = case
     ranges = split(slots, names, weights)
     shares = [slots * weight / sum(weights) for weight in weights]
@@ -47,7 +47,7 @@ def test_sizes_are_near_to_the_weights(case: tuple[int, list[str], list[float]])
 
 
 @given(st.integers(0, 200), workers)
-def test_without_weights_sizes_differ_by_one_at_most_and_the_first_get_more(slots: int, names: list[str]) -> None:
+def test_unweighted_split_is_even_with_remainder_first(slots: int, names: list[str]) -> None:
     sizes = [r.end - r.first for r in split(slots, names)]
     assert max(sizes) - min(sizes) <= 1
     assert sizes == sorted(sizes, reverse=True)
@@ -55,14 +55,15 @@ def test_without_weights_sizes_differ_by_one_at_most_and_the_first_get_more(slot
 
 
 @given(weighted(), st.floats(1e-3, 1e3))
-def test_only_the_ratio_of_weights_counts(case: tuple[int, list[str], list[float]], factor: float) -> None:
+def test_split_is_invariant_to_weight_scaling(case: tuple[int, list[str], list[float]], factor: float) -> None:
     slots, names, weights = case
-    powers = [2.0 ** round(w).bit_length() if w else 0.0 for w in weights]  # exact under scaling by powers of two
+    # Scaling by a power of two is exact in floating point.
+    powers = [2.0 ** round(w).bit_length() if w else 0.0 for w in weights]
     assume(any(powers))
     assert split(slots, names, powers) == split(slots, names, [8 * w for w in powers])
 
 
-def test_examples() -> None:
+def test_split_examples() -> None:
     assert [(r.first, r.end) for r in split(8, ["a", "b", "c"])] == [(0, 3), (3, 6), (6, 8)]
     assert [(r.first, r.end) for r in split(2, ["a", "b", "c"])] == [(0, 1), (1, 2), (2, 2)]
     assert [(r.first, r.end) for r in split(8, ["a", "b"], [3.0, 1.0])] == [(0, 6), (6, 8)]
@@ -71,12 +72,12 @@ def test_examples() -> None:
 
 
 @pytest.mark.parametrize("weights", [[], [1.0], [0.0, 0.0], [1.0, -1.0], [1.0, 1.0, 1.0]])
-def test_weights_that_do_not_fit(weights: list[float]) -> None:
+def test_invalid_weights_are_rejected(weights: list[float]) -> None:
     with pytest.raises(UsageError):
         split(4, ["a", "b"], weights)
 
 
-def test_nobody() -> None:
+def test_empty_worker_list_is_rejected() -> None:
     with pytest.raises(UsageError, match="at least one worker"):
         split(4, [])
 

@@ -1,4 +1,4 @@
-"""The ledger accepts every honest history that is drawn, and finds each fault that is planted in one."""
+"""Property tests: the sample ledger accepts random valid histories and detects faults injected into them."""
 
 from __future__ import annotations
 
@@ -13,81 +13,81 @@ from hypothesis import strategies as st
 from reknit.events import CheckpointRestored, Event, Range, StepsCommitted
 from reknit.ledger.exactly_once import verify
 from support.services.history import History, random_history
-from support.services.ledger_records import TERMS, calm, read_with
+from support.services.ledger_records import TERMS, baseline_events, read_with
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_every_honest_history_is_accepted(seed: int) -> None:
+def test_valid_history_is_accepted(seed: int) -> None:
     history = random_history(seed)
     proof = verify(history.events)
     assert proof.ok, f"seed {seed}\n{proof.text()}"
-    assert proof.steps == history.course.steps
+    assert proof.steps == history.schedule.steps
     assert proof.samples == history.terms.samples * history.terms.epochs
     assert all(e.once for e in proof.epochs)
 
 
 @given(seed=st.integers(0, 2**32), cut=st.floats(0, 1))
 @settings(max_examples=150, deadline=None)
-def test_every_beginning_of_an_honest_history_has_no_contradiction(seed: int, cut: float) -> None:
+def test_prefix_of_valid_history_has_no_conflicts(seed: int, cut: float) -> None:
     events = random_history(seed).events
     proof = verify(events[: int(len(events) * cut)])
-    # a late record may still be under way: then its step is told as missing, and nothing else is
+    # A record may still be in flight, so missing steps are the only acceptable problem.
     assert all(problem.startswith("no record of step") for problem in proof.problems), proof.text()
 
 
 @given(seed=st.integers(0, 2**32), data=st.data())
 @settings(max_examples=150, deadline=None)
-def test_each_planted_fault_is_found(seed: int, data: st.DataObject) -> None:
+def test_injected_fault_is_detected(seed: int, data: st.DataObject) -> None:
     events = random_history(seed).events
-    honest = verify(events)
-    on_line = [i for i, e in enumerate(events) if isinstance(e, StepsCommitted) and _alone(events, i)]
-    if not on_line:
+    original = verify(events)
+    candidates = [i for i, e in enumerate(events) if isinstance(e, StepsCommitted) and _is_only_record(events, i)]
+    if not candidates:
         return
-    at = data.draw(st.sampled_from(on_line))
+    at = data.draw(st.sampled_from(candidates))
     name = data.draw(st.sampled_from(sorted(FAULTS)))
-    planted = FAULTS[name](events, at)
-    if planted is not None:
-        proof = verify(planted)
-        assert honest.ok
+    faulty = FAULTS[name](events, at)
+    if faulty is not None:
+        proof = verify(faulty)
+        assert original.ok
         assert not proof.ok, f"{name} at {at}"
 
 
 @given(seed=st.integers(0, 2**32), recent=st.integers(1, 4), data=st.data())
 @settings(max_examples=150, deadline=None)
-def test_what_is_forgotten_of_old_steps_changes_no_verdict(seed: int, recent: int, data: st.DataObject) -> None:
+def test_evicting_old_steps_does_not_change_result(seed: int, recent: int, data: st.DataObject) -> None:
     events = random_history(seed).events
     records = [i for i, e in enumerate(events) if isinstance(e, StepsCommitted)]
     name = data.draw(st.sampled_from(["", *sorted(FAULTS)]))
     if name and records:
         events = FAULTS[name](events, data.draw(st.sampled_from(records))) or events
-    if records and data.draw(st.booleans()):  # a worker that was suspended all the time tells what it had to say
+    if records and data.draw(st.booleans()):  # A long-suspended worker publishes an old record.
         events = [*events, events[data.draw(st.sampled_from(records))]]
     assert read_with(recent, events)[0] == verify(events)
 
 
-def test_a_contradiction_at_the_end_of_joined_steps_names_the_record_that_told_it() -> None:
+def test_conflict_at_end_of_merged_steps_names_correct_record() -> None:
     events = FAULTS["overlap with another owner"](random_history(1).events, 36)
     assert events is not None
     events = [*events, events[37]]
     assert read_with(1, events)[0] == verify(events)
 
 
-def test_a_log_is_read_again_only_where_old_steps_are_told_again() -> None:
-    events = calm()
+def test_log_is_reread_only_when_old_step_is_recorded_again() -> None:
+    events = baseline_events()
     assert read_with(1, events) == (verify(events), 1)
     late = msgspec.structs.replace(events[5], chains=(99,))
     proof, times = read_with(1, [*events, late])
     assert times == 2
-    assert "step 1 is told twice and differently" in proof.text()
+    assert "step 1 is recorded twice" in proof.text()
 
 
-def _alone(events: list[Event], at: int) -> bool:
-    """True if a record is the only one of its steps, and no restore follows: it stands on the final line by itself."""
+def _is_only_record(events: list[Event], at: int) -> bool:
+    """Return whether the event at index `at` is the only record of its steps in a history without restores."""
     record = events[at]
     assert isinstance(record, StepsCommitted)
     others = [e for i, e in enumerate(events) if isinstance(e, StepsCommitted) and i != at]
-    told = any(o.first <= record.last and record.first <= o.last for o in others)
-    return not told and not any(isinstance(e, CheckpointRestored) for e in events)
+    overlaps = any(o.first <= record.last and record.first <= o.last for o in others)
+    return not overlaps and not any(isinstance(e, CheckpointRestored) for e in events)
 
 
 def _with(events: list[Event], at: int, *records: Event) -> list[Event]:
@@ -148,7 +148,7 @@ FAULTS: dict[str, Callable[[list[Event], int], list[Event] | None]] = {
 }
 
 
-def test_history_itself_has_the_cases_it_should() -> None:
+def test_generator_produces_rollbacks_duplicates_and_recomputation() -> None:
     kinds = {"restored": 0, "late": 0, "again": 0}
     for seed in range(40):
         history = random_history(seed)
@@ -157,5 +157,5 @@ def test_history_itself_has_the_cases_it_should() -> None:
         kinds["late"] += proof.duplicates
         kinds["again"] += proof.computed_again
     assert all(kinds.values()), kinds
-    assert History(TERMS, ["a"]).course.steps == 10
+    assert History(TERMS, ["a"]).schedule.steps == 10
     assert random.Random(1).random() == random.Random(1).random()

@@ -3,15 +3,15 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.sampling.step_time_histogram import MOST, bound, class_of, count
+from reknit.sampling.step_time_histogram import LAST_BUCKET, bound, class_of, count
 
 
-@given(st.floats(min_value=0, max_value=bound(MOST)))
-def test_a_time_is_in_the_first_class_that_holds_it(seconds: float) -> None:
+@given(st.floats(min_value=0, max_value=bound(LAST_BUCKET)))
+def test_time_falls_in_smallest_matching_bucket(seconds: float) -> None:
     number = class_of(seconds)
     assert seconds <= bound(number) * (1 + 1e-12)
     assert number == 0 or seconds > bound(number - 1) * (1 - 1e-12)
 
 
-def test_times_are_counted_by_class_and_the_longest_in_the_last() -> None:
-    assert count([0.0005, 0.001, 0.0011, 0.1, 0.12, 1e9]) == {0: 2, 1: 1, 7: 2, MOST: 1}
+def test_times_are_counted_per_bucket_with_overflow_in_last() -> None:
+    assert count([0.0005, 0.001, 0.0011, 0.1, 0.12, 1e9]) == {0: 2, 1: 1, 7: 2, LAST_BUCKET: 1}

@@ -21,53 +21,53 @@ from reknit.services.monitor.providers.provision import Provision
 from reknit.worker.collective import flat_layout
 
 
-class Runs:
-    def __init__(self, folder: Path) -> None:
-        self.sign = folder / "it ran"
+class MaliciousPickle:
+    def __init__(self, directory: Path) -> None:
+        self.marker = directory / "code was executed"
 
     def __reduce__(self) -> tuple:
-        return os.mkdir, (str(self.sign),)
+        return os.mkdir, (str(self.marker),)
 
 
-def test_weights_to_begin_with(tmp_path: Path) -> None:
-    evil = Runs(tmp_path)
+def test_initial_weights_cannot_execute_code(tmp_path: Path) -> None:
+    evil = MaliciousPickle(tmp_path)
     torch.save({"w": evil}, tmp_path / "model.pt")
     (tmp_path / "dcp").mkdir()
     (tmp_path / "dcp" / ".metadata").write_bytes(pickle.dumps(evil))
     (tmp_path / "dcp" / "__0_0.distcp").touch()
     for name in ("model.pt", "dcp"):
-        with pytest.raises(UsageError, match="no weights can be read"):
+        with pytest.raises(UsageError, match="failed to read weights"):
             read_weights(weight_files(str(tmp_path / name)))
-    assert not evil.sign.exists()
+    assert not evil.marker.exists()
 
 
-def test_an_object_under_the_name_of_a_tensor(tmp_path: Path) -> None:
+def test_object_disguised_as_tensor_is_rejected(tmp_path: Path) -> None:
     from torch.distributed import checkpoint
 
-    evil = Runs(tmp_path)
+    evil = MaliciousPickle(tmp_path)
     checkpoint.save({"w": torch.ones(1), "1": evil}, checkpoint_id=tmp_path, no_dist=True)
-    about = pickle.loads((tmp_path / ".metadata").read_bytes())
-    about.state_dict_metadata[1], about.planner_data[1] = about.state_dict_metadata.pop("w"), ("w",)
-    (tmp_path / ".metadata").write_bytes(pickle.dumps(about))
-    with pytest.raises(UsageError, match="no weights can be read"):
+    metadata = pickle.loads((tmp_path / ".metadata").read_bytes())
+    metadata.state_dict_metadata[1], metadata.planner_data[1] = metadata.state_dict_metadata.pop("w"), ("w",)
+    (tmp_path / ".metadata").write_bytes(pickle.dumps(metadata))
+    with pytest.raises(UsageError, match="failed to read weights"):
         read_weights(weight_files(str(tmp_path)))
-    assert not evil.sign.exists()
+    assert not evil.marker.exists()
 
 
-def test_an_export_writes_no_file_that_the_checkpoint_chooses(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="has not made it so"):
-        export._write_folder(tmp_path / "model", {"w": torch.ones(1)}, {"../escaped.pth": "import os"})
+def test_export_rejects_file_names_chosen_by_checkpoint(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="unexpected configuration file"):
+        export._write_hf_directory(tmp_path / "model", {"w": torch.ones(1)}, {"../escaped.pth": "import os"})
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize(("listed", "starts"), [("", False), ("other", False), ("other,mine", True)])
-def test_a_provider_runs_the_scripts_of_listed_jobs_only(listed: str, starts: bool) -> None:
+def test_provider_serves_only_listed_jobs_when_secured(listed: str, starts: bool) -> None:
     provision = Provision(MonitorSettings(provider="local", provider_jobs=listed))
     assert provision.serves("mine", secured=True) == starts
     assert provision.serves("mine", secured=False)
 
 
-def test_a_true_distributed_checkpoint_is_still_read(tmp_path: Path) -> None:
+def test_valid_distributed_checkpoint_is_read(tmp_path: Path) -> None:
     from torch.distributed import checkpoint
 
     checkpoint.save(
@@ -76,7 +76,7 @@ def test_a_true_distributed_checkpoint_is_still_read(tmp_path: Path) -> None:
     assert {"w": 1} in read_weights(weight_files(str(tmp_path))).values()
 
 
-def test_the_name_of_an_enum_calls_nothing(monkeypatch) -> None:
+def test_enum_decoding_does_not_trigger_module_getattr(monkeypatch) -> None:
     module = type(sys)("lazy")
     module.__getattr__ = pytest.fail
     monkeypatch.setitem(sys.modules, "lazy", module)
@@ -84,13 +84,13 @@ def test_the_name_of_an_enum_calls_nothing(monkeypatch) -> None:
         non_tensor_codec.decode(["enum", "lazy", "imports.something", "A"], print)
 
 
-def test_what_is_inflated_has_a_limit(monkeypatch) -> None:
+def test_decompressed_schema_size_is_limited(monkeypatch) -> None:
     monkeypatch.setattr(msgpack_codec, "LARGEST", 1000)
     with pytest.raises(WireError, match="at most"):
         flat_layout.unpack_schema(zlib.compress(bytes(2000)))
 
 
-def test_a_temporary_folder_that_another_has_prepared(tmp_path: Path) -> None:
+def test_symlinked_or_world_writable_temporary_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(own_directory(tmp_path / "own"))
     own_directory(tmp_path / "open").chmod(0o777)
     for name in ("link", "open"):
@@ -98,7 +98,7 @@ def test_a_temporary_folder_that_another_has_prepared(tmp_path: Path) -> None:
             own_directory(tmp_path / name)
 
 
-def test_no_other_place_unpickles() -> None:
+def test_only_read_weights_unpickles() -> None:
     root = Path(__file__).parents[3]
     loads = re.compile(r"(pickle|marshal)\.(loads?|Unpickler)|allow_pickle|torch\.load\((?!.*weights_only=True)")
     files = [file for top in ("src", "services", "worker") for file in (root / top).rglob("*.py")]

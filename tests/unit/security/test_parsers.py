@@ -1,4 +1,4 @@
-"""No input makes a parser crash, hang or grow."""
+"""Fuzz tests: no input may make a parser crash, hang or allocate unbounded memory."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from reknit.runtime.errors import WireError
 from reknit.runtime.msgpack_codec import pack, unpack
 from support.parsers import PARSERS, SEEDS
 
-ODD = [None, -1, 1 << 28, 1 << 62, float("inf"), "", "/etc/passwd", b"", [], {}]
+EDGE_VALUES = [None, -1, 1 << 28, 1 << 62, float("inf"), "", "/etc/passwd", b"", [], {}]
 DEEP = [b"[" * 5000, b"\x91" * 5000, b'{"x":' * 5000, b"\x81\xa1x" * 5000, b"a=" + b"[" * 5000, b"9" * 5000]
-FOUND: list[tuple[str, bytes]] = [
-    ("value", pack([["T", 0], [["float32", [1 << 20], b""]]])),  # memory that nobody has written
+REGRESSIONS: list[tuple[str, bytes]] = [
+    ("value", pack([["T", 0], [["float32", [1 << 20], b""]]])),  # This tensor would expose uninitialized memory.
     ("value", pack([["l", ["T", 0], ["T", 0]], [["uint8", [1], b"a"]]])),
 ]
-"""What was found once, and the other tests here do not find."""
+"""Regression inputs from earlier bugs that the other tests in this file do not generate."""
 
 
 def each_part_replaced(value: object) -> Iterator[object]:
-    yield from ODD
+    yield from EDGE_VALUES
     if isinstance(value, list):
         for i, item in enumerate(value):
             yield from ([*value[:i], other, *value[i + 1 :]] for other in each_part_replaced(item))
@@ -35,8 +35,8 @@ def each_part_replaced(value: object) -> Iterator[object]:
 
 
 @pytest.mark.parametrize("name", PARSERS)
-def test_odd_values_in_each_place_and_deep_ones(name: str) -> None:
-    # all but what cannot be right without a live peer, or the right subject
+def test_parser_handles_edge_values_and_deep_nesting(name: str) -> None:
+    # Seeds must parse, except for parsers that need a live peer or a matching subject.
     assert name.startswith(("tls", "hello", "records", "event")) or all(map(PARSERS[name], SEEDS[name]))
     inputs = [*SEEDS[name], *DEEP]
     for seed in SEEDS[name]:
@@ -59,7 +59,7 @@ def test_odd_values_in_each_place_and_deep_ones(name: str) -> None:
     seed=st.integers(0, 99),
     edits=st.lists(st.tuples(st.integers(0, 4095), st.integers(0, 3), st.binary(max_size=3)), max_size=3),
 )
-def test_damaged_bytes(name: str, seed: int, edits: list[tuple[int, int, bytes]]) -> None:
+def test_parser_handles_corrupted_bytes(name: str, seed: int, edits: list[tuple[int, int, bytes]]) -> None:
     data = bytearray(SEEDS[name][seed % len(SEEDS[name])])
     for place, cut, new in edits:
         at = place % (len(data) + 1)
@@ -67,6 +67,6 @@ def test_damaged_bytes(name: str, seed: int, edits: list[tuple[int, int, bytes]]
     PARSERS[name](bytes(data))
 
 
-@pytest.mark.parametrize(("name", "data"), FOUND, ids=lambda value: value if isinstance(value, str) else "")
-def test_what_was_found_is_refused(name: str, data: bytes) -> None:
+@pytest.mark.parametrize(("name", "data"), REGRESSIONS, ids=lambda value: value if isinstance(value, str) else "")
+def test_regression_inputs_are_rejected(name: str, data: bytes) -> None:
     assert not PARSERS[name](data)

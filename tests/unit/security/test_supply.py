@@ -5,7 +5,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 
 
-def test_the_lock_has_all_dependencies_with_hashes_and_the_versions_of_the_constraints() -> None:
+def test_lock_file_has_hashes_and_matches_constraints() -> None:
     locked = dict(re.findall(r"(?m)^(\S+)==(\S+) \\\n +--hash=sha256:", (ROOT / "requirements.lock").read_text()))
     pinned = re.findall(r"^(\S+)==(\S+)", (ROOT / "constraints.txt").read_text().lower().replace("_", "-"))
     needed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]

@@ -1,4 +1,4 @@
-"""Who gets slots: first worlds, learners, leavers, spares, lost state; the plan log by compare-and-set; replay."""
+"""Tests for how the shards service assigns slots to active, syncing, leaving and spare workers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from reknit.events import (
     CheckpointRestored,
-    DrainAsked,
+    DrainRequested,
     JobFinished,
     JobSubmitted,
     NodeHeartbeat,
@@ -21,16 +21,16 @@ from reknit.events import (
 )
 from reknit.sampling.micro_batch_assignment import covers
 from reknit.services.shards.decide import decide
-from reknit.services.shards.state import View
+from reknit.services.shards.state import ShardsState
 from support.services.history import member, random_history, registered, world
-from support.services.reducer_harness import Desk
+from support.services.reducer_harness import ReducerHarness
 
 TERMS = Terms(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
 
 
-def desk(*workers: str, slots: int = 8, run: str = "r1") -> Desk[View]:
+def make_harness(*workers: str, slots: int = 8, run: str = "r1") -> ReducerHarness[ShardsState]:
     terms = Terms(slots=slots, micro_batch=2, samples=100, epochs=2, seed=1)
-    log: Desk[View] = Desk(decide, View("j"))
+    log: ReducerHarness[ShardsState] = ReducerHarness(decide, ShardsState("j"))
     log.publish(JobSubmitted(run=run, script="t.py"), *(registered(w, terms, run) for w in workers))
     return log
 
@@ -39,7 +39,7 @@ def counts(plan: ShardsPlanned) -> dict[str, int]:
     return {r.worker: r.end - r.first for r in plan.ranges}
 
 
-def plans(log: Desk[View]) -> list[ShardsPlanned]:
+def plans(log: ReducerHarness[ShardsState]) -> list[ShardsPlanned]:
     return log.events(ShardsPlanned)
 
 
@@ -47,8 +47,8 @@ def caught_up(worker: str, incarnation: int = 1) -> WorkerCaughtUp:
     return WorkerCaughtUp(worker=worker, incarnation=incarnation, generation=1, step=1)
 
 
-def test_the_first_world_gives_slots_to_all_actives_in_ring_order() -> None:
-    log = desk("b", "a", "s")
+def test_first_plan_assigns_slots_to_active_workers_in_ring_order() -> None:
+    log = make_harness("b", "a", "s")
     log.publish(world(1, member("b"), member("a"), member("s", role="spare")))
     (plan,) = plans(log)
     assert (plan.generation, plan.version, plan.slots) == (1, 1, 8)
@@ -56,28 +56,28 @@ def test_the_first_world_gives_slots_to_all_actives_in_ring_order() -> None:
     assert "s is spare" in plan.reason
 
 
-def test_the_plan_follows_the_world_at_once_and_belongs_to_its_trace() -> None:
-    log = desk("a")
+def test_plan_follows_membership_change_in_same_trace() -> None:
+    log = make_harness("a")
     (out,) = log.publish(world(1, member("a")))
     assert out.trace == "t"
     assert out.expect_last == 0
     assert out.id.startswith("plan/j/1/1/")
 
 
-def test_a_nodes_heartbeat_says_nothing_and_costs_nothing() -> None:
-    log = desk("a", "b")
+def test_node_heartbeat_does_not_change_state() -> None:
+    log = make_harness("a", "b")
     log.publish(world(1, member("a"), member("b")))
     before = log.state
-    log.pulse(NodeHeartbeat(node="n"))
+    log.heartbeat(NodeHeartbeat(node="n"))
     assert log.state is before
 
 
-def test_a_joiner_is_a_learner_until_it_has_caught_up() -> None:
-    log = desk("a", "b", "c")
+def test_joining_worker_gets_no_slots_until_caught_up() -> None:
+    log = make_harness("a", "b", "c")
     log.publish(world(1, member("a"), member("b")))
     log.publish(world(2, member("a"), member("b"), member("c"), added=("c",)))
     assert counts(plans(log)[-1]) == {"a": 4, "b": 4}
-    assert "c is learning" in plans(log)[-1].reason
+    assert "c is syncing" in plans(log)[-1].reason
     log.publish(caught_up("c"))
     plan = plans(log)[-1]
     assert (plan.generation, plan.version) == (2, 2)
@@ -85,8 +85,8 @@ def test_a_joiner_is_a_learner_until_it_has_caught_up() -> None:
     assert plan.reason.startswith("c caught up")
 
 
-def test_who_caught_up_outside_has_slots_from_the_first_plan_of_the_world_it_enters() -> None:
-    log = desk("a", "b", "c")
+def test_worker_synced_before_admission_gets_slots_in_first_plan() -> None:
+    log = make_harness("a", "b", "c")
     log.publish(world(1, member("a"), member("b")), caught_up("c"))
     assert len(plans(log)) == 1
     log.publish(world(2, member("a"), member("b"), member("c"), added=("c",), planned=True))
@@ -95,8 +95,8 @@ def test_who_caught_up_outside_has_slots_from_the_first_plan_of_the_world_it_ent
     assert counts(plan) == {"a": 3, "b": 3, "c": 2}
 
 
-def test_a_spare_that_caught_up_outside_has_no_slots_until_it_is_promoted() -> None:
-    log = desk("a", "b", "c")
+def test_synced_spare_gets_no_slots_until_promoted() -> None:
+    log = make_harness("a", "b", "c")
     log.publish(world(1, member("a"), member("b")), caught_up("c"))
     log.publish(world(2, member("a"), member("b"), member("c", role="spare")))
     assert counts(plans(log)[-1]) == {"a": 4, "b": 4}
@@ -105,8 +105,8 @@ def test_a_spare_that_caught_up_outside_has_no_slots_until_it_is_promoted() -> N
     assert counts(plans(log)[-1]) == {"a": 4, "c": 4}
 
 
-def test_candidates_wait_through_other_changes_of_the_world() -> None:
-    log = desk("a", "b", "c", "d")
+def test_joining_worker_stays_synced_across_membership_changes() -> None:
+    log = make_harness("a", "b", "c", "d")
     log.publish(world(1, member("a"), member("b")), caught_up("c"))
     log.publish(world(2, member("a"), removed=("b",)), world(3, member("a"), member("c"), member("d")))
     assert counts(plans(log)[-1]) == {"a": 4, "c": 4}
@@ -115,8 +115,8 @@ def test_candidates_wait_through_other_changes_of_the_world() -> None:
 
 
 @pytest.mark.parametrize("again", [1, 2])
-def test_a_new_life_has_to_catch_up_itself_a_new_connection_has_not(again: int) -> None:
-    log = desk("a", "b", "c")
+def test_new_incarnation_must_catch_up_but_reconnected_worker_need_not(again: int) -> None:
+    log = make_harness("a", "b", "c")
     log.publish(world(1, member("a"), member("b")), caught_up("c"), registered("c", TERMS, incarnation=again))
     log.publish(world(2, member("a"), member("b"), member("c", incarnation=again)))
     with_c = {"a": 3, "b": 3, "c": 2}
@@ -125,39 +125,39 @@ def test_a_new_life_has_to_catch_up_itself_a_new_connection_has_not(again: int) 
     assert counts(plans(log)[-1]) == with_c
 
 
-def test_one_that_was_evicted_has_to_catch_up_again_under_the_same_number_too() -> None:
-    log = desk("a", "b", "c")
+def test_evicted_worker_must_catch_up_again_with_same_incarnation() -> None:
+    log = make_harness("a", "b", "c")
     log.publish(world(1, member("a"), member("b")), world(2, member("a"), removed=("b",)), registered("b", TERMS))
     log.publish(world(3, member("a"), member("b")))
     assert counts(plans(log)[-1]) == {"a": 8}
 
 
-def test_words_of_one_that_never_registered_or_belongs_to_another_run_count_for_nothing() -> None:
-    log = desk("a", "b")
+def test_catch_up_from_unregistered_worker_or_different_run_is_ignored() -> None:
+    log = make_harness("a", "b")
     log.publish(world(1, member("a"), member("b")), caught_up("x"), registered("y", TERMS, run="r0"), caught_up("y"))
     log.publish(world(2, member("a"), member("b"), member("x"), member("y")))
     assert counts(plans(log)[-1]) == {"a": 4, "b": 4}
 
 
-def test_all_members_lost_while_one_outside_had_caught_up() -> None:
-    log = desk("a", "b", "c", "d")
+def test_synced_joining_worker_takes_over_when_all_members_are_lost() -> None:
+    log = make_harness("a", "b", "c", "d")
     log.publish(world(1, member("a"), member("b")), caught_up("c"))
     log.publish(world(2, status="paused"), world(3, member("c"), member("d")))
-    assert counts(plans(log)[-1]) == {"c": 8}, "d learns from c"
+    assert counts(plans(log)[-1]) == {"c": 8}, "d must first sync from c"
     log.publish(caught_up("d"))
     assert counts(plans(log)[-1]) == {"c": 4, "d": 4}
 
 
-def test_whoever_restored_has_the_state() -> None:
-    log = desk("a", "b", "c", "d")
+def test_worker_that_restored_checkpoint_counts_as_synced() -> None:
+    log = make_harness("a", "b", "c", "d")
     log.publish(world(1, member("a"), member("b")), caught_up("c"))
     log.publish(world(2, status="paused"), world(3, member("c"), member("d")))
     log.publish(CheckpointRestored(run="r1", checkpoint="k", step=4, worker="d", generation=3))
     assert counts(plans(log)[-1]) == {"c": 4, "d": 4}
 
 
-def test_a_learner_stays_one_over_changes_of_the_world() -> None:
-    log = desk("a", "b", "c")
+def test_syncing_member_stays_unsynced_across_membership_changes() -> None:
+    log = make_harness("a", "b", "c")
     log.publish(world(1, member("a"), member("b")), world(2, member("a"), member("b"), member("c")))
     log.publish(world(3, member("a"), member("c"), removed=("b",)))
     assert counts(plans(log)[-1]) == {"a": 8}
@@ -165,40 +165,40 @@ def test_a_learner_stays_one_over_changes_of_the_world() -> None:
     assert counts(plans(log)[-1]) == {"a": 4, "c": 4}
 
 
-def test_a_restarted_worker_is_a_newcomer_whatever_its_name() -> None:
-    log = desk("a", "b")
+def test_restarted_worker_must_catch_up_despite_same_name() -> None:
+    log = make_harness("a", "b")
     log.publish(world(1, member("a"), member("b")))
     log.publish(world(2, member("a"), member("b", incarnation=2)))
     assert counts(plans(log)[-1]) == {"a": 8}
-    log.publish(caught_up("b", incarnation=1))  # words of the dead
+    log.publish(caught_up("b", incarnation=1))  # This event is from the previous incarnation.
     assert counts(plans(log)[-1]) == {"a": 8}
     log.publish(caught_up("b", incarnation=2))
     assert counts(plans(log)[-1]) == {"a": 4, "b": 4}
 
 
-def test_when_all_state_is_lost_all_members_are_eligible() -> None:
-    log = desk("a", "b", "c", "d")
+def test_all_members_are_eligible_when_state_is_lost() -> None:
+    log = make_harness("a", "b", "c", "d")
     log.publish(world(1, member("a"), member("b")), world(2, member("a"), member("c")))
-    log.publish(world(3, member("c"), member("d"), removed=("a",)))  # c was still a learner
+    log.publish(world(3, member("c"), member("d"), removed=("a",)))  # c had not finished syncing.
     assert counts(plans(log)[-1]) == {"c": 4, "d": 4}
 
 
-def test_a_paused_world_has_no_plan_and_keeps_who_is_current() -> None:
-    log = desk("a", "b", "c")
+def test_paused_membership_has_no_plan_and_preserves_synced_workers() -> None:
+    log = make_harness("a", "b", "c")
     log.publish(world(1, member("a"), member("b")), world(2, member("a"), status="paused", awaiting="1 node"))
     assert len(plans(log)) == 1
     log.publish(world(3, member("a"), member("c")))
     assert counts(plans(log)[-1]) == {"a": 8}
 
 
-def test_who_waited_in_a_paused_world_has_the_state_no_sooner_than_the_others() -> None:
-    log = desk("a", "b")
+def test_waiting_in_paused_membership_does_not_make_worker_synced() -> None:
+    log = make_harness("a", "b")
     log.publish(world(1, member("a"), status="paused"), world(2, member("a"), member("b")))
     assert counts(plans(log)[-1]) == {"a": 4, "b": 4}
 
 
-def test_zero_members_are_legal() -> None:
-    log = desk("a")
+def test_empty_membership_is_valid() -> None:
+    log = make_harness("a")
     log.publish(world(1, member("a")), world(2, status="paused"), world(3))
     log.tick(1)
     assert len(plans(log)) == 1
@@ -207,18 +207,18 @@ def test_zero_members_are_legal() -> None:
 
 
 @pytest.mark.parametrize("how", ["worker", "node", "leaving", "listed"])
-def test_who_leaves_gives_its_slots_back_and_all_slots_stay_covered(how: str) -> None:
-    log = desk("n1-0", "n2-0")
+def test_slots_of_leaving_worker_are_reassigned(how: str) -> None:
+    log = make_harness("n1-0", "n2-0")
     log.publish(world(1, member("n1-0"), member("n2-0")))
     if how == "listed":
         log.publish(world(2, member("n1-0"), member("n2-0"), leaving=("n2-0",)))
     else:
-        said = {
-            "worker": DrainAsked(target="n2-0"),
-            "node": DrainAsked(target="n2"),
+        event = {
+            "worker": DrainRequested(target="n2-0"),
+            "node": DrainRequested(target="n2"),
             "leaving": WorkerLeaving(worker="n2-0", incarnation=1, reason="SIGTERM"),
         }[how]
-        log.publish(said)
+        log.publish(event)
     plan = plans(log)[-1]
     assert counts(plan) == {"n1-0": 8}
     assert "n2-0 is leaving" in plan.reason
@@ -226,60 +226,60 @@ def test_who_leaves_gives_its_slots_back_and_all_slots_stay_covered(how: str) ->
         assert (plan.generation, plan.version) == (1, 2)
 
 
-def test_if_everybody_leaves_the_last_plan_stays() -> None:
-    log = desk("a", "b")
+def test_last_plan_is_kept_when_all_workers_are_leaving() -> None:
+    log = make_harness("a", "b")
     log.publish(world(1, member("a"), member("b")))
     log.publish(WorkerLeaving(worker="a", incarnation=1))
     assert counts(plans(log)[-1]) == {"b": 8}
     log.publish(WorkerLeaving(worker="b", incarnation=1))
     log.tick(20)
     assert len(plans(log)) == 2
-    # a new world of leavers still has a plan: they compute until they are out
+    # A membership of only leaving workers still needs a plan, because they compute until they exit.
     log.publish(world(2, member("a"), member("b"), leaving=("a", "b")))
     assert counts(plans(log)[-1]) == {"a": 4, "b": 4}
-    assert "nobody else can take the slots" in plans(log)[-1].reason
+    assert "no active worker is eligible" in plans(log)[-1].reason
 
 
-def test_a_drained_node_may_come_back_under_its_name() -> None:
-    log = desk("n1-0", "n2-0")
-    log.publish(world(1, member("n1-0"), member("n2-0")), DrainAsked(target="n2"))
+def test_drained_node_can_rejoin_under_same_name() -> None:
+    log = make_harness("n1-0", "n2-0")
+    log.publish(world(1, member("n1-0"), member("n2-0")), DrainRequested(target="n2"))
     log.publish(world(2, member("n1-0")), registered("n2-0", TERMS, incarnation=9))
     log.publish(world(3, member("n1-0"), member("n2-0", incarnation=9)), caught_up("n2-0", 9))
     assert counts(plans(log)[-1]) == {"n1-0": 4, "n2-0": 4}
 
 
-def test_more_workers_than_slots_are_told_as_spares() -> None:
+def test_workers_without_slots_are_reported_as_spares() -> None:
     names = [f"w{i}" for i in range(5)]
-    log = desk(*names, slots=2)
+    log = make_harness(*names, slots=2)
     log.publish(world(1, *(member(n) for n in names)))
     (plan,) = plans(log)
     assert counts(plan) == {"w0": 1, "w1": 1, "w2": 0, "w3": 0, "w4": 0}
     assert "3 workers have no slots: 5 workers, 2 slots; they are spares" in plan.reason
 
 
-def test_a_spare_that_takes_the_place_of_a_dead_active_has_slots_at_once() -> None:
-    log = desk("a", "b", "s")
+def test_promoted_spare_gets_slots_immediately() -> None:
+    log = make_harness("a", "b", "s")
     log.publish(world(1, member("a"), member("b"), member("s", role="spare")))
     log.publish(world(2, member("a"), member("s"), removed=("b",)))
     assert counts(plans(log)[-1]) == {"a": 4, "s": 4}
 
 
-def test_if_only_learners_are_active_a_spare_that_holds_state_computes() -> None:
-    log = desk("a", "s", "c")
+def test_synced_spare_computes_when_all_active_workers_are_syncing() -> None:
+    log = make_harness("a", "s", "c")
     log.publish(world(1, member("a"), member("s", role="spare")))
     log.publish(world(2, member("c"), member("s", role="spare")))
     assert counts(plans(log)[-1]) == {"s": 8}
 
 
-def test_terms_of_the_members_count_not_those_of_a_refused_worker() -> None:
-    log = desk()
+def test_slot_count_comes_from_members_and_not_rejected_worker() -> None:
+    log = make_harness()
     log.publish(registered("x", Terms(slots=3, micro_batch=1, samples=1, epochs=1, seed=0)))
     log.publish(registered("a", TERMS), world(1, member("a")))
     assert plans(log)[-1].slots == 8
 
 
-def test_a_second_run_begins_afresh_and_follows_the_plan_log() -> None:
-    log = desk("a", "b")
+def test_second_run_starts_with_fresh_plan() -> None:
+    log = make_harness("a", "b")
     log.publish(world(1, member("a"), member("b")), WorkerLeaving(worker="b", incarnation=1))
     log.publish(JobFinished(run="r1", outcome="completed"))
     assert not log.tick(30)
@@ -289,16 +289,16 @@ def test_a_second_run_begins_afresh_and_follows_the_plan_log() -> None:
     assert (plans(log)[-1].generation, plans(log)[-1].version) == (2, 1)
 
 
-def test_words_of_an_old_world_change_nothing() -> None:
-    log = desk("a", "b")
+def test_planner_ignores_stale_generation() -> None:
+    log = make_harness("a", "b")
     log.publish(world(2, member("a"), member("b")))
     before = len(plans(log))
     log.publish(world(1, member("a")))
     assert len(plans(log)) == before
 
 
-def test_what_was_not_stored_is_asked_for_again_with_the_same_id() -> None:
-    log = desk("a")
+def test_lost_plan_is_republished_with_same_id() -> None:
+    log = make_harness("a")
     log.lose = True
     (first,) = log.publish(world(1, member("a")))
     assert not log.tick(1.5)
@@ -310,30 +310,30 @@ def test_what_was_not_stored_is_asked_for_again_with_the_same_id() -> None:
     assert not log.tick(20)
 
 
-def test_a_service_killed_between_hearing_and_publishing_decides_again() -> None:
-    log = desk("a", "b")
+def test_restarted_service_publishes_missing_plan() -> None:
+    log = make_harness("a", "b")
     log.lose = True
     log.publish(world(1, member("a"), member("b")))
     log.lose = False
-    log.restart(View("j"))
+    log.restart(ShardsState("j"))
     log.tick(0.25)
     assert len(plans(log)) == 1
-    log.restart(View("j"))
+    log.restart(ShardsState("j"))
     assert not log.tick(30)
 
 
-def test_of_two_services_one_plan_counts() -> None:
-    log = desk("a", "b")
+def test_only_one_plan_of_two_services_is_accepted() -> None:
+    log = make_harness("a", "b")
     log.publish(world(1, member("a"), member("b")))
-    other = log.replayed(View("j"))
-    # the same log, another measured speed: the slower one's publication is refused by compare-and-set
+    other = log.replayed(ShardsState("j"))
+    # Both services decide on the same log, and compare-and-set rejects the plan that is published second.
     log.publish(WorkerLeaving(worker="b", incarnation=1))
-    late = decide(other, _told(log, WorkerLeaving(worker="b", incarnation=1)))
+    late = decide(other, _reducer_input(log, WorkerLeaving(worker="b", incarnation=1)))
     log._store(late.out[0])
     assert [(p.generation, p.version) for p in plans(log)] == [(1, 1), (1, 2)]
 
 
-def _told(log: Desk[View], event: object) -> object:
+def _reducer_input(log: ReducerHarness[ShardsState], event: object) -> object:
     from reknit.service_runner.service import ReducerInput
 
     return ReducerInput("j", event, log.now, seq=len(log.log), trace="t")
@@ -341,27 +341,27 @@ def _told(log: Desk[View], event: object) -> object:
 
 @given(seed=st.integers(0, 2**32))
 @settings(max_examples=120, deadline=None)
-def test_in_random_histories_plans_cover_and_replay_gives_the_same_state(seed: int) -> None:
+def test_plans_cover_all_slots_and_replay_matches_in_random_histories(seed: int) -> None:
     rng = random.Random(seed)
     history = random_history(seed)
-    log: Desk[View] = Desk(decide, View("j"))
+    log: ReducerHarness[ShardsState] = ReducerHarness(decide, ShardsState("j"))
     for event in history.events:
         log.publish(event)
         if rng.random() < 0.2:
             log.tick(0.5)
         if rng.random() < 0.05:
-            log.restart(View("j"))
+            log.restart(ShardsState("j"))
     for plan in plans(log):
         assert covers(plan.ranges, plan.slots)
         assert plan.slots == history.terms.slots
     numbers = [(p.generation, p.version) for p in plans(log)]
-    assert numbers == sorted(set(numbers)), "each version once, in order"
-    assert log.replayed(View("j")) == _without_memory(log.state)
+    assert numbers == sorted(set(numbers)), "plan versions must be unique and ordered"
+    assert log.replayed(ShardsState("j")) == _without_local_state(log.state)
 
 
-def _without_memory(view: View) -> View:
-    """The state less what is not on the log: measured speed, what was asked for."""
+def _without_local_state(view: ShardsState) -> ShardsState:
+    """Return the state without the fields that are not in the event log: measured speeds and request times."""
     import dataclasses
 
-    fresh = View("j")
-    return dataclasses.replace(view, pace=fresh.pace, asked=fresh.asked)
+    fresh = ShardsState("j")
+    return dataclasses.replace(view, tracker=fresh.tracker, requested_at=fresh.requested_at)

@@ -1,4 +1,4 @@
-"""Alerts as people see them: which are silenced and until when, and those of a kind as one."""
+"""Tests for silencing alerts and for grouping alerts of the same type."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from reknit.services.monitor.decide import ALL_RULES
 from reknit.status import requests
 from reknit.status.alerts import AlertType, grouped, silenced_until
 from reknit.status.json_report import report
-from reknit.status.reducer import see
+from reknit.status.reducer import apply_event
 from reknit.status.status import Status
 from support.services.history import member, world
 
@@ -22,13 +22,13 @@ def raised(alert: str, subject: str, *, number: int = 1, state: str = "raised") 
 def job(*events: Alert | AlertSilenced) -> Status:
     status = Status("j")
     for at, event in enumerate((JobSubmitted(run="r", script="t.py"), world(1, member("a")), *events)):
-        status = see(status, event, 0.0, wall=1000.0 + at)
+        status = apply_event(status, event, 0.0, wall=1000.0 + at)
     return status
 
 
-def test_an_alert_can_be_silenced_by_name_subject_node_or_with_all_others() -> None:
+def test_alert_can_be_silenced_by_name_subject_or_node() -> None:
     node = job().workers["a"].node
-    for name, about, heard in (
+    for name, about, unsilenced in (
         ("straggler", "", "b"),
         ("straggler", "a", "b"),
         ("straggler", node, "b"),
@@ -37,21 +37,23 @@ def test_an_alert_can_be_silenced_by_name_subject_node_or_with_all_others() -> N
     ):
         status = job(requests.silence(name, about, seconds=60, now=500.0))
         assert silenced_until(status, "straggler", "a") == 560.0
-        assert silenced_until(status, "straggler", "b") == (0.0 if about and heard else 560.0)
+        assert silenced_until(status, "straggler", "b") == (0.0 if about and unsilenced else 560.0)
         assert silenced_until(status, "worker-lost", "a") == (560.0 if name == "all" else 0.0)
 
 
-def test_the_newest_word_about_a_silence_holds_and_a_new_run_keeps_it() -> None:
-    begun, ended = (requests.silence("straggler", seconds=s, now=500.0) for s in (60, 0))
-    assert silenced_until(job(begun, ended), "straggler", "a") == 500.0
-    again = see(see(job(begun), JobSubmitted(run="r2", script="t.py"), 1.0), world(9, member("a"), run="r2"), 1.0)
+def test_latest_silence_applies_and_persists_across_runs() -> None:
+    started, ended = (requests.silence("straggler", seconds=s, now=500.0) for s in (60, 0))
+    assert silenced_until(job(started, ended), "straggler", "a") == 500.0
+    again = apply_event(
+        apply_event(job(started), JobSubmitted(run="r2", script="t.py"), 1.0), world(9, member("a"), run="r2"), 1.0
+    )
     assert silenced_until(again, "straggler", "a") == 560.0
 
 
-def test_a_name_that_no_rule_has_is_refused_with_the_one_that_was_meant() -> None:
-    with pytest.raises(UsageError, match="no alert 'stragler'") as refused:
+def test_unknown_alert_name_is_rejected_with_suggestion() -> None:
+    with pytest.raises(UsageError, match="unknown alert 'stragler'") as raised_error:
         requests.silence("stragler", seconds=60, now=0.0)
-    assert "did you mean 'straggler'?" in refused.value.hint
+    assert "did you mean 'straggler'?" in raised_error.value.hint
 
 
 def test_alert_type_belongs_to_exactly_one_rule() -> None:
@@ -62,16 +64,16 @@ def test_alert_type_has_a_unique_name_and_variant() -> None:
     assert len({(alert.value.name, alert.value.variant) for alert in AlertType}) == len(AlertType.__members__)
 
 
-def test_the_report_says_since_when_and_until_when() -> None:
+def test_report_includes_alert_start_and_silence_end() -> None:
     status = job(raised("straggler", "a"), requests.silence("straggler", seconds=60, now=500.0, reason="known"))
     (alert,) = report(status)["alerts"]
     assert (alert["since"], alert["silenced_until"]) == (1002.0, 560.0)
     (silence,) = report(status)["silences"]
     assert silence == {"alert": "straggler", "subject": "", "until": 560.0, "seconds": 60, "reason": "known"}
-    assert report(see(status, raised("straggler", "a", state="cleared"), 0.0))["alerts"] == []
+    assert report(apply_event(status, raised("straggler", "a", state="cleared"), 0.0))["alerts"] == []
 
 
-def test_alerts_of_a_kind_are_one_line() -> None:
+def test_alerts_of_same_type_are_grouped() -> None:
     lost = [raised("worker-lost", f"n-{i}") for i in range(7)]
     one, other = grouped([lost[0], raised("straggler", "a"), *lost[1:]])
     assert (one.alert, len(one.subjects), one.reason) == (

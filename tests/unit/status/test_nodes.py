@@ -1,4 +1,4 @@
-"""What is known of each node: what `reknit status --nodes` shows."""
+"""Tests for the per-node information shown by `reknit status --nodes`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     NodeHeartbeat,
-    NodeHeld,
+    NodeQuarantined,
     WorkerExited,
     WorkerFinished,
     WorkerLeaving,
@@ -20,13 +20,13 @@ from reknit.events import (
 )
 from reknit.status.json_report import report
 from reknit.status.nodes import nodes
-from reknit.status.reducer import hear, see
+from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import Status
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
 
 
-def came(node: str, run: str = "r1") -> AgentJoined:
+def agent_joined(node: str, run: str = "r1") -> AgentJoined:
     return AgentJoined(node=node, run=run, host=f"host-{node}", pid=1, nproc=1)
 
 
@@ -38,35 +38,35 @@ def started(node: str, incarnation: int = 1) -> WorkerStarted:
     return WorkerStarted(worker=f"{node}-0", incarnation=incarnation, node=node, pid=1)
 
 
-def held(node: str, cause: str, until: float) -> NodeHeld:
-    return NodeHeld(node=node, run="r1", cause=cause, until=until, reason=f"{cause} it is")  # type: ignore[arg-type]
+def quarantined(node: str, cause: str, until: float) -> NodeQuarantined:
+    return NodeQuarantined(node=node, run="r1", cause=cause, until=until, reason=f"node is {cause}")  # type: ignore[arg-type]
 
 
-def told(*events: Event) -> Status:
+def status_after(*events: Event) -> Status:
     status = Status("j")
     for at, event in enumerate(events):
-        status = see(status, event, now=float(at), wall=1000.0 + at, seq=at + 1)
+        status = apply_event(status, event, now=float(at), wall=1000.0 + at, seq=at + 1)
     return status
 
 
-def beat(status: Status, *names: str, now: float = 10.0) -> Status:
+def with_heartbeats(status: Status, *names: str, now: float = 10.0) -> Status:
     for name in names:
-        status = hear(status, NodeHeartbeat(node=name), now)
+        status = apply_heartbeat(status, NodeHeartbeat(node=name), now)
     return status
 
 
-def test_how_often_it_came_back_and_how_often_its_workers_ended() -> None:
-    status = told(
+def test_node_counts_rejoins_and_worker_restarts() -> None:
+    status = status_after(
         JobSubmitted(run="r1", script="t.py"),
-        came("a"),
-        came("b"),
+        agent_joined("a"),
+        agent_joined("b"),
         started("a"),
         exited("a"),
-        exited("a"),  # told twice
+        exited("a"),  # Duplicate event.
         started("a", 2),
         exited("a", 1, incarnation=2),
-        came("a"),
-        came("a"),
+        agent_joined("a"),
+        agent_joined("a"),
     )
     a, b = nodes(status)
     assert (a["node"], a["host"], a["state"], a["flaps"], a["restarts"]) == ("a", "host-a", "up", 2, 2)
@@ -79,58 +79,64 @@ def states(status: Status, now: float | None = None) -> dict[str, str]:
     return {w["worker"]: w["state"] for w in report(status, now)["workers"]}
 
 
-def test_who_learned_on_a_node_that_is_gone_learns_no_more() -> None:
-    """No world knew it, so no world says that it is gone."""
-    run = [JobSubmitted(run="r1", script="t.py"), came("a"), came("b"), started("a"), started("b")]
+def test_syncing_worker_is_dead_when_its_node_is_lost() -> None:
+    """The syncing worker was never a member, so no membership change reports its loss."""
+    run = [JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("b"), started("a"), started("b")]
     run += [world(1, member("a-0"), added=("a-0",)), registered("b-0", TERMS)]
-    assert states(told(*run)) == {"a-0": "active", "b-0": "learning"}
-    left = told(*run, AgentLeft(node="b", reason="killed", arrival=3, swept=True))
+    assert states(status_after(*run)) == {"a-0": "active", "b-0": "syncing"}
+    left = status_after(*run, AgentLeft(node="b", reason="killed", arrival=3, swept=True))
     assert states(left) == {"a-0": "active", "b-0": "dead"}
     again = AgentJoined(node="b", run="r1", host="host-b", pid=2, nproc=1)
-    assert states(told(*run, again)) == {"a-0": "active", "b-0": "dead"}, "nobody said that the first agent was killed"
+    assert states(status_after(*run, again)) == {"a-0": "active", "b-0": "dead"}, (
+        "a new agent implies that the previous agent died"
+    )
     once_more = AgentJoined(node="b", run="r1", host="host-b", pid=1, nproc=1, again=3)
-    assert states(told(*run, once_more)) == {"a-0": "active", "b-0": "learning"}, "it is the same agent"
+    assert states(status_after(*run, once_more)) == {"a-0": "active", "b-0": "syncing"}, (
+        "the same agent only reconnected"
+    )
 
 
-def test_who_learned_on_a_node_without_power_is_silent() -> None:
-    run = [JobSubmitted(run="r1", script="t.py"), came("a"), came("b"), started("a"), started("b")]
-    status = told(*run, world(1, member("a-0"), added=("a-0",)), registered("b-0", TERMS))
-    assert states(status, 10.0)["b-0"] == "learning", "nobody is heard: that says nothing of one"
-    assert states(beat(status, "a"), 10.0) == {"a-0": "active", "b-0": "silent"}
-    assert states(beat(status, "a", "b"), 10.0)["b-0"] == "learning"
-    assert states(beat(beat(status, "b"), "a", now=14.0), 14.0)["b-0"] == "silent"
+def test_syncing_worker_is_unresponsive_when_its_node_misses_heartbeats() -> None:
+    run = [JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("b"), started("a"), started("b")]
+    status = status_after(*run, world(1, member("a-0"), added=("a-0",)), registered("b-0", TERMS))
+    assert states(status, 10.0)["b-0"] == "syncing", "a worker must not be flagged when no heartbeats arrive at all"
+    assert states(with_heartbeats(status, "a"), 10.0) == {"a-0": "active", "b-0": "unresponsive"}
+    assert states(with_heartbeats(status, "a", "b"), 10.0)["b-0"] == "syncing"
+    assert states(with_heartbeats(with_heartbeats(status, "b"), "a", now=14.0), 14.0)["b-0"] == "unresponsive"
 
 
-def test_ends_that_were_asked_for_or_are_no_fault_do_not_count() -> None:
+def test_expected_exits_do_not_count_as_restarts() -> None:
     for before, end in (
         ([started("a")], exited("a", expected=True)),
         ([started("a")], exited("a", code=0)),
         ([started("a"), WorkerLeaving(worker="a-0", incarnation=1)], exited("a", code=0)),
         ([started("a"), WorkerFinished(worker="a-0", incarnation=1, generation=1, step=9)], exited("a", code=0)),
     ):
-        status = told(JobSubmitted(run="r1", script="t.py"), came("a"), *before, end)
+        status = status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a"), *before, end)
         assert nodes(status)[0]["restarts"] == 0, before
 
 
-def test_who_is_kept_out_why_and_until_when() -> None:
-    status = told(JobSubmitted(run="r1", script="t.py"), came("a"), held("a", "flapping", 2000.0))
+def test_quarantine_shows_reason_and_expiry() -> None:
+    status = status_after(
+        JobSubmitted(run="r1", script="t.py"), agent_joined("a"), quarantined("a", "flapping", 2000.0)
+    )
     (a,) = nodes(status, wall=1990.0)
-    assert (a["state"], a["held_until"], a["reason"]) == ("held", 2000.0, "flapping it is")
-    assert node_row(a, 1990.0)[2] == "held"
+    assert (a["state"], a["held_until"], a["reason"]) == ("quarantined", 2000.0, "node is flapping")
+    assert node_row(a, 1990.0)[2] == "quarantined"
     assert "(10 s)" in str(node_row(a, 1990.0)[7])
-    status = see(status, held("a", "failing", 3000.0), 9.0, 1009.0)
+    status = apply_event(status, quarantined("a", "failing", 3000.0), 9.0, 1009.0)
     (a,) = nodes(status, wall=1990.0)
-    assert (a["state"], a["quarantined_until"], a["reason"]) == ("quarantined", 3000.0, "failing it is")
+    assert (a["state"], a["quarantined_until"], a["reason"]) == ("quarantined", 3000.0, "node is failing")
     (a,) = nodes(status, wall=3000.0)
     assert (a["state"], a["reason"], node_row(a, 3000.0)[7]) == ("up", "", "")
-    assert nodes(status)[0]["state"] == "up", "a log that nobody adds to keeps nobody out"
+    assert nodes(status)[0]["state"] == "up", "quarantine must not be shown without a current time"
 
 
-def test_a_node_that_left_and_how_many_take_part() -> None:
-    status = told(
+def test_departed_node_shows_reason_and_worker_count() -> None:
+    status = status_after(
         JobSubmitted(run="r1", script="t.py"),
-        came("a"),
-        came("b"),
+        agent_joined("a"),
+        agent_joined("b"),
         started("a"),
         started("b"),
         world(1, member("a-0"), added=("a-0",)),
@@ -141,64 +147,81 @@ def test_a_node_that_left_and_how_many_take_part() -> None:
     assert (by["a"]["workers"], by["b"]["workers"]) == (1, 0)
     assert by["b"]["gone_at"] == 1006.0
     assert str(node_row(by["b"], 10.0)[2]).startswith("gone since ")
-    status = beat(see(status, came("b"), 9.0, 1009.0, 9), "b")
+    status = with_heartbeats(apply_event(status, agent_joined("b"), 9.0, 1009.0, 9), "b")
     by = {n["node"]: n for n in nodes(status, 10.0, 10.0)}
     assert (by["b"]["state"], by["b"]["reason"], by["b"]["flaps"], by["b"]["gone_at"]) == ("up", "", 1, 0.0)
 
 
-def test_an_agent_that_nobody_hears_is_not_called_up() -> None:
-    status = beat(told(JobSubmitted(run="r1", script="t.py"), came("a"), came("b"), held("b", "failing", 2000.0)), "b")
+def test_node_without_heartbeats_is_not_up() -> None:
+    status = with_heartbeats(
+        status_after(
+            JobSubmitted(run="r1", script="t.py"),
+            agent_joined("a"),
+            agent_joined("b"),
+            quarantined("b", "failing", 2000.0),
+        ),
+        "b",
+    )
     a, b = nodes(status, 11.0, 1500.0)
-    assert (a["state"], b["state"]) == ("silent", "quarantined")
-    assert "killed, stopped, or cut off" in a["reason"]
+    assert (a["state"], b["state"]) == ("unresponsive", "quarantined")
+    assert "no heartbeat from its agent" in a["reason"]
     a, b = nodes(status, 14.0, 1500.0)
-    assert (b["state"], b["silent"]) == ("silent", 4.0)
-    assert "until" not in str(node_row(b, 1500.0)[2]), "kept out all the same"
+    assert (b["state"], b["silent"]) == ("unresponsive", 4.0)
+    assert "until" not in str(node_row(b, 1500.0)[2]), "the expiry belongs in its own column"
     assert node_row(b, 1500.0)[7]
-    status = beat(status, "a", "b", now=15.0)
+    status = with_heartbeats(status, "a", "b", now=15.0)
     assert [n["state"] for n in nodes(status, 15.0, 1500.0)] == ["up", "quarantined"]
 
 
-def test_where_nobody_of_the_job_is_there_who_did_not_leave_is_gone_too() -> None:
-    status = told(JobSubmitted(run="r1", script="t.py"), came("a"))
+def test_node_is_gone_when_job_is_not_live() -> None:
+    status = status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a"))
     (a,) = nodes(status, 99.0, live=False)
     assert (a["state"], a["gone_at"]) == ("gone", 1001.0)
-    assert "did not say that it leaves" in a["reason"]
-    status = see(status, JobFinished(run="r1", outcome="completed"), 3.0, 1003.0, 3)
+    assert "did not report leaving" in a["reason"]
+    status = apply_event(status, JobFinished(run="r1", outcome="completed"), 3.0, 1003.0, 3)
     (a,) = nodes(status, 99.0, live=False)
-    assert (a["state"], a["reason"]) == ("gone", "the run is over")
+    assert (a["state"], a["reason"]) == ("gone", "the run has finished")
 
 
-def test_late_words_about_an_agent_before_the_present_one_change_nothing() -> None:
-    began = told(JobSubmitted(run="r1", script="t.py"), came("a"), came("a"))  # the second one is number 3
+def test_late_events_about_previous_agent_are_ignored() -> None:
+    # The second agent joins at sequence number 3.
+    initial = status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("a"))
     for late in (AgentLeft(node="a", arrival=2), AgentLeft(node="a", joined=2)):
-        assert nodes(see(began, late, 4.0, 1004.0, 4))[0]["state"] == "up", late
+        assert nodes(apply_event(initial, late, 4.0, 1004.0, 4))[0]["state"] == "up", late
     for end in (AgentLeft(node="a", arrival=3, reason="lost"), AgentLeft(node="a", joined=3), AgentLeft(node="a")):
-        (a,) = nodes(see(began, end, 4.0, 1004.0, 4))
+        (a,) = nodes(apply_event(initial, end, 4.0, 1004.0, 4))
         assert (a["state"], a["gone_at"]) == ("gone", 1004.0)
-        assert a["seen"] == (1002.0 if end.arrival else 1004.0), "what others say of it is no sign of it"
-    working = see(began, started("a"), 4.0, 1004.0, 4)
+        assert a["seen"] == (1002.0 if end.arrival else 1004.0), (
+            "an event from another publisher must not update the last-seen time"
+        )
+    working = apply_event(initial, started("a"), 4.0, 1004.0, 4)
     end = AgentLeft(node="a", arrival=3)
-    assert nodes(see(working, end, 5.0, 1005.0, 5))[0]["state"] == "up", "its worker lives: it is back"
+    assert nodes(apply_event(working, end, 5.0, 1005.0, 5))[0]["state"] == "up", (
+        "a running worker shows that the node is back"
+    )
 
 
-def test_when_it_was_heard_last() -> None:
-    status = hear(told(JobSubmitted(run="r1", script="t.py"), came("a")), NodeHeartbeat(node="a", load=1.5), 7.0)
+def test_last_heartbeat_age_is_shown() -> None:
+    status = apply_heartbeat(
+        status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), NodeHeartbeat(node="a", load=1.5), 7.0
+    )
     (a,) = nodes(status, 9.0)
     assert (a["silent"], a["load"]) == (2.0, 1.5)
     assert node_row(a, 0.0)[8] == "2.0 s ago"
-    (a,) = nodes(told(JobSubmitted(run="r1", script="t.py"), came("a")), 9.0)
+    (a,) = nodes(status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0)
     at = time.strftime("%T", time.localtime(1001.0))
-    assert (a["state"], a["silent"], node_row(a, 0.0)[8]) == ("silent", None, f"last event {at}"), (
-        "that is no heartbeat"
+    assert (a["state"], a["silent"], node_row(a, 0.0)[8]) == ("unresponsive", None, f"last event {at}"), (
+        "an event must not count as a heartbeat"
     )
-    (a,) = nodes(told(JobSubmitted(run="r1", script="t.py"), came("a")), 9.0, live=False)
-    assert node_row(a, 0.0)[2] == "gone", "nobody knows since when"
+    (a,) = nodes(status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0, live=False)
+    assert node_row(a, 0.0)[2] == "gone", "the time of departure is unknown"
 
 
-def test_another_run_begins_anew() -> None:
-    status = told(JobSubmitted(run="r1", script="t.py"), came("a"), came("a"), held("a", "flapping", 9e9))
+def test_new_run_resets_node_counters() -> None:
+    status = status_after(
+        JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("a"), quarantined("a", "flapping", 9e9)
+    )
     status = Status("j", nodes=status.nodes)
-    status = see(status, JobSubmitted(run="r2", script="t.py"), 5.0, 1005.0)
+    status = apply_event(status, JobSubmitted(run="r2", script="t.py"), 5.0, 1005.0)
     (a,) = nodes(status, wall=0.0)
     assert (a["flaps"], a["state"]) == (0, "up")

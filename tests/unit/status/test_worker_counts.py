@@ -1,4 +1,4 @@
-"""How many workers a world has, said apart from those that stand by."""
+"""Tests for counting active workers and spares."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def members(active: int, spare: int) -> list[Member]:
 
 
 @pytest.mark.parametrize(
-    ("active", "spare", "slots", "said"),
+    ("active", "spare", "slots", "expected"),
     [
         (0, 0, 0, "0 workers"),
         (1, 0, 0, "1 worker"),
@@ -27,11 +27,11 @@ def members(active: int, spare: int) -> list[Member]:
         (2, 0, 2, "2 workers"),
     ],
 )
-def test_workers_and_spares(active: int, spare: int, slots: int, said: str) -> None:
-    assert headcount(members(active, spare), slots) == said
+def test_headcount_lists_workers_and_spares(active: int, spare: int, slots: int, expected: str) -> None:
+    assert headcount(members(active, spare), slots) == expected
 
 
-def test_nobody_counts_twice() -> None:
+def test_spare_count_never_exceeds_member_count() -> None:
     for active in range(5):
         for spare in range(4):
             for slots in range(7):

@@ -7,15 +7,15 @@ import signal
 import pytest
 
 from reknit.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests, verify
-from support.launchers import Place, kill_control_plane
+from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TIMEOUT, TRAINING, poll, steps_done, wait_for_steps
 
 pytestmark = pytest.mark.timeout(500)
 
 
-def test_checkpoints_continue_through_broker_outages(place: Place) -> None:
+def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:
     """The workers take over from the service and hand back. In a second outage, Ctrl-C on one of two nodes saves."""
-    root = place.folder / "saved"
+    root = sandbox.directory / "saved"
 
     def saved() -> list[Manifest]:
         return [item.manifest for item in list_manifests(root, "t") if item.manifest is not None]
@@ -23,21 +23,21 @@ def test_checkpoints_continue_through_broker_outages(place: Place) -> None:
     def sources() -> list[str]:
         return ["workers" if is_offline_checkpoint(manifest.checkpoint) else "service" for manifest in saved()]
 
-    place.script("train.py", TRAINING)
-    place.call("up")
+    sandbox.script("train.py", TRAINING)
+    sandbox.call("up")
     command = ("run", "--ring", "--job", "t", "--nnodes", "2", "--grace", "10")
     flags = ("--checkpoint-dir", str(root), "--checkpoint-every-seconds", "2", "--keep", "2")
-    first, second = (place.start(*command, *flags, "--node", node, "train.py") for node in "ab")
+    first, second = (sandbox.start(*command, *flags, "--node", node, "train.py") for node in "ab")
     wait_for_steps(second)
     poll(saved, "the first checkpoint")
 
-    kill_control_plane(place)
+    kill_control_plane(sandbox)
     poll(lambda: sources() == ["workers"] * 2, "periodic checkpoints and retention without the broker")
-    place.call("up")
+    sandbox.call("up")
     poll(lambda: sources() == ["service"] * 2, "the service to take over")
-    assert place.json("ledger", "verify", "--job", "t")["ok"]
+    assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
 
-    kill_control_plane(place)
+    kill_control_plane(sandbox)
     poll(lambda: sources()[:1] == ["workers"], "the workers to take over again")
     wait_for_steps(second, 2)
     steps = steps_done(second)

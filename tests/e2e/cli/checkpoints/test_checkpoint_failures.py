@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from reknit.checkpoint.manifest import list_manifests
-from support.launchers import Command, Place
+from support.launchers import Command, Sandbox
 from support.runs.probes import (
     TIMEOUT,
     TRAINING,
@@ -28,19 +28,19 @@ RUN = ("run", "--ring", "--job", "t")
 
 
 @pytest.fixture(scope="module")
-def run(module_place: Place) -> Command:
+def run(module_sandbox: Sandbox) -> Command:
     """A job that writes checkpoints to ``mount/saved``. The last test that uses it stops it."""
-    module_place.script("train.py", TRAINING)
+    module_sandbox.script("train.py", TRAINING)
     size = ("--nnodes", "1:2", "--last-call", "1", "--nproc-per-node", "2")
     saving = ("--checkpoint-dir", "mount/saved", "--checkpoint-every-steps", "10")
-    run = module_place.start(*RUN, "--node", "n", *size, *saving, "train.py")
+    run = module_sandbox.start(*RUN, "--node", "n", *size, *saving, "train.py")
     wait_for_steps(run)
-    poll(lambda: has_checkpoint(module_place), "the first checkpoint")
+    poll(lambda: has_checkpoint(module_sandbox), "the first checkpoint")
     return run
 
 
-def has_checkpoint(place: Place) -> bool:
-    return any(item.manifest is not None for item in list_manifests(place.folder / "mount/saved", "t"))
+def has_checkpoint(sandbox: Sandbox) -> bool:
+    return any(item.manifest is not None for item in list_manifests(sandbox.directory / "mount/saved", "t"))
 
 
 def replace_with_file(directory: Path) -> None:
@@ -53,67 +53,67 @@ def replace_with_file(directory: Path) -> None:
 
 
 @pytest.mark.usefixtures("run")
-def test_node_is_rejected_when_it_cannot_write_to_the_checkpoint_directory(module_place: Place) -> None:
+def test_node_is_rejected_when_it_cannot_write_to_the_checkpoint_directory(module_sandbox: Sandbox) -> None:
     user = ("--user", "--map-root-user") if os.geteuid() != 0 else ()
     unshare = ("unshare", *user, "--mount", "--propagation", "private")
-    mount = f"mount -t tmpfs -o ro tmpfs {module_place.folder}/mount/saved"
+    mount = f"mount -t tmpfs -o ro tmpfs {module_sandbox.directory}/mount/saved"
     if subprocess.run([*unshare, "sh", "-c", mount], check=False, capture_output=True).returncode:
         pytest.skip("mount namespaces are not available")
     wrap = (*unshare, "sh", "-c", f'{mount} && exec "$@"', "sh")
-    rejected = module_place.call(*RUN, "--node", "m", "--nnodes", "1:2", "train.py", code=2, wrap=wrap)
+    rejected = module_sandbox.call(*RUN, "--node", "m", "--nnodes", "1:2", "train.py", code=2, wrap=wrap)
     assert "Read-only file system" in rejected.shown
     assert "Traceback" not in rejected.shown
-    assert members(module_place, "t").keys() == {"n-0", "n-1"}
+    assert members(module_sandbox, "t").keys() == {"n-0", "n-1"}
 
 
 @pytest.mark.usefixtures("run")
-def test_checkpoint_directory_is_recreated_when_its_parent_disappears(module_place: Place) -> None:
-    (module_place.folder / "mount").rename(module_place.folder / "unmounted")
-    poll(lambda: has_checkpoint(module_place), "a new checkpoint")
+def test_checkpoint_directory_is_recreated_when_its_parent_disappears(module_sandbox: Sandbox) -> None:
+    (module_sandbox.directory / "mount").rename(module_sandbox.directory / "unmounted")
+    poll(lambda: has_checkpoint(module_sandbox), "a new checkpoint")
 
 
-def test_training_continues_and_each_failure_is_reported_once(module_place: Place, run: Command) -> None:
-    place = module_place
-    replace_with_file(place.folder / "mount/saved")
+def test_training_continues_and_each_failure_is_reported_once(module_sandbox: Sandbox, run: Command) -> None:
+    sandbox = module_sandbox
+    replace_with_file(sandbox.directory / "mount/saved")
 
     def reports() -> int:
         return sum("File exists" in line for line in run.err)
 
     poll(lambda: reports() >= 2, "two failed checkpoints")
-    poll(lambda: any(e["alert"] == "checkpoint-failed" for e in events(place, "t", "monitor.alert")), "the alert")
+    poll(lambda: any(e["alert"] == "checkpoint-failed" for e in events(sandbox, "t", "monitor.alert")), "the alert")
     wait_for_steps(run)
-    place.call("stop", "--job", "t")
+    sandbox.call("stop", "--job", "t")
     assert run.wait(TIMEOUT) == 143, run.shown
     assert any("File exists" in line for line in run.err[-6:]), "the summary names the cause"
-    failed = {event["checkpoint"] for event in events(place, "t", "checkpoint.failed")}
+    failed = {event["checkpoint"] for event in events(sandbox, "t", "checkpoint.failed")}
     assert reports() <= len(failed) + 1, run.shown
     assert "Traceback" not in run.shown
-    place.nothing_left()
+    sandbox.assert_no_processes()
 
 
-def test_only_worker_can_be_replaced_and_saves_before_it_leaves(place: Place) -> None:
-    run = place.start(*RUN, "--node", "n", str(place.script("train.py", TRAINING)))
+def test_only_worker_can_be_replaced_and_saves_before_it_leaves(sandbox: Sandbox) -> None:
+    run = sandbox.start(*RUN, "--node", "n", str(sandbox.script("train.py", TRAINING)))
     wait_for_steps(run)
-    assert "reknit stop" in place.call("drain", "n-0", "--job", "t", code=2).shown
-    place.call("drain", "n-0", "--replace", "--job", "t")
-    poll(lambda: members(place, "t").keys() == {"n-1"}, "the replacement")
-    _, *changes = (world for world in events(place, "t", "world.changed") if world["status"] == "running")
+    assert "reknit stop" in sandbox.call("drain", "n-0", "--job", "t", code=2).shown
+    sandbox.call("drain", "n-0", "--replace", "--job", "t")
+    poll(lambda: members(sandbox, "t").keys() == {"n-1"}, "the replacement")
+    _, *changes = (world for world in events(sandbox, "t", "world.changed") if world["status"] == "running")
     assert all(world["planned"] for world in changes)
 
     def terminate_worker() -> int:
         wait_for_steps(run, 2)
-        (worker,) = members(place, "t").values()
+        (worker,) = members(sandbox, "t").values()
         os.kill(worker["pid"], signal.SIGTERM)
-        poll(lambda: worker["pid"] not in place.processes(), "the worker to exit")
-        poll(lambda: latest_checkpoint_step(place, "t") == committed_steps(place, "t"), "the final checkpoint")
-        return latest_checkpoint_step(place, "t")
+        poll(lambda: worker["pid"] not in sandbox.processes(), "the worker to exit")
+        poll(lambda: latest_checkpoint_step(sandbox, "t") == committed_steps(sandbox, "t"), "the final checkpoint")
+        return latest_checkpoint_step(sandbox, "t")
 
     saved = terminate_worker()
-    place.call("scale", "1", "--job", "t")
+    sandbox.call("scale", "1", "--job", "t")
     assert terminate_worker() > saved > 0
-    assert [event["step"] for event in events(place, "t", "checkpoint.restored")] == [saved]
+    assert [event["step"] for event in events(sandbox, "t", "checkpoint.restored")] == [saved]
 
-    place.call("stop", "--job", "t")  # The job has no workers now.
+    sandbox.call("stop", "--job", "t")  # The job has no workers now.
     assert run.wait(TIMEOUT) == 143, run.shown
-    place.call("scale", "1", "--job", "t", code=2)
-    place.nothing_left()
+    sandbox.call("scale", "1", "--job", "t", code=2)
+    sandbox.assert_no_processes()

@@ -8,7 +8,7 @@ import sys
 import pytest
 import torch
 
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.runs.probes import TIMEOUT, events
 
 pytestmark = pytest.mark.timeout(400)
@@ -39,22 +39,22 @@ with reknit.join() as ring:
 """
 
 
-def test_init_from_matches_loading_in_the_script_and_is_not_needed_to_resume(place: Place) -> None:
+def test_init_from_matches_loading_in_the_script_and_is_not_needed_to_resume(sandbox: Sandbox) -> None:
     torch.manual_seed(7)
     model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
-    weights = place.folder / "w.pt"
+    weights = sandbox.directory / "w.pt"
     torch.save({"state_dict": model.state_dict()}, weights)
-    place.script("train.py", SCRIPT)
+    sandbox.script("train.py", SCRIPT)
     baseline = [sys.executable, "train.py", "3", "expected.pt", "w.pt"]
-    subprocess.run(baseline, check=True, cwd=place.folder, env=place.env | {"OMP_NUM_THREADS": "1"})
+    subprocess.run(baseline, check=True, cwd=sandbox.directory, env=sandbox.env | {"OMP_NUM_THREADS": "1"})
 
     run = ("run", "--ring", "--job", "t", "--nproc-per-node", "2")
-    place.call(*run, "--init-from", "w.pt", "train.py", "2", "unused.pt", within=TIMEOUT)
-    (submitted,) = events(place, "t", "job.submitted")
+    sandbox.call(*run, "--init-from", "w.pt", "train.py", "2", "unused.pt", within=TIMEOUT)
+    (submitted,) = events(sandbox, "t", "job.submitted")
     assert (submitted["init_from"], len(submitted["init_digest"])) == (str(weights), 32)
     weights.unlink()
-    place.call(*run, "--resume", "latest", "train.py", "3", "actual.pt", within=TIMEOUT)
-    actual, expected = (torch.load(place.folder / name) for name in ("actual.pt", "expected.pt"))
+    sandbox.call(*run, "--resume", "latest", "train.py", "3", "actual.pt", within=TIMEOUT)
+    actual, expected = (torch.load(sandbox.directory / name) for name in ("actual.pt", "expected.pt"))
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
-    assert "w.pt" in place.call("run", "--job", "u", "--init-from", "w.pt", "train.py", "2", "x.pt", code=2).shown
+    assert "w.pt" in sandbox.call("run", "--job", "u", "--init-from", "w.pt", "train.py", "2", "x.pt", code=2).shown

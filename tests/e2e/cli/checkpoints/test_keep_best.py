@@ -7,7 +7,7 @@ import json
 import pytest
 
 import reknit
-from support.launchers import Place
+from support.launchers import Sandbox
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -37,10 +37,10 @@ with reknit.join() as ring:
 """
 
 
-def test_best_checkpoint_is_kept_with_the_evaluated_weights(place: Place) -> None:
+def test_best_checkpoint_is_kept_with_the_evaluated_weights(sandbox: Sandbox) -> None:
     flags = ("--ring", "--job", "t", "--node", "n", "--keep", "1", "--keep-best", "val_loss")
-    place.call("run", *flags, str(place.script("train.py", SCRIPT)), within=120.0)
-    rows = place.json("checkpoints", "ls", "--job", "t")
+    sandbox.call("run", *flags, str(sandbox.script("train.py", SCRIPT)), within=120.0)
+    rows = sandbox.json("checkpoints", "ls", "--job", "t")
     assert [(row["step"], row["measured"]) for row in rows] == [(120, {"val_loss": 60.0}), (60, {"val_loss": 0.0})]
     weights = reknit.load(rows[1]["path"])["model"]["weight"]
-    assert weights.tolist() == json.loads((place.folder / "seen.json").read_text())["60"]
+    assert weights.tolist() == json.loads((sandbox.directory / "seen.json").read_text())["60"]

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from reknit.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests
-from reknit.checkpoint.object_store import folder_at
-from support.launchers import Place, kill_control_plane
+from reknit.checkpoint.object_store import storage_path
+from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TIMEOUT, TRAINING, events, poll, steps_done, wait_for_steps
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
@@ -32,15 +32,15 @@ TWO_CHUNKS = TRAINING.replace(
 
 
 @pytest.fixture(autouse=True)
-def server(place: Place, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectServer]:
+def server(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectServer]:
     server = ObjectServer()
-    place.env |= server.env
+    sandbox.env |= server.env
     for name, value in server.env.items():
         monkeypatch.setenv(name, value)
     client = boto3.client("s3")
     client.create_bucket(Bucket=BUCKET)
     yield server
-    server.away, server.refused = False, frozenset()
+    server.unavailable, server.refused = False, frozenset()
     for item in client.list_objects_v2(Bucket=BUCKET).get("Contents", ()):
         client.delete_object(Bucket=BUCKET, Key=item["Key"])
     client.delete_bucket(Bucket=BUCKET)
@@ -50,60 +50,60 @@ def server(place: Place, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectServ
 
 def uploaded() -> list[Manifest]:
     """Return the checkpoints in the store, the latest first."""
-    return [item.manifest for item in list_manifests(folder_at(ADDRESS), "t") if item.manifest is not None]
+    return [item.manifest for item in list_manifests(storage_path(ADDRESS), "t") if item.manifest is not None]
 
 
-def test_run_is_rejected_when_the_store_denies_writes(place: Place, server: ObjectServer) -> None:
+def test_run_is_rejected_when_the_store_denies_writes(sandbox: Sandbox, server: ObjectServer) -> None:
     server.refused = frozenset({"PUT"})
-    assert ADDRESS in place.call(*RUN, str(place.script("train.py", TRAINING)), code=2).shown
-    assert not (place.home / "jobs" / "t").exists()
+    assert ADDRESS in sandbox.call(*RUN, str(sandbox.script("train.py", TRAINING)), code=2).shown
+    assert not (sandbox.home / "jobs" / "t").exists()
 
 
-def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(place: Place, server: ObjectServer) -> None:
+def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(sandbox: Sandbox, server: ObjectServer) -> None:
     """Each launch stands for a new spot instance that runs the same startup script."""
-    place.script("train.py", TRAINING)
-    place.call("up")
-    first = place.start(*RUN, "--checkpoint-every-steps", "20", "train.py", "400")
+    sandbox.script("train.py", TRAINING)
+    sandbox.call("up")
+    first = sandbox.start(*RUN, "--checkpoint-every-steps", "20", "train.py", "400")
     wait_for_steps(first)
     poll(uploaded, "the first checkpoint")
-    kill_control_plane(place)
+    kill_control_plane(sandbox)
     poll(lambda: any(is_offline_checkpoint(m.checkpoint) for m in uploaded()), "a checkpoint without the broker")
     first.signal(signal.SIGINT)
     assert first.wait(TIMEOUT) == 130, first.shown
     saved = uploaded()[0]
     assert saved.step == steps_done(first)
-    place.clean()
-    shutil.rmtree(place.home)
+    sandbox.clean()
+    shutil.rmtree(sandbox.home)
 
-    assert "--resume latest" in place.call(*RUN, "train.py", "401", code=2).shown
-    second = place.start(*RUN, "train.py", "400")
+    assert "--resume latest" in sandbox.call(*RUN, "train.py", "401", code=2).shown
+    second = sandbox.start(*RUN, "train.py", "400")
     wait_for_steps(second)
-    assert [event["checkpoint"] for event in events(place, "t", "checkpoint.restored")] == [saved.checkpoint]
+    assert [event["checkpoint"] for event in events(sandbox, "t", "checkpoint.restored")] == [saved.checkpoint]
 
     # The launcher must not exit before the final checkpoint is uploaded.
-    server.away = True
-    place.open("gate")
+    server.unavailable = True
+    sandbox.open("gate")
     second.until("steps-done=1600", TIMEOUT)
     requests = len(server.seen)
     poll(lambda: len(server.seen) > requests + 3, "retries of the upload")
     assert second.process.poll() is None
-    server.away = False
+    server.unavailable = False
     assert second.wait(TIMEOUT) == 0, second.shown
     assert uploaded()[0].step == 1600
 
-    env = place.env | {"OMP_NUM_THREADS": "1"}
-    baseline = subprocess.check_output([sys.executable, "train.py", "400"], cwd=place.folder, env=env, text=True)
+    env = sandbox.env | {"OMP_NUM_THREADS": "1"}
+    baseline = subprocess.check_output([sys.executable, "train.py", "400"], cwd=sandbox.directory, env=env, text=True)
     assert baseline.splitlines()[-1] in second.shown
 
 
-def test_nodes_without_a_shared_disk_write_one_checkpoint(place: Place) -> None:
+def test_nodes_without_a_shared_disk_write_one_checkpoint(sandbox: Sandbox) -> None:
     """See https://github.com/intelligent-machine-learning/dlrover/issues/770."""
-    place.script("train.py", TWO_CHUNKS)
-    job = place.home / "jobs" / "t"
-    first = place.start(*RUN, "--nnodes", "2", "--node", "a", "train.py", "1")
+    sandbox.script("train.py", TWO_CHUNKS)
+    job = sandbox.home / "jobs" / "t"
+    first = sandbox.start(*RUN, "--nnodes", "2", "--node", "a", "train.py", "1")
     poll((job / "run.json").exists, "the first node to submit the job")
     join = ("--nats", str(job / "endpoint.json"), "--secret-file", str(job / "secret"))
-    elsewhere = place.env | {"REKNIT_HOME": f"{place.home}-b"}
-    second = place.start(*RUN, "--nnodes", "2", "--node", "b", *join, "train.py", "1", env=elsewhere)
+    elsewhere = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-b"}
+    second = sandbox.start(*RUN, "--nnodes", "2", "--node", "b", *join, "train.py", "1", env=elsewhere)
     assert (first.wait(2 * TIMEOUT), second.wait(TIMEOUT)) == (0, 0), first.shown + second.shown
     assert {chunk.worker for chunk in uploaded()[0].chunks} == {"a-0", "b-0"}

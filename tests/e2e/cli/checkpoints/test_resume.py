@@ -13,7 +13,7 @@ import pytest
 
 from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
 from reknit.config import child_process_env
-from support.launchers import WITHOUT_TORCH, Command, Place
+from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.probes import (
     GATED,
     TIMEOUT,
@@ -30,140 +30,140 @@ from support.runs.probes import (
 pytestmark = pytest.mark.timeout(500)
 
 
-def start(place: Place, *arguments: str, home: str = "") -> Command:
+def start(sandbox: Sandbox, *arguments: str, home: str = "") -> Command:
     """Start a launcher without torch. A different ``home`` stands for a different machine."""
-    place.script("plain.py", GATED)
-    env = place.env | WITHOUT_TORCH | {"REKNIT_HOME": f"{place.home}{home}"}
-    return place.start("run", "--checkpoint-dir", "saved", *arguments, env=env)
+    sandbox.script("plain.py", GATED)
+    env = sandbox.env | WITHOUT_TORCH | {"REKNIT_HOME": f"{sandbox.home}{home}"}
+    return sandbox.start("run", "--checkpoint-dir", "saved", *arguments, env=env)
 
 
-def rejected(place: Place, *arguments: str, home: str = "") -> str:
-    run = start(place, *arguments, home=home)
+def rejected(sandbox: Sandbox, *arguments: str, home: str = "") -> str:
+    run = start(sandbox, *arguments, home=home)
     assert run.wait() == 2, run.shown
     return run.shown
 
 
-def record(place: Place) -> Any:
-    return json.loads((place.folder / "saved/t/run.json").read_text())
+def record(sandbox: Sandbox) -> Any:
+    return json.loads((sandbox.directory / "saved/t/run.json").read_text())
 
 
-def manifests(place: Place) -> list[Manifest]:
-    return [item.manifest for item in list_manifests(place.folder / "saved", "t") if item.manifest is not None]
+def manifests(sandbox: Sandbox) -> list[Manifest]:
+    return [item.manifest for item in list_manifests(sandbox.directory / "saved", "t") if item.manifest is not None]
 
 
-def interrupt(place: Place, *arguments: str, home: str = "", step: int = 0) -> Any:
+def interrupt(sandbox: Sandbox, *arguments: str, home: str = "", step: int = 0) -> Any:
     """Start a run, kill all of its processes, and return its record. With ``step``, give the run a checkpoint."""
-    wait_for_scripts(start(place, *arguments, home=home))
-    place.clean()
+    wait_for_scripts(start(sandbox, *arguments, home=home))
+    sandbox.clean()
     if step:
-        run = record(place)["run"]
+        run = record(sandbox)["run"]
         index, chunk = StoredFile(-1, "index-w.msgpack", 0, ""), StoredFile(0, "chunk-00000-w.safetensors", 0, "")
-        manifest = Manifest(f"{run}-1", len(manifests(place)) + 1, "t", run, step, index, (chunk,))
-        (directory := place.folder / "saved/t" / manifest.directory).mkdir()
+        manifest = Manifest(f"{run}-1", len(manifests(sandbox)) + 1, "t", run, step, index, (chunk,))
+        (directory := sandbox.directory / "saved/t" / manifest.directory).mkdir()
         write_manifest(directory, manifest)
-    return record(place)
+    return record(sandbox)
 
 
-def test_same_command_resumes_the_latest_run_of_any_machine(place: Place) -> None:
-    first = interrupt(place, "--job", "t", "plain.py", "a", step=5)
+def test_same_command_resumes_the_latest_run_of_any_machine(sandbox: Sandbox) -> None:
+    first = interrupt(sandbox, "--job", "t", "plain.py", "a", step=5)
     for home in ("", "-b"):
-        assert "--resume latest" in rejected(place, "--job", "t", "plain.py", "b", home=home)
-    second = interrupt(place, "--job", "t", "plain.py", "a", home="-b", step=9)
+        assert "--resume latest" in rejected(sandbox, "--job", "t", "plain.py", "b", home=home)
+    second = interrupt(sandbox, "--job", "t", "plain.py", "a", home="-b", step=9)
     assert second["resume_run"] == first["run"]
-    third = interrupt(place, "--job", "t", "plain.py", "a")
+    third = interrupt(sandbox, "--job", "t", "plain.py", "a")
     assert (third["resume_run"], third["first_run"]) == (second["run"], first["run"])
 
 
-def test_resume_flag_selects_the_run(place: Place) -> None:
-    assert "--resume" in rejected(place, "--job", "t", "--resume", "latest", "plain.py")
-    long = interrupt(place, "--job", "t", "plain.py", step=9)
+def test_resume_flag_selects_the_run(sandbox: Sandbox) -> None:
+    assert "--resume" in rejected(sandbox, "--job", "t", "--resume", "latest", "plain.py")
+    long = interrupt(sandbox, "--job", "t", "plain.py", step=9)
     # Without --job, the same command does not resume.
-    short = interrupt(place, "--rdzv-id", "t", "plain.py", step=5)
+    short = interrupt(sandbox, "--rdzv-id", "t", "plain.py", step=5)
     assert short["resume_run"] == ""
 
     # An earlier run has trained further than the latest one, so the user must choose.
-    ambiguous = rejected(place, "--job", "t", "--resume", "latest", "plain.py")
+    ambiguous = rejected(sandbox, "--job", "t", "--resume", "latest", "plain.py")
     assert long["run"] in ambiguous
     assert short["run"] in ambiguous
-    assert interrupt(place, "--job", "t", "--resume", long["run"], "plain.py", "b")["resume_run"] == long["run"]
+    assert interrupt(sandbox, "--job", "t", "--resume", long["run"], "plain.py", "b")["resume_run"] == long["run"]
 
 
-def test_joining_node_ignores_its_own_resume_flag(place: Place) -> None:
+def test_joining_node_ignores_its_own_resume_flag(sandbox: Sandbox) -> None:
     """Otherwise its workers could restore a checkpoint of an earlier run."""
-    interrupt(place, "--job", "t", "plain.py", step=5)
+    interrupt(sandbox, "--job", "t", "plain.py", step=5)
     for node, resume in (("a", "never"), ("b", "latest")):
         size = ("--nnodes", "1:2", "--last-call", "1")
-        wait_for_scripts(start(place, "--job", "t", *size, "--node", node, "--resume", resume, "plain.py"))
-    assert record(place)["resume_run"] == ""
-    for joined in events(place, "t", "node.joined")[-2:]:
+        wait_for_scripts(start(sandbox, "--job", "t", *size, "--node", node, "--resume", resume, "plain.py"))
+    assert record(sandbox)["resume_run"] == ""
+    for joined in events(sandbox, "t", "node.joined")[-2:]:
         variable = psutil.Process(joined["pid"]).environ()[child_process_env.AGENT]
         agent = msgspec.json.decode(variable, type=child_process_env.AgentContext)
         assert (agent.resume, agent.resume_run) == (False, "")
 
 
-def test_damaged_record_is_an_error_unless_resume_never_is_given(place: Place) -> None:
-    (place.folder / "saved/t").mkdir(parents=True)
-    (place.folder / "saved/t/run.json").write_text("{")
-    place.open("gate")
-    failed = start(place, "--job", "t", "plain.py")
+def test_damaged_record_is_an_error_unless_resume_never_is_given(sandbox: Sandbox) -> None:
+    (sandbox.directory / "saved/t").mkdir(parents=True)
+    (sandbox.directory / "saved/t/run.json").write_text("{")
+    sandbox.open("gate")
+    failed = start(sandbox, "--job", "t", "plain.py")
     assert failed.wait() != 0
     assert "--resume never" in failed.shown
-    assert start(place, "--job", "t", "--resume", "never", "plain.py").wait() == 0
-    assert record(place)["completed"]
+    assert start(sandbox, "--job", "t", "--resume", "never", "plain.py").wait() == 0
+    assert record(sandbox)["completed"]
 
 
-def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoint(place: Place) -> None:
+def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoint(sandbox: Sandbox) -> None:
     """After the restart, the job is stopped with a spare present, which must not delay the final checkpoint."""
-    place.script("train.py", TRAINING)
+    sandbox.script("train.py", TRAINING)
     command = ("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", "2", "--spares", "1", "train.py")
-    first = place.start(*command)
+    first = sandbox.start(*command)
     wait_for_steps(first)
-    poll(lambda: events(place, "t", "shards.committed"), "steps in the event log")
-    killed = members(place, "t")
+    poll(lambda: events(sandbox, "t", "shards.committed"), "steps in the event log")
+    killed = members(sandbox, "t")
     first.process.kill()
     first.wait()
-    place.nothing_left()
+    sandbox.assert_no_processes()
 
-    second = place.start(*command)
+    second = sandbox.start(*command)
     wait_for_steps(second)
-    assert len(events(place, "t", "job.submitted")) == 1
-    (restored,) = poll(lambda: events(place, "t", "checkpoint.restored"), "the restart")
+    assert len(events(sandbox, "t", "job.submitted")) == 1
+    (restored,) = poll(lambda: events(sandbox, "t", "checkpoint.restored"), "the restart")
     assert (restored["checkpoint"], restored["step"], restored["memory"]) == ("", 0, False)
     # The evidence varies. On a loaded machine, TCP probes find the old workers before the new agent replaces them.
-    worlds = events(place, "t", "world.changed")
+    worlds = events(sandbox, "t", "world.changed")
     assert {worker for world in worlds for worker in world["removed"]} == killed.keys()
-    poll(lambda: len(members(place, "t")) == 3, "the spare")
-    poll(lambda: place.json("status", "--job", "t")["state"] == "running", "a healthy job")
+    poll(lambda: len(members(sandbox, "t")) == 3, "the spare")
+    poll(lambda: sandbox.json("status", "--job", "t")["state"] == "running", "a healthy job")
 
-    place.call("stop", "--job", "t")
+    sandbox.call("stop", "--job", "t")
     assert second.wait(TIMEOUT) == 143, second.shown
-    assert latest_checkpoint_step(place, "t") == committed_steps(place, "t")
-    assert place.json("ledger", "verify", "--job", "t")["ok"]
+    assert latest_checkpoint_step(sandbox, "t") == committed_steps(sandbox, "t")
+    assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
 
 
-def test_simultaneous_launches_write_and_resume_separate_runs(place: Place) -> None:
+def test_simultaneous_launches_write_and_resume_separate_runs(sandbox: Sandbox) -> None:
     """The second launch resumes the first one's run while that is still training. The first one commits last."""
-    place.script("train.py", TRAINING)
+    sandbox.script("train.py", TRAINING)
 
     def launch(home: str) -> tuple[Command, str]:
         flags = ("--job", "t", "--checkpoint-dir", "saved", "--checkpoint-every-steps", "10", "--keep", "10000")
-        env = place.env | {"REKNIT_HOME": f"{place.home}{home}"}
-        command = place.start("run", "--ring", *flags, "train.py", env=env)
+        env = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}{home}"}
+        command = sandbox.start("run", "--ring", *flags, "train.py", env=env)
         wait_for_steps(command)
-        run = record(place)["run"]
-        poll(lambda: any(manifest.run == run for manifest in manifests(place)), "a checkpoint of the run")
+        run = record(sandbox)["run"]
+        poll(lambda: any(manifest.run == run for manifest in manifests(sandbox)), "a checkpoint of the run")
         return command, run
 
     first, first_run = launch("")
-    assert not events(place, "t", "checkpoint.restored")
+    assert not events(sandbox, "t", "checkpoint.restored")
     second, second_run = launch("-b")
-    assert second_run != first_run == record(place)["resume_run"]
+    assert second_run != first_run == record(sandbox)["resume_run"]
     for command in (second, first):
         command.signal(signal.SIGINT)
         assert command.wait(TIMEOUT) == 130, command.shown
-    assert manifests(place)[0].run == first_run
+    assert manifests(sandbox)[0].run == first_run
 
-    latest = next(manifest for manifest in manifests(place) if manifest.run == second_run)
+    latest = next(manifest for manifest in manifests(sandbox) if manifest.run == second_run)
     third, _ = launch("-c")
     assert latest.checkpoint in third.shown
 
@@ -187,18 +187,18 @@ with reknit.join() as ring:
             step.backward(torch.nn.functional.mse_loss(model(x), y))
         optimizer.step()
         cosine.step()
-        if ring.lead:
+        if ring.is_main_process:
             print("AT", step.index, cosine.T_max, flush=True)
 """
 
 
-def test_run_resumes_with_more_epochs_and_a_different_batch_size(place: Place) -> None:
+def test_run_resumes_with_more_epochs_and_a_different_batch_size(sandbox: Sandbox) -> None:
     """See ourownstory/neural_prophet#828."""
-    place.script("train.py", SCHEDULED)
+    sandbox.script("train.py", SCHEDULED)
     run = ("run", "--ring", "--job", "t")
-    place.call(*run, "train.py", "2", "10", within=TIMEOUT)
-    resumed = place.call(*run, "--resume", "latest", "--nproc-per-node", "2", "train.py", "4", "5", within=TIMEOUT)
+    sandbox.call(*run, "train.py", "2", "10", within=TIMEOUT)
+    resumed = sandbox.call(*run, "--resume", "latest", "--nproc-per-node", "2", "train.py", "4", "5", within=TIMEOUT)
     # Two epochs are 24 steps of the new size. The scheduler keeps its saved length, and a warning names it.
     assert re.findall(r"AT (\d+) (\d+)", resumed.shown) == [(str(step), "12") for step in range(24, 48)]
     assert "cosine" in resumed.shown
-    assert place.json("ledger", "verify", "--job", "t")["ok"]
+    assert sandbox.json("ledger", "verify", "--job", "t")["ok"]

@@ -6,21 +6,21 @@ import pytest
 
 from reknit.config.settings import usable_cores
 from support.agents import until
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.runs.jobs import Job
 from support.runs.probes import TIMEOUT
 
 pytestmark = pytest.mark.timeout(600)
 
 
-def test_local_provider_starts_a_node_when_another_worker_is_efficient(place: Place) -> None:
-    job = Job(place, "j")
+def test_local_provider_starts_a_node_when_another_worker_is_efficient(sandbox: Sandbox) -> None:
+    job = Job(sandbox, "j")
     job.up({"REKNIT_PROVIDER": "local"})
     # A worker with one thread per core fills its node.
     size = ("--nnodes", "1:2", "--threads", str(usable_cores()))
     job.node("a", "--ring", *size, "--autoscale", "act,efficiency=0.3,max=2")
     until(lambda: any(step.worker == "local-1-0" for step in job.steps()), "a second node", 3 * TIMEOUT, every=0.5)
-    job.until_trains({"a-0", "local-1-0"})
+    job.wait_until_training({"a-0", "local-1-0"})
     assert [(e["workers"], e["alert"]) for e in job.events("job.scaled")] == [(2, "scaling-recommended/2-workers/1")]
     assert [event["nodes"] for event in job.events("monitor.nodes")] == [2]
     job.stop()

@@ -1,11 +1,11 @@
-"""With ``--foresee act``, a worker that leaks memory is replaced before it runs out."""
+"""With ``--predict-failures act``, a worker that leaks memory is replaced before it runs out."""
 
 from __future__ import annotations
 
 import pytest
 
 from support.agents import until
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.runs.jobs import Job
 from support.runs.probes import TIMEOUT
 from support.runs.step_notes import SCRIPT
@@ -35,13 +35,13 @@ LEAKY = SCRIPT.replace("\nwith reknit.join() as ring:", f"{LEAK}\n\nwith reknit.
 )
 
 
-def test_leaking_worker_is_replaced_without_interrupting_a_step(place: Place) -> None:
-    job = Job(place, "j", script=LEAKY)
+def test_leaking_worker_is_replaced_without_interrupting_a_step(sandbox: Sandbox) -> None:
+    job = Job(sandbox, "j", script=LEAKY)
     job.up()
     for node in "ab":
-        job.node(node, "--ring", "--nnodes", "2", "--foresee", "act", "--memory", str(LIMIT_MIB))
+        job.node(node, "--ring", "--nnodes", "2", "--predict-failures", "act", "--memory", str(LIMIT_MIB))
     until(lambda: any(step.worker == "a-1" for step in job.steps()), "the replacement", 2 * TIMEOUT, every=0.5)
-    job.until_trains({"a-1", "b-0"})
+    job.wait_until_training({"a-1", "b-0"})
     (drain,) = job.events("job.drain")
     assert (drain["target"], drain["replace"], drain["alert"]) == ("a-0", True, "memory-low/a-0/1")
     assert [event["code"] for event in until(lambda: job.events("worker.exited"), "a-0 to exit", TIMEOUT)] == [0]

@@ -1,4 +1,4 @@
-"""A scheduler takes all nodes away at once, and later starts them again."""
+"""A scheduler preempts all nodes simultaneously, and later starts them again."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from support.agents import until
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.runs.jobs import Job
 from support.runs.probes import TIMEOUT, latest_checkpoint_step, poll
 
@@ -16,15 +16,15 @@ pytestmark = pytest.mark.timeout(600)
 FLAGS = ("--ring", "--nnodes", "2:3")
 
 
-def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(place: Place) -> None:
-    job = Job(place, "j", epochs=60)
+def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(sandbox: Sandbox) -> None:
+    job = Job(sandbox, "j", epochs=60)
     job.up()
     for node in "abc":
         job.node(node, *FLAGS)
-    job.until_trains({"a-0", "b-0", "c-0"})
+    job.wait_until_training({"a-0", "b-0", "c-0"})
 
     def is_gone(worker: str) -> bool:
-        status = place.json("status", "--job", "j")
+        status = sandbox.json("status", "--job", "j")
         states = {row["worker"]: row["state"] for row in status["workers"]}
         return worker not in status["world"]["members"] and states[worker] in {"lost", "dead", "finished"}
 
@@ -35,8 +35,8 @@ def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(p
         launcher.signal(signal.SIGTERM)
     assert [launcher.wait(TIMEOUT) for launcher in job.launchers.values()] == [143, 143]
     noted, committed = len(job.steps()), max(step.step for step in job.steps()) + 1
-    assert latest_checkpoint_step(place, "j") == committed
-    assert place.json("status", "--job", "j")["state"] == "interrupted"
+    assert latest_checkpoint_step(sandbox, "j") == committed
+    assert sandbox.json("status", "--job", "j")["state"] == "interrupted"
 
     job.go()
     for node in "ab":

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from support.agents import until
-from support.launchers import Place
+from support.launchers import Sandbox
 from support.runs.jobs import Job
 from support.runs.probes import TIMEOUT, poll
 from support.runs.step_notes import SCRIPT
@@ -41,23 +41,23 @@ class History:
 
 
 @pytest.fixture(scope="module")
-def history(module_place: Place) -> History:
+def history(module_sandbox: Sandbox) -> History:
     """Three nodes start one by one for two places. Then an active worker fails until the restart budget is spent."""
-    job = Job(module_place, "j", script=RAISES_ON_REQUEST)
+    job = Job(module_sandbox, "j", script=RAISES_ON_REQUEST)
     job.up()
     flags = ("--ring", "--nnodes", "1:2", "--spares", "1", "--last-call", str(LAST_CALL), "--max-restarts", "3")
     for node in "abc":
         job.node(node, *flags)
         until(lambda node=node: any(s.worker == f"{node}-0" for s in job.steps()), f"node {node}", TIMEOUT, every=0.2)
-    job.until_trains(WORKERS, slots=())
+    job.wait_until_training(WORKERS, slots=())
     settled = job.worlds()[-1:]
     for victim in sorted(WORKERS):
         pid = job.pid(victim)
-        (job.folder / f"raise-{victim}").touch()
+        (job.directory / f"raise-{victim}").touch()
         until(lambda victim=victim, pid=pid: job.pid(victim) != pid, f"a new {victim}", TIMEOUT, every=0.2)
-        job.until_trains(WORKERS, slots=())
+        job.wait_until_training(WORKERS, slots=())
         settled.append(job.worlds()[-1])
-    (job.folder / "raise-a-0").touch()
+    (job.directory / "raise-a-0").touch()
     return History(job, settled, [launcher.wait(TIMEOUT) for launcher in job.launchers.values()])
 
 
@@ -98,7 +98,7 @@ def fake_clock(file: Path) -> WallClock:
     except NoCompiler as error:
         pytest.skip(str(error))
     clock.ahead(3600.0)
-    assert clock.shows() > time.time() + 3000.0, "the preloaded library has no effect"
+    assert clock.read() > time.time() + 3000.0, "the preloaded library has no effect"
     return clock
 
 
@@ -110,22 +110,22 @@ def negative_durations(value: Any, path: str = "") -> list[str]:
     return [f"{path}: {value}"] if "seconds" in path and isinstance(value, int | float) and value < 0 else []
 
 
-def test_job_tolerates_frozen_and_jumping_wall_clocks(place: Place) -> None:
-    clocks = {name: fake_clock(place.folder / f"clock-{name}") for name in ("services", "a", "b")}
+def test_job_tolerates_frozen_and_jumping_wall_clocks(sandbox: Sandbox) -> None:
+    clocks = {name: fake_clock(sandbox.directory / f"clock-{name}") for name in ("services", "a", "b")}
     frozen_at = float(int(time.time()))
     for clock in clocks.values():
-        clock.stands(frozen_at)
-    job = Job(place, "j")
+        clock.freeze(frozen_at)
+    job = Job(sandbox, "j")
     job.up(clocks["services"].env)
     for node in "ab":
         job.node(node, "--ring", "--nnodes", "2", "--checkpoint-every-seconds", "1", env=clocks[node].env)
-    job.until_trains({"a-0", "b-0"})
+    job.wait_until_training({"a-0", "b-0"})
 
     # Although all timestamps are equal, a replacement gets a higher incarnation.
     before = job.worlds()[-1]
     os.kill(by_worker(before, "pid")["b-0"], signal.SIGKILL)
     until(lambda: len({step.pid for step in job.steps()}) == 3, "the replacement", TIMEOUT, every=0.2)
-    job.until_trains({"a-0", "b-0"})
+    job.wait_until_training({"a-0", "b-0"})
     world = job.worlds()[-1]
     assert by_worker(world, "incarnation")["b-0"] > by_worker(before, "incarnation")["b-0"]
     assert {step.time for step in job.steps()} == {frozen_at}
@@ -141,7 +141,7 @@ def test_job_tolerates_frozen_and_jumping_wall_clocks(place: Place) -> None:
     assert alerts.isdisjoint({"heartbeats-missed", "no-progress", "checkpoint-overdue", "node-unreachable"})
 
     job.stop()
-    assert negative_durations([row["event"] for row in place.json("events", "--job", "j")]) == []
-    kept = [row["step"] for row in place.json("checkpoints", "ls", "--job", "j")]
+    assert negative_durations([row["event"] for row in sandbox.json("events", "--job", "j")]) == []
+    kept = [row["step"] for row in sandbox.json("checkpoints", "ls", "--job", "j")]
     assert kept == sorted(kept, reverse=True)
     assert kept[0] == job.check()

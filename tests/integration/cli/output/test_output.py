@@ -26,14 +26,14 @@ def run(source: str, **more: object) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_json_holds_what_json_can_hold(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_converts_non_finite_and_numpy_values(capsys: pytest.CaptureFixture[str]) -> None:
     output.document({"a": float("nan"), "b": [float("inf"), 1.5, (1,)], "ü": None, "n": [np.bool_(True), np.int64(3)]})
     shown = capsys.readouterr().out
     assert json.loads(shown) == {"a": "nan", "b": ["inf", 1.5, [1]], "ü": None, "n": [True, 3]}
     assert "ü" in shown
 
 
-def test_a_table_cuts_nothing_and_has_no_colours_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
+def test_piped_table_is_untruncated_and_uncolored(capsys: pytest.CaptureFixture[str]) -> None:
     output.table(("state", "what"), [("fail", "x" * 300), ("ok", "日本")])
     shown = capsys.readouterr().out
     assert shown.splitlines() == ["STATE  WHAT", f"fail   {'x' * 300}", "ok     日本"]
@@ -45,7 +45,9 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.parametrize(("variable", "value"), [("NO_COLOR", "1"), ("TERM", "dumb")])
-def test_colours_only_where_they_are_wanted(monkeypatch: pytest.MonkeyPatch, variable: str, value: str) -> None:
+def test_color_requires_terminal_and_respects_environment(
+    monkeypatch: pytest.MonkeyPatch, variable: str, value: str
+) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setenv("TERM", "xterm")
     assert output.paint("a", "red", Terminal()) == "\x1b[31ma\x1b[0m"
@@ -54,13 +56,13 @@ def test_colours_only_where_they_are_wanted(monkeypatch: pytest.MonkeyPatch, var
     assert output.paint("a", "red", Terminal()) == "a"
 
 
-def test_a_reader_that_is_gone_ends_nothing() -> None:
+def test_broken_pipe_is_not_fatal() -> None:
     source = """
         import sys
         from reknit.launcher import output
         for i in range(100_000):
             output.data("x" * 100)
-        print("went on", file=sys.stderr)
+        print("continued", file=sys.stderr)
     """
     process = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(source)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -69,11 +71,11 @@ def test_a_reader_that_is_gone_ends_nothing() -> None:
     process.stdout.readline()
     process.stdout.close()
     assert process.stderr is not None
-    assert process.stderr.read() == "went on\n"
+    assert process.stderr.read() == "continued\n"
     assert process.wait(30) == 0
 
 
-def test_the_screen_shows_all_lines_in_order_where_there_is_no_terminal() -> None:
+def test_screen_prints_all_lines_in_order_without_terminal() -> None:
     done = run(
         """
         from reknit.launcher.output import Screen
@@ -90,16 +92,16 @@ def test_the_screen_shows_all_lines_in_order_where_there_is_no_terminal() -> Non
     assert done.stderr.splitlines() == ["error", "reknit: done"]
 
 
-def test_a_terminal_that_does_not_read_holds_nobody_up() -> None:
+def test_blocked_stdout_does_not_block_caller() -> None:
     source = """
         import sys, time
         from reknit.launcher import output
-        output._MOST_WAITING = 100
+        output._MAX_QUEUED_LINES = 100
         screen = output.Screen()
-        began = time.monotonic()
+        start = time.monotonic()
         for i in range(100_000):
             screen.out("x" * 200)
-        print(time.monotonic() - began < 20, file=sys.stderr, flush=True)
+        print(time.monotonic() - start < 20, file=sys.stderr, flush=True)
         screen.close(0.5)
     """
     process = subprocess.Popen(
@@ -113,7 +115,7 @@ def test_a_terminal_that_does_not_read_holds_nobody_up() -> None:
         process.communicate()
 
 
-def test_the_live_line_gives_way_to_lines_and_is_taken_away_in_the_end() -> None:
+def test_status_line_is_redrawn_after_output_and_cleared_on_close() -> None:
     main, side = os.openpty()
     source = """
         import time
@@ -136,19 +138,19 @@ def test_the_live_line_gives_way_to_lines_and_is_taken_away_in_the_end() -> None
     )
     os.close(side)
     shown = b""
-    with contextlib.suppress(OSError):  # how the end of a terminal is told
-        while piece := os.read(main, 65536):
-            shown += piece
+    with contextlib.suppress(OSError):  # Reading a closed pseudo-terminal raises EIO.
+        while chunk := os.read(main, 65536):
+            shown += chunk
     os.close(main)
     assert process.wait(30) == 0
     text = shown.decode()
     assert text.startswith("step 1\r\x1b[2Kreknit: something happened\r\nstep 1")
     assert text.endswith("\r\x1b[2K")
     widest = max(len(part) for part in text.replace("\x1b[2K", "").replace("\n", "\r").split("\r"))
-    assert widest < 80, "the live line never wraps"
+    assert widest < 80, "the status line must not wrap"
 
 
-def test_closing_twice_is_harmless() -> None:
+def test_close_is_idempotent() -> None:
     screen = output.Screen()
     screen.close()
     screen.close()

@@ -1,4 +1,4 @@
-"""The agent and its broker: none at the start, a wrong password, and one that goes away in the middle."""
+"""Tests for an agent whose broker is missing at startup, rejects its password, or goes down during the run."""
 
 import os
 import signal
@@ -19,77 +19,77 @@ FOREVER = "import time\nprint('runs', flush=True)\nwhile True:\n    time.sleep(0
 
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[Broker]:
-    one = Broker(tmp_path / "broker", die_with_parent=True)
-    one.start()
+    server = Broker(tmp_path / "broker", die_with_parent=True)
+    server.start()
     try:
-        yield one
+        yield server
     finally:
-        one.stop()
+        server.stop()
 
 
-def ends_with(one: AgentUnderTest, code: int, text: str) -> None:
-    assert one.wait() == code, one.told()
-    assert text in one.told()
-    below = one.descendants()
+def assert_exits_with(node: AgentUnderTest, code: int, text: str) -> None:
+    assert node.wait() == code, node.output()
+    assert text in node.output()
+    below = node.descendants()
     assert not below
 
 
-@pytest.mark.slow  # it is given 10 s to answer
-def test_no_broker(tmp_path: Path) -> None:
-    with agent(Endpoint(url="nats://127.0.0.1:9"), tmp_path, FOREVER) as one:
-        one.start()
-        until(one.descendants, "the forkserver is started meanwhile")
-        below = [p.pid for p in one.descendants()]
-        ends_with(one, 75, "nats://127.0.0.1:9")
-        until(lambda: not any(map(alive, below)), "nothing is left", 2.0)
+@pytest.mark.slow  # The agent waits 10 s for the broker.
+def test_agent_exits_when_broker_is_unreachable(tmp_path: Path) -> None:
+    with agent(Endpoint(url="nats://127.0.0.1:9"), tmp_path, FOREVER) as node:
+        node.start()
+        until(node.descendants, "the forkserver has started")
+        below = [p.pid for p in node.descendants()]
+        assert_exits_with(node, 75, "nats://127.0.0.1:9")
+        until(lambda: not any(map(alive, below)), "all child processes have exited", 2.0)
 
 
-def test_asked_to_end_before_the_broker_answers(tmp_path: Path) -> None:
-    with agent(Endpoint(url="nats://127.0.0.1:9"), tmp_path, FOREVER) as one:
-        one.start()
-        until(one.descendants, "it is up")
-        began = time.monotonic()
-        one.signal(signal.SIGTERM)
-        assert one.wait() in {143, -15}
-        assert time.monotonic() - began < 5
-        until(lambda: not one.descendants(), "nothing is left", 2.0)
+def test_agent_exits_on_sigterm_while_connecting(tmp_path: Path) -> None:
+    with agent(Endpoint(url="nats://127.0.0.1:9"), tmp_path, FOREVER) as node:
+        node.start()
+        until(node.descendants, "the agent has started")
+        start_time = time.monotonic()
+        node.signal(signal.SIGTERM)
+        assert node.wait() in {143, -15}
+        assert time.monotonic() - start_time < 5
+        until(lambda: not node.descendants(), "all child processes have exited", 2.0)
 
 
-def test_a_wrong_password(broker: Broker, tmp_path: Path) -> None:
+def test_agent_exits_when_password_is_wrong(broker: Broker, tmp_path: Path) -> None:
     wrong = msgspec.structs.replace(broker.endpoint, password="wrong")
-    with agent(wrong, tmp_path, FOREVER) as one:
-        one.start()
-        ends_with(one, 77, "refused")
+    with agent(wrong, tmp_path, FOREVER) as node:
+        node.start()
+        assert_exits_with(node, 77, "credentials")
 
 
-def test_the_broker_goes_and_comes_back(broker: Broker, tmp_path: Path) -> None:
-    with agent(broker.endpoint, tmp_path, FOREVER, nproc=2) as one:
-        one.submit().start()
-        first, second = sorted((one.started(1), one.started(2)), key=lambda e: e.worker)
-        one.register(first)
-        until(lambda: one.told().count("runs") == 2, "both run")
+def test_agent_replaces_worker_during_broker_outage(broker: Broker, tmp_path: Path) -> None:
+    with agent(broker.endpoint, tmp_path, FOREVER, nproc=2) as node:
+        node.submit().start()
+        first, second = sorted((node.started(1), node.started(2)), key=lambda e: e.worker)
+        node.register(first)
+        until(lambda: node.output().count("runs") == 2, "both run")
         broker.kill()
         os.kill(first.pid, signal.SIGKILL)
-        # training goes on without it: the dead one is replaced all the same
-        until(lambda: one.told().count("runs") == 3, "the dead worker is replaced")
+        # The agent replaces the dead worker without the broker.
+        until(lambda: node.output().count("runs") == 3, "the dead worker is replaced")
         assert alive(second.pid)
-        one.says("no connection to the broker: training and checkpoints continue")
+        node.wait_for_output("no connection to the broker: training and checkpoints continue")
         broker.start()
-        one.says("the broker is back after")
-        exited = one.event(WorkerExited)
+        node.wait_for_output("the broker is back after")
+        exited = node.event(WorkerExited)
         assert (exited.worker, exited.code) == (first.worker, -9)
-        assert one.started(3).worker == first.worker
-        one.signal(signal.SIGTERM)
-        assert one.wait() == 0
-        assert one.events(AgentLeft)
+        assert node.started(3).worker == first.worker
+        node.signal(signal.SIGTERM)
+        assert node.wait() == 0
+        assert node.events(AgentLeft)
 
 
-def test_it_ends_while_the_broker_is_away(broker: Broker, tmp_path: Path) -> None:
-    with agent(broker.endpoint, tmp_path, FOREVER) as one:
-        one.submit().start()
-        one.says("runs")
-        one.started()
+def test_agent_reports_unpublished_events_when_exiting_during_outage(broker: Broker, tmp_path: Path) -> None:
+    with agent(broker.endpoint, tmp_path, FOREVER) as node:
+        node.submit().start()
+        node.wait_for_output("runs")
+        node.started()
         broker.kill()
-        one.signal(signal.SIGTERM)
-        assert one.wait(20) == 0
-        assert "the broker is away: 2 events of this node were not told" in one.told()
+        node.signal(signal.SIGTERM)
+        assert node.wait(20) == 0
+        assert "2 events of this node were not published" in node.output()

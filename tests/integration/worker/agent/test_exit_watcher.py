@@ -1,4 +1,4 @@
-"""A worker that is killed is told as dying before it is reaped: real processes, real signals, real locks."""
+"""Tests that a killed worker is reported as dying before it is reaped, using real processes, signals and locks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from reknit.events import Event, WorkerDying, WorkerExited, WorkerFailed, WorkerFinished, WorkerStarted, WorkerStuck
 from reknit.worker.agent.worker_process import ExitWatcher
 from reknit.worker.process import liveness_lock
-from reknit.worker.process.liveness_lock import Lifeline
+from reknit.worker.process.liveness_lock import LivenessLock
 from support.agents import AgentUnderTest, alive, until
 
 Make = Callable[..., AgentUnderTest]
@@ -29,22 +29,22 @@ print("runs", flush=True)
 while True:
     time.sleep(0.05)
 """
-FALLBACK = "deaths of workers are noticed when they are reaped, not before"
+FALLBACK = "worker deaths will only be detected when the process is reaped"
 
 
-# ------------------------------------------------------------------------------------------------ one process, one lock
+# A single process and its liveness lock
 
 
 @contextmanager
-def child(line: Lifeline, *, hold: bool = True, then: Callable[[], object] = signal.pause) -> Iterator[int]:
-    """Fork a process that holds the line; killed and reaped at the exit."""
-    ready, told = os.pipe()
+def child(lock: LivenessLock, *, hold: bool = True, then: Callable[[], object] = signal.pause) -> Iterator[int]:
+    """Fork a process that holds the liveness lock, and kill and reap it on exit from the context."""
+    ready, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
             if hold:
-                line.hold()
-            os.write(told, b"x")
+                lock.hold()
+            os.write(write_fd, b"x")
             then()
         finally:
             os._exit(0)
@@ -53,14 +53,14 @@ def child(line: Lifeline, *, hold: bool = True, then: Callable[[], object] = sig
         yield pid
     finally:
         os.close(ready)
-        os.close(told)
+        os.close(write_fd)
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
         with suppress(ChildProcessError):
             os.waitpid(pid, 0)
 
 
-def deathwatches() -> list[str]:
+def watcher_threads() -> list[str]:
     return [t.name for t in threading.enumerate() if t.name.startswith("deathwatch")]
 
 
@@ -72,101 +72,101 @@ def pages() -> int:
     return Path("/proc/self/maps").read_text().count("reknit-lifeline")
 
 
-def made() -> Lifeline:
-    line = Lifeline.make()
-    line.sent()
-    return line
+def make_lock() -> LivenessLock:
+    lock = LivenessLock.make()
+    lock.sent()
+    return lock
 
 
-def test_there_can_be_lifelines_here() -> None:
-    assert liveness_lock.why_not() == ""
+def test_liveness_locks_are_supported() -> None:
+    assert liveness_lock.unsupported_reason() == ""
 
 
-def test_the_end_of_a_process_is_told_before_there_is_something_to_reap() -> None:
-    told: SimpleQueue[str] = SimpleQueue()
-    line = made()
-    with child(line) as pid:
-        watch = ExitWatcher(line, pid)
-        assert watch.begin(lambda: told.put("dying"))
-        assert watch.begin(lambda: told.put("dying")), "again is once"
+def test_exit_is_reported_before_process_is_reaped() -> None:
+    reported: SimpleQueue[str] = SimpleQueue()
+    lock = make_lock()
+    with child(lock) as pid:
+        watch = ExitWatcher(lock, pid)
+        assert watch.start(lambda: reported.put("dying"))
+        assert watch.start(lambda: reported.put("dying")), "start() must be idempotent"
         os.kill(pid, signal.SIGKILL)
-        # nobody has waited for it, so its exit is not known to anybody: all the same
-        assert told.get(timeout=30) == "dying"
+        # The exit is reported although waitpid() has not been called yet.
+        assert reported.get(timeout=30) == "dying"
         os.waitpid(pid, 0)
         watch.end()
-    until(lambda: not deathwatches(), "the thread has ended")
-    assert told.empty()
+    until(lambda: not watcher_threads(), "the thread has ended")
+    assert reported.empty()
 
 
-def test_a_stopped_process_holds_it() -> None:
-    line = made()
-    with child(line) as pid:
+def test_stopped_process_keeps_lock() -> None:
+    lock = make_lock()
+    with child(lock) as pid:
         os.kill(pid, signal.SIGSTOP)
-        assert not line.broken(0.2)
+        assert not lock.broken(0.2)
         os.kill(pid, signal.SIGKILL)
-        assert line.broken(30)
-    line.close()
+        assert lock.broken(30)
+    lock.close()
 
 
-def test_a_process_that_is_forked_by_the_holder_has_no_part_in_it() -> None:
+def test_exit_of_forked_child_does_not_release_lock() -> None:
     def fork() -> None:
         if os.fork() == 0:
             os._exit(0)
         os.wait()
         signal.pause()
 
-    line = made()
-    with child(line, then=fork) as pid:
-        assert not line.broken(0.3)
-        assert line.holder == pid
-    assert line.broken(30)
-    line.close()
+    lock = make_lock()
+    with child(lock, then=fork) as pid:
+        assert not lock.broken(0.3)
+        assert lock.holder == pid
+    assert lock.broken(30)
+    lock.close()
 
 
-def test_an_exec_is_no_death() -> None:
-    go, told = os.pipe()
+def test_exec_is_not_reported_as_exit() -> None:
+    go, write_fd = os.pipe()
 
     def execute() -> None:
         os.read(go, 1)
         os.execv(sys.executable, [sys.executable, "-c", "import signal; print(flush=True); signal.pause()"])
 
-    line = made()
-    heard: SimpleQueue[str] = SimpleQueue()
-    with child(line, then=execute) as pid:
-        watch = ExitWatcher(line, pid)
-        assert watch.begin(lambda: heard.put("dying"))
-        os.write(told, b"x")
-        until(lambda: not deathwatches(), "the watch is over")
+    lock = make_lock()
+    received: SimpleQueue[str] = SimpleQueue()
+    with child(lock, then=execute) as pid:
+        watch = ExitWatcher(lock, pid)
+        assert watch.start(lambda: received.put("dying"))
+        os.write(write_fd, b"x")
+        until(lambda: not watcher_threads(), "the watcher thread has exited")
         assert alive(pid)
-        assert heard.empty()
+        assert received.empty()
         watch.end()
     os.close(go)
-    os.close(told)
+    os.close(write_fd)
 
 
-def test_who_holds_nothing_is_not_watched() -> None:
-    line = made()
-    with child(line, hold=False) as pid:
-        watch = ExitWatcher(line, pid)
-        assert not watch.begin(pytest.fail)
+def test_process_without_lock_is_not_watched() -> None:
+    lock = make_lock()
+    with child(lock, hold=False) as pid:
+        watch = ExitWatcher(lock, pid)
+        assert not watch.start(pytest.fail)
         watch.end()
-        assert not watch.begin(pytest.fail)
-    assert not ExitWatcher(None, 1).begin(pytest.fail)
+        assert not watch.start(pytest.fail)
+    assert not ExitWatcher(None, 1).start(pytest.fail)
 
 
-def test_nothing_is_left_after_fifty() -> None:
-    liveness_lock.why_not()
+def test_watchers_leak_no_threads_descriptors_or_mappings() -> None:
+    liveness_lock.unsupported_reason()
     before = descriptors(), pages()
     for number in range(50):
-        line = made()
-        with child(line) as pid:
-            watch = ExitWatcher(line, pid)
+        lock = make_lock()
+        with child(lock) as pid:
+            watch = ExitWatcher(lock, pid)
             if number % 3:
-                watch.begin(lambda: None)
+                watch.start(lambda: None)
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
             watch.end()
-    until(lambda: not deathwatches(), "all threads have ended")
+    until(lambda: not watcher_threads(), "all threads have ended")
     assert (descriptors(), pages()) == before
 
 
@@ -178,58 +178,58 @@ def test_nothing_is_left_after_fifty() -> None:
         ("memfd_create", OSError(38, "Function not implemented"), "Function not implemented"),
     ],
 )
-def test_where_there_can_be_none(monkeypatch: pytest.MonkeyPatch, name: str, put: object, why: str) -> None:
+def test_unsupported_platform_is_detected(monkeypatch: pytest.MonkeyPatch, name: str, put: object, why: str) -> None:
     def answer(*_: object) -> object:
         if isinstance(put, Exception):
             raise put
         return put
 
     monkeypatch.setattr(os, name, answer)
-    assert why in liveness_lock.why_not()
+    assert why in liveness_lock.unsupported_reason()
 
 
-def test_a_kernel_that_does_not_tell(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Lifeline, "broken", lambda *_: False)
-    assert "does not tell" in liveness_lock.why_not()
+def test_kernel_without_owner_death_notification_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LivenessLock, "broken", lambda *_: False)
+    assert "does not report" in liveness_lock.unsupported_reason()
 
 
-# ------------------------------------------------------------------------------------------------------ a whole agent
+# With a real agent
 
 
-def told_of(one: AgentUnderTest, started: WorkerStarted) -> list[Event]:
-    """What the log has of one process's end, in its order."""
+def exit_events(agent: AgentUnderTest, started: WorkerStarted) -> list[Event]:
+    """Return the events about the exit of one worker process, in event log order."""
     kinds = (WorkerDying, WorkerExited, WorkerFailed)
-    return [e for e in one.events(Event) if isinstance(e, kinds) and e.incarnation == started.incarnation]
+    return [e for e in agent.events(Event) if isinstance(e, kinds) and e.incarnation == started.incarnation]
 
 
-def registered(one: AgentUnderTest) -> WorkerStarted:
-    """A worker of the agent that runs and is watched."""
-    one.says("runs")
-    started = one.started()
-    one.world(1, one.register(started))
-    until(lambda: watchers(one) == 1, "it is watched")
+def registered(agent: AgentUnderTest) -> WorkerStarted:
+    """Register the agent's first worker and wait until the agent watches it."""
+    agent.wait_for_output("runs")
+    started = agent.started()
+    agent.world(1, agent.register(started))
+    until(lambda: watchers(agent) == 1, "the worker is watched")
     return started
 
 
-def watchers(one: AgentUnderTest) -> int:
-    """Threads of the agent that are in the kernel, waiting for a lifeline."""
+def watchers(agent: AgentUnderTest) -> int:
+    """Count the agent's threads that are blocked on a liveness lock."""
     lines = []
-    for row in Path(f"/proc/{one.pid}/maps").read_text().splitlines():
+    for row in Path(f"/proc/{agent.pid}/maps").read_text().splitlines():
         if "reknit-lifeline" in row:
             first, _, end = row.split()[0].partition("-")
             lines.append(range(int(first, 16), int(end, 16)))
     waiting = 0
-    for task in Path(f"/proc/{one.pid}/task").iterdir():
+    for task in Path(f"/proc/{agent.pid}/task").iterdir():
         with suppress(OSError, ValueError):
-            # number of the system call, and what it is about
+            # The first two fields are the system call number and its first argument.
             _, about, *_ = (task / "syscall").read_text().split()
             waiting += any(int(about, 16) in line for line in lines)
     return waiting
 
 
 @contextmanager
-def nobody_reaps(started: WorkerStarted) -> Iterator[None]:
-    """Hold the worker's parent: the worker can end, but that it has cannot be told by an exit status."""
+def reaping_suspended(started: WorkerStarted) -> Iterator[None]:
+    """Suspend the worker's parent, so that the worker can exit but is not reaped."""
     parent = psutil.Process(started.pid).ppid()
     os.kill(parent, signal.SIGSTOP)
     try:
@@ -238,52 +238,52 @@ def nobody_reaps(started: WorkerStarted) -> Iterator[None]:
         os.kill(parent, signal.SIGCONT)
 
 
-def test_dying_comes_first_and_the_exit_does_the_rest(make_agent: Make) -> None:
-    one = make_agent(FOREVER.format(megabytes=200)).submit().start()
-    started = registered(one)
-    with nobody_reaps(started):
+def test_worker_dying_is_published_before_worker_exited(make_agent: Make) -> None:
+    agent = make_agent(FOREVER.format(megabytes=200)).submit().start()
+    started = registered(agent)
+    with reaping_suspended(started):
         os.kill(started.pid, signal.SIGKILL)
-        dying = one.event(WorkerDying)
-        assert not one.events(WorkerExited)
+        dying = agent.event(WorkerDying)
+        assert not agent.events(WorkerExited)
     assert dying == WorkerDying(worker="w0-0", incarnation=started.incarnation, node="w0", pid=started.pid)
-    exited = one.event(WorkerExited)
+    exited = agent.event(WorkerExited)
     assert (exited.code, exited.signal, exited.expected) == (-9, "SIGKILL", False)
-    again = one.started(2)
+    again = agent.started(2)
     assert (again.worker, again.attempt) == ("w0-0", 1)
-    until(lambda: watchers(one) == 0, "nobody waits any more")
-    assert [type(e) for e in told_of(one, started)] == [WorkerDying, WorkerExited]
+    until(lambda: watchers(agent) == 0, "no watcher thread remains")
+    assert [type(e) for e in exit_events(agent, started)] == [WorkerDying, WorkerExited]
 
 
-def test_the_first_that_ends_tells_of_the_others_that_were_killed_with_it(make_agent: Make) -> None:
-    one = make_agent(FOREVER.format(megabytes=1), nproc=3).submit().start()
-    until(lambda: one.told().count("runs") == 3, "all run")
-    started = [one.started(n) for n in (1, 2, 3)]
-    one.world(1, *(one.register(s) for s in started))
-    until(lambda: watchers(one) == 3, "they are watched")
-    with nobody_reaps(started[0]):  # else one of them may be gone altogether before the other is told of
-        one.signal(signal.SIGSTOP)  # it hears of neither before both are killed
+def test_first_dying_event_lists_other_killed_workers(make_agent: Make) -> None:
+    agent = make_agent(FOREVER.format(megabytes=1), nproc=3).submit().start()
+    until(lambda: agent.output().count("runs") == 3, "all run")
+    started = [agent.started(n) for n in (1, 2, 3)]
+    agent.world(1, *(agent.register(s) for s in started))
+    until(lambda: watchers(agent) == 3, "all workers are watched")
+    with reaping_suspended(started[0]):  # Otherwise one worker could be reaped before the other is reported.
+        agent.signal(signal.SIGSTOP)  # The agent must not notice either death until both workers are killed.
         for victim in started[:2]:
             os.kill(victim.pid, signal.SIGKILL)
-        one.signal(signal.SIGCONT)
-        first = one.event(WorkerDying)
-    told = {first.worker: first.pid, **first.others}
-    assert told == {s.worker: s.pid for s in started[:2]}
+        agent.signal(signal.SIGCONT)
+        first = agent.event(WorkerDying)
+    reported = {first.worker: first.pid, **first.others}
+    assert reported == {s.worker: s.pid for s in started[:2]}
 
 
-def test_a_stopped_worker_is_not_dying_until_it_is_killed(make_agent: Make) -> None:
-    one = make_agent(FOREVER.format(megabytes=1), evict_grace=0.5).submit().start()
-    started = registered(one)
+def test_stopped_worker_is_not_dying_until_killed(make_agent: Make) -> None:
+    agent = make_agent(FOREVER.format(megabytes=1), evict_grace=0.5).submit().start()
+    started = registered(agent)
     os.kill(started.pid, signal.SIGSTOP)
-    one.event(WorkerStuck)
-    assert not told_of(one, started)
-    with nobody_reaps(started):
-        one.world(2)  # out of the world, and not back in time: its agent kills it
-        one.event(WorkerDying)
-    one.event(WorkerExited)
-    assert [type(e) for e in told_of(one, started)] == [WorkerDying, WorkerExited]
+    agent.event(WorkerStuck)
+    assert not exit_events(agent, started)
+    with reaping_suspended(started):
+        agent.world(2)  # The worker is evicted and does not rejoin in time, so the agent kills it.
+        agent.event(WorkerDying)
+    agent.event(WorkerExited)
+    assert [type(e) for e in exit_events(agent, started)] == [WorkerDying, WorkerExited]
 
 
-ENDS = """
+EXITS_ON_REQUEST = """
 import os, time
 print("runs", flush=True)
 while not os.path.exists("go"):
@@ -291,97 +291,101 @@ while not os.path.exists("go"):
 """
 
 
-def test_a_script_that_ends_in_mid_run(make_agent: Make, tmp_path: Path) -> None:
-    one = make_agent(ENDS).submit().start()
-    started = registered(one)
-    with nobody_reaps(started):
+def test_script_that_exits_mid_run_is_reported_as_dying(make_agent: Make, tmp_path: Path) -> None:
+    agent = make_agent(EXITS_ON_REQUEST).submit().start()
+    started = registered(agent)
+    with reaping_suspended(started):
         (tmp_path / "go").touch()
-        one.event(WorkerDying)
-    exited = one.event(WorkerExited)
+        agent.event(WorkerDying)
+    exited = agent.event(WorkerExited)
     assert (exited.code, exited.expected) == (0, False)
 
 
-def test_a_script_that_raises(make_agent: Make, tmp_path: Path) -> None:
-    one = make_agent(ENDS + "raise ValueError('boom')").submit().start()
-    started = registered(one)
-    with nobody_reaps(started):
+def test_worker_failed_is_published_first_when_script_raises(make_agent: Make, tmp_path: Path) -> None:
+    agent = make_agent(EXITS_ON_REQUEST + "raise ValueError('boom')").submit().start()
+    started = registered(agent)
+    with reaping_suspended(started):
         (tmp_path / "go").touch()
-        one.event(WorkerFailed)
-        until(lambda: not alive(started.pid), "it has ended")
-    one.event(WorkerExited)
-    # its own word is the first; the agent may or may not have heard it when the process ends
-    said = [type(e) for e in told_of(one, started)]
-    assert said in ([WorkerFailed, WorkerExited], [WorkerFailed, WorkerDying, WorkerExited])
+        agent.event(WorkerFailed)
+        until(lambda: not alive(started.pid), "the worker has exited")
+    agent.event(WorkerExited)
+    # The worker publishes WorkerFailed itself. The agent may not have received it when the process exits.
+    kinds = [type(e) for e in exit_events(agent, started)]
+    assert kinds in ([WorkerFailed, WorkerExited], [WorkerFailed, WorkerDying, WorkerExited])
 
 
-def test_who_has_finished_does_not_die(make_agent: Make, tmp_path: Path) -> None:
-    one = make_agent(ENDS).submit().start()
-    started = registered(one)
-    one.publish(WorkerFinished(worker="w0-0", incarnation=started.incarnation, generation=1, step=9))
-    one.targets(w0=2)  # acted on, so what came before it is heard
-    one.started(2)
-    with nobody_reaps(started):
+def test_finished_worker_is_not_reported_as_dying(make_agent: Make, tmp_path: Path) -> None:
+    agent = make_agent(EXITS_ON_REQUEST).submit().start()
+    started = registered(agent)
+    agent.publish(WorkerFinished(worker="w0-0", incarnation=started.incarnation, generation=1, step=9))
+    agent.targets(w0=2)  # Once the agent acts on this event, it has received the earlier one.
+    agent.started(2)
+    with reaping_suspended(started):
         (tmp_path / "go").touch()
-        until(lambda: watchers(one) == 0, "its end was noticed")
-    until(lambda: told_of(one, started), "its exit")
-    (exited,) = told_of(one, started)
+        until(lambda: watchers(agent) == 0, "the watcher has noticed the exit")
+    until(lambda: exit_events(agent, started), "the exit is published")
+    (exited,) = exit_events(agent, started)
     assert isinstance(exited, WorkerExited)
     assert exited.expected
 
 
-def test_an_exec_by_the_script_is_no_death(make_agent: Make, tmp_path: Path) -> None:
+def test_exec_by_script_is_not_reported_as_dying(make_agent: Make, tmp_path: Path) -> None:
     other = "import time; print('other', flush=True); time.sleep(600)"
-    one = make_agent(ENDS + f"import sys; os.execv(sys.executable, [sys.executable, '-c', {other!r}])").submit().start()
-    started = registered(one)
+    agent = (
+        make_agent(EXITS_ON_REQUEST + f"import sys; os.execv(sys.executable, [sys.executable, '-c', {other!r}])")
+        .submit()
+        .start()
+    )
+    started = registered(agent)
     (tmp_path / "go").touch()
-    one.says("other")
-    until(lambda: watchers(one) == 0, "its lock is gone")
+    agent.wait_for_output("other")
+    until(lambda: watchers(agent) == 0, "the liveness lock is released")
     assert alive(started.pid)
-    assert not told_of(one, started)
+    assert not exit_events(agent, started)
     os.kill(started.pid, signal.SIGKILL)
-    assert one.event(WorkerExited).code == -9
-    assert [type(e) for e in told_of(one, started)] == [WorkerExited]
+    assert agent.event(WorkerExited).code == -9
+    assert [type(e) for e in exit_events(agent, started)] == [WorkerExited]
 
 
-def test_the_agent_is_killed_with_its_watches(make_agent: Make) -> None:
-    one = make_agent(FOREVER.format(megabytes=1)).submit().start()
-    started = registered(one)
-    one.signal(signal.SIGKILL)
-    one.wait()
-    until(lambda: not alive(started.pid), "its worker ends with it", 5)
-    assert not told_of(one, started)
+def test_killed_agent_publishes_no_worker_events(make_agent: Make) -> None:
+    agent = make_agent(FOREVER.format(megabytes=1)).submit().start()
+    started = registered(agent)
+    agent.signal(signal.SIGKILL)
+    agent.wait()
+    until(lambda: not alive(started.pid), "the worker has exited", 5)
+    assert not exit_events(agent, started)
 
 
-def test_without_lifelines_the_exit_is_the_first_word(make_agent: Make, tmp_path: Path) -> None:
+def test_agent_falls_back_to_exit_status_without_liveness_locks(make_agent: Make, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import os\nos.confstr = lambda _: None\n")
-    one = make_agent(FOREVER.format(megabytes=1), nproc=2).submit().start({"PYTHONPATH": str(tmp_path)})
-    one.says("runs")
-    started = [one.started(1), one.started(2)]
-    one.world(1, *(one.register(s) for s in started))
+    agent = make_agent(FOREVER.format(megabytes=1), nproc=2).submit().start({"PYTHONPATH": str(tmp_path)})
+    agent.wait_for_output("runs")
+    started = [agent.started(1), agent.started(2)]
+    agent.world(1, *(agent.register(s) for s in started))
     os.kill(started[0].pid, signal.SIGKILL)
-    one.event(WorkerExited)
-    one.started(3)
-    assert not one.events(WorkerDying)
-    assert one.told().count(FALLBACK) == 1
-    assert "not the GNU C library" in one.told()
+    agent.event(WorkerExited)
+    agent.started(3)
+    assert not agent.events(WorkerDying)
+    assert agent.output().count(FALLBACK) == 1
+    assert "not the GNU C library" in agent.output()
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_nothing_is_left_in_an_agent_after_fifty_deaths(make_agent: Make) -> None:
-    one = make_agent(ENDS, nproc=50).submit().start()
-    workers = [one.started(n + 1) for n in range(50)]
+def test_agent_leaks_nothing_after_fifty_worker_deaths(make_agent: Make) -> None:
+    agent = make_agent(EXITS_ON_REQUEST, nproc=50).submit().start()
+    workers = [agent.started(n + 1) for n in range(50)]
     for started in workers:
-        one.register(started)
-    until(lambda: watchers(one) == 50, "all are watched")
+        agent.register(started)
+    until(lambda: watchers(agent) == 50, "all are watched")
     for number, started in enumerate(workers):
         os.kill(started.pid, signal.SIGKILL if number % 2 else signal.SIGTERM)
-    one.event(WorkerExited, 50)
-    one.started(100)
-    until(lambda: watchers(one) == 0, "nobody waits any more")
-    held = psutil.Process(one.pid)
-    # one page and no descriptor for each of those that run now
-    maps = Path(f"/proc/{one.pid}/maps").read_text()
+    agent.event(WorkerExited, 50)
+    agent.started(100)
+    until(lambda: watchers(agent) == 0, "no watcher thread remains")
+    held = psutil.Process(agent.pid)
+    # Each running worker costs one mapped page and no file descriptor.
+    maps = Path(f"/proc/{agent.pid}/maps").read_text()
     assert maps.count("reknit-lifeline") == 50
-    assert not [f for f in Path(f"/proc/{one.pid}/fd").iterdir() if "lifeline" in str(f.readlink())]
+    assert not [f for f in Path(f"/proc/{agent.pid}/fd").iterdir() if "lifeline" in str(f.readlink())]
     assert held.num_threads() < 30

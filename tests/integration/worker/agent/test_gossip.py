@@ -1,4 +1,4 @@
-"""Agents find each other and say whom they miss: real ones, over a real broker."""
+"""Tests for peer discovery and failure detection among real agents with a real broker."""
 
 from __future__ import annotations
 
@@ -23,48 +23,51 @@ while True:
 
 
 @contextmanager
-def heartbeats(one: AgentUnderTest) -> Iterator[dict[str, NodeHeartbeat]]:
-    """Node -> its newest heartbeat."""
-    newest: dict[str, NodeHeartbeat] = {}
+def heartbeats(agent: AgentUnderTest) -> Iterator[dict[str, NodeHeartbeat]]:
+    """Yield a dictionary that maps each node to its latest heartbeat."""
+    latest: dict[str, NodeHeartbeat] = {}
 
-    def hear(_job: str, pulse: object) -> None:
-        if isinstance(pulse, NodeHeartbeat):
-            newest[pulse.node] = pulse
+    def on_heartbeat(_job: str, heartbeat: object) -> None:
+        if isinstance(heartbeat, NodeHeartbeat):
+            latest[heartbeat.node] = heartbeat
 
-    bus = BusThread(one.endpoint, "test")
+    bus = BusThread(agent.endpoint, "test")
     bus.start()
     try:
-        bus.call(lambda b: b.pulses(hear, job=one.job))
-        yield newest
+        bus.call(lambda b: b.subscribe_heartbeats(on_heartbeat, job=agent.job))
+        yield latest
     finally:
         bus.close()
 
 
-def test_agents_meet_by_the_log_and_tell_whom_they_miss(make_agent: Make) -> None:
+def test_agents_discover_peers_and_report_unresponsive_ones(make_agent: Make) -> None:
     fields = {"job": "gossip", "gossip": "fast", "secret": "s"}
-    nodes = {name: make_agent(FOREVER, folder=name, node=name, **fields) for name in ("n0", "n1", "n2")}
+    nodes = {name: make_agent(FOREVER, directory=name, node=name, **fields) for name in ("n0", "n1", "n2")}
     first = nodes["n0"].submit()
     for node in nodes.values():
         node.start()
-    with heartbeats(first) as newest:
-        until(lambda: len(newest) == 3 and all(len(p.rtt) == 2 for p in newest.values()), "each measures both others")
-        assert len({p.view for p in newest.values()}) == 1, "they see the same"
+    with heartbeats(first) as latest:
+        until(
+            lambda: len(latest) == 3 and all(len(p.rtt) == 2 for p in latest.values()),
+            "each node has measured both peers",
+        )
+        assert len({p.view for p in latest.values()}) == 1, "the membership views differ"
         assert all(e.gossip for e in first.events(AgentJoined))
         nodes["n2"].signal(signal.SIGSTOP)
         try:
-            until(lambda: newest["n0"].silent == newest["n1"].silent == ("n2",), "both miss it")
+            until(lambda: latest["n0"].silent == latest["n1"].silent == ("n2",), "both peers report n2 as unresponsive")
         finally:
             nodes["n2"].signal(signal.SIGCONT)
-        until(lambda: not newest["n0"].silent and not newest["n1"].silent, "and hear it again")
+        until(lambda: not latest["n0"].silent and not latest["n1"].silent, "n2 is responsive again")
         nodes["n2"].signal(signal.SIGTERM)
         assert nodes["n2"].wait() == 0
-        until(lambda: set(newest["n0"].rtt) == {"n1"}, "who has left is watched by nobody")
+        until(lambda: set(latest["n0"].rtt) == {"n1"}, "n2 is no longer probed")
 
 
 @pytest.mark.parametrize("gossip", ["off", ""])
-def test_without_gossip_there_is_no_address(make_agent: Make, gossip: str) -> None:
-    one = make_agent(FOREVER, **({"gossip": gossip} if gossip else {})).submit().start()
-    assert one.event(AgentJoined).gossip == ""
+def test_agent_has_no_gossip_address_when_gossip_is_off(make_agent: Make, gossip: str) -> None:
+    agent = make_agent(FOREVER, **({"gossip": gossip} if gossip else {})).submit().start()
+    assert agent.event(AgentJoined).gossip == ""
 
 
 SET_BACK = """
@@ -75,30 +78,33 @@ time.time_ns = lambda real=time.time_ns: real() - 3_600_000_000_000
 """
 
 
-def test_a_host_whose_clock_was_set_back_comes_back_at_another_port(make_agent: Make, tmp_path: Path) -> None:
-    """Whose word about a name is the newer one is the log's to say, and no clock's."""
+def test_node_rejoins_on_new_port_when_its_clock_was_set_back(make_agent: Make, tmp_path: Path) -> None:
+    """The event log's order, not the clock, determines a node's latest address."""
     fields = {"job": "back", "gossip": "fast", "secret": "s"}
-    nodes = {name: make_agent(FOREVER, folder=name, node=name, **fields) for name in ("n0", "n1", "n2")}
+    nodes = {name: make_agent(FOREVER, directory=name, node=name, **fields) for name in ("n0", "n1", "n2")}
     first = nodes["n0"].submit()
     for node in nodes.values():
         node.start()
-    with heartbeats(first) as newest:
-        until(lambda: len(newest) == 3 and all(len(p.rtt) == 2 for p in newest.values()), "each measures both others")
+    with heartbeats(first) as latest:
+        until(
+            lambda: len(latest) == 3 and all(len(p.rtt) == 2 for p in latest.values()),
+            "each node has measured both peers",
+        )
         nodes["n2"].signal(signal.SIGKILL)
         nodes["n2"].wait()
         (tmp_path / "sitecustomize.py").write_text(SET_BACK)
-        again = make_agent(FOREVER, folder="again", node="n2", **fields).start({"PYTHONPATH": str(tmp_path)})
+        again = make_agent(FOREVER, directory="again", node="n2", **fields).start({"PYTHONPATH": str(tmp_path)})
 
         def joined() -> list[AgentJoined]:
             return [e for e in first.events(AgentJoined) if e.node == "n2"]
 
-        before, after = until(lambda: joined() if len(joined()) == 2 else None, "it is back")
+        before, after = until(lambda: joined() if len(joined()) == 2 else None, "n2 has rejoined")
         assert before.gossip != after.gossip
         assert after.pid == again.pid
 
         def agree() -> bool:
-            views = {pulse.view for pulse in newest.values()}
-            return len(views) == 1 and not any(p.silent or p.sick or len(p.rtt) != 2 for p in newest.values())
+            views = {heartbeat.view for heartbeat in latest.values()}
+            return len(views) == 1 and not any(p.silent or p.isolated or len(p.rtt) != 2 for p in latest.values())
 
-        newest.clear()
-        until(lambda: len(newest) == 3 and agree(), "all see the same, and each hears the others")
+        latest.clear()
+        until(lambda: len(latest) == 3 and agree(), "all views agree and all nodes are responsive")

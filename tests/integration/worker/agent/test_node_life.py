@@ -1,4 +1,4 @@
-"""An agent among others and on its machine: names, heartbeats, memory, a launcher that is gone. Real processes."""
+"""Tests for an agent's lifecycle with real processes: node names, heartbeats, memory limits and launcher loss."""
 
 import json
 import os
@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from reknit.bus.bus_thread import BusThread
-from reknit.events import AgentJoined, DrainAsked, NodeHeartbeat, WorkerExited, WorkerStarted
+from reknit.events import AgentJoined, DrainRequested, NodeHeartbeat, WorkerExited, WorkerStarted
 from support.agents import AgentUnderTest, alive, until
 
 Make = Callable[..., AgentUnderTest]
@@ -25,79 +25,79 @@ while True:
 """
 
 
-def test_a_node_that_comes_back(make_agent: Make) -> None:
-    """An agent killed and started again at once: other workers, higher incarnations, no trace of the old drain."""
-    one = make_agent(FOREVER).submit()
-    one.start()
+def test_restarted_agent_starts_workers_with_higher_incarnations(make_agent: Make) -> None:
+    """An agent that restarts immediately starts new workers and ignores the earlier drain request."""
+    agent = make_agent(FOREVER).submit()
+    agent.start()
     before = []
     for round_ in range(3):
-        started = one.started(round_ + 1)
+        started = agent.started(round_ + 1)
         assert started.incarnation > max(before, default=0)
         before.append(started.incarnation)
         if round_ == 1:
-            one.publish(DrainAsked(target="w0"))
-            assert one.wait() == 0
+            agent.publish(DrainRequested(target="w0"))
+            assert agent.wait() == 0
         else:
-            one.signal(signal.SIGKILL)
-            one.wait()
-            until(lambda pid=started.pid: not alive(pid), "its worker ends with it", 2)
-        one.start()
-    one.started(4)
-    assert len(one.events(AgentJoined)) == 4
+            agent.signal(signal.SIGKILL)
+            agent.wait()
+            until(lambda pid=started.pid: not alive(pid), "the worker has exited", 2)
+        agent.start()
+    agent.started(4)
+    assert len(agent.events(AgentJoined)) == 4
 
 
-def test_a_second_agent_of_the_name_is_refused_by_name_and_the_first_does_not_notice(make_agent: Make) -> None:
-    one = make_agent(FOREVER).submit().start()
-    old = one.started()
-    two = make_agent(FOREVER, folder="two", job=one.job).start()
-    assert two.wait(10) == 2
-    two.says(f"node 'w0' takes part in job '{one.job}' already: agent pid {one.pid} on ")
-    assert not two.descendants()
+def test_duplicate_node_name_is_rejected_without_affecting_first_agent(make_agent: Make) -> None:
+    agent = make_agent(FOREVER).submit().start()
+    old = agent.started()
+    second_agent = make_agent(FOREVER, directory="two", job=agent.job).start()
+    assert second_agent.wait(10) == 2
+    second_agent.wait_for_output(f"node 'w0' has already joined job '{agent.job}': agent pid {agent.pid} on ")
+    assert not second_agent.descendants()
     assert alive(old.pid)
-    assert len(one.events(AgentJoined)) == len(one.events(WorkerStarted)) == 1
+    assert len(agent.events(AgentJoined)) == len(agent.events(WorkerStarted)) == 1
 
 
-def test_a_second_agent_takes_the_name_of_one_that_does_not_answer(make_agent: Make) -> None:
-    """Stopped for a while: its name is free then, and when it goes on it leaves."""
-    one = make_agent(FOREVER).submit().start()
-    old = one.started()
-    one.signal(signal.SIGSTOP)
+def test_new_agent_takes_over_name_of_unresponsive_agent(make_agent: Make) -> None:
+    """A suspended agent loses its node name, and exits when it resumes."""
+    agent = make_agent(FOREVER).submit().start()
+    old = agent.started()
+    agent.signal(signal.SIGSTOP)
     try:
-        two = make_agent(FOREVER, folder="two", job=one.job).start()
-        assert two.started(2).incarnation > old.incarnation
+        second_agent = make_agent(FOREVER, directory="two", job=agent.job).start()
+        assert second_agent.started(2).incarnation > old.incarnation
     finally:
-        one.signal(signal.SIGCONT)
-    assert one.wait(10) == 1
-    one.says("has taken the name w0")
-    until(lambda: not alive(old.pid), "its worker ends with it")
+        agent.signal(signal.SIGCONT)
+    assert agent.wait(10) == 1
+    agent.wait_for_output("has taken the name w0")
+    until(lambda: not alive(old.pid), "the worker has exited")
 
 
-def test_heartbeats_of_the_node(make_agent: Make) -> None:
-    one = make_agent(FOREVER).submit().start()
-    one.says("runs")
-    pid = one.started().pid
+def test_node_heartbeat_reports_worker_state_and_memory(make_agent: Make) -> None:
+    agent = make_agent(FOREVER).submit().start()
+    agent.wait_for_output("runs")
+    pid = agent.started().pid
     os.kill(pid, signal.SIGSTOP)
-    heard: list[NodeHeartbeat] = []
-    bus = BusThread(one.endpoint, "test")
+    received: list[NodeHeartbeat] = []
+    bus = BusThread(agent.endpoint, "test")
     bus.start()
     try:
 
-        def hear(_job: str, pulse: object) -> None:
-            if isinstance(pulse, NodeHeartbeat):
-                heard.append(pulse)
+        def on_heartbeat(_job: str, heartbeat: object) -> None:
+            if isinstance(heartbeat, NodeHeartbeat):
+                received.append(heartbeat)
 
-        bus.call(lambda b: b.pulses(hear, job=one.job))
-        until(lambda: heard and heard[-1].workers == {"w0-0": "T"}, "the node says that its worker is stopped")
+        bus.call(lambda b: b.subscribe_heartbeats(on_heartbeat, job=agent.job))
+        until(lambda: received and received[-1].workers == {"w0-0": "T"}, "the heartbeat reports the worker as stopped")
     finally:
         bus.close()
-    assert heard[-1].memory_free > 0
+    assert received[-1].memory_free > 0
     os.kill(pid, signal.SIGCONT)
 
 
-def test_nobody_reads_what_it_shows(make_agent: Make) -> None:
-    """A launcher that stands still (a terminal after Ctrl-S) holds up neither workers nor the agent."""
+def test_blocked_stdout_does_not_block_agent_or_workers(make_agent: Make) -> None:
+    """The launcher does not read the agent's output, like a terminal after Ctrl-S."""
     out, into = os.pipe()
-    one = make_agent(
+    agent = make_agent(
         """
         for i in range(20000):
             print("x" * 200)
@@ -106,26 +106,26 @@ def test_nobody_reads_what_it_shows(make_agent: Make) -> None:
         time.sleep(600)
         """
     ).submit()
-    one.start(stdout=into)
+    agent.start(stdout=into)
     os.close(into)
-    until((one.folder / "done.txt").exists, "the script is through")
-    one.publish(DrainAsked(target="w0"))
-    assert one.wait() == 0
-    assert one.log().count("x" * 200) == 20000
+    until((agent.directory / "done.txt").exists, "the script has printed all lines")
+    agent.publish(DrainRequested(target="w0"))
+    assert agent.wait() == 0
+    assert agent.log().count("x" * 200) == 20000
     os.close(out)
 
 
-def test_the_launcher_is_gone(make_agent: Make) -> None:
-    """Its pipe is closed: writing to it is refused, training goes on."""
+def test_training_continues_when_stdout_is_closed(make_agent: Make) -> None:
+    """The launcher has closed its end of the pipe, so the agent's writes fail."""
     out, into = os.pipe()
-    one = make_agent("import time\nfor i in range(100000):\n    print(i, flush=True); time.sleep(0.02)").submit()
-    one.start(stdout=into)
+    agent = make_agent("import time\nfor i in range(100000):\n    print(i, flush=True); time.sleep(0.02)").submit()
+    agent.start(stdout=into)
     os.close(into)
-    one.started()
+    agent.started()
     os.close(out)
-    until(lambda: "\n30\n" in one.log(), "it goes on")
-    one.signal(signal.SIGTERM)
-    assert one.wait() == 0
+    until(lambda: "\n30\n" in agent.log(), "the script keeps running")
+    agent.signal(signal.SIGTERM)
+    assert agent.wait() == 0
 
 
 def _memory_cgroup() -> Path | None:
@@ -138,7 +138,7 @@ def _memory_cgroup() -> Path | None:
     return None
 
 
-def test_out_of_memory(make_agent: Make) -> None:
+def test_oom_kill_is_reported(make_agent: Make) -> None:
     above = _memory_cgroup()
     if above is None or os.geteuid() != 0:
         pytest.skip("no memory cgroup, or not root")
@@ -150,7 +150,7 @@ def test_out_of_memory(make_agent: Make) -> None:
     except OSError as error:
         pytest.skip(f"cgroups cannot be made here: {error}")
     try:
-        one = make_agent(
+        agent = make_agent(
             """
             import time
             print("runs", flush=True)
@@ -159,30 +159,30 @@ def test_out_of_memory(make_agent: Make) -> None:
             hog = [bytearray(b"x") * (1 << 20) for _ in range(1000)]
             """
         ).submit()
-        one.start()
-        one.says("runs")
-        for process in [psutil.Process(one.pid), *one.descendants()]:
+        agent.start()
+        agent.wait_for_output("runs")
+        for process in [psutil.Process(agent.pid), *agent.descendants()]:
             (group / "cgroup.procs").write_text(str(process.pid))
-        (one.folder / "go").touch()
-        exited = one.event(WorkerExited)
+        (agent.directory / "go").touch()
+        exited = agent.event(WorkerExited)
         assert (exited.code, exited.out_of_memory) == (-9, True)
-        one.says("out of memory: the kernel's OOM killer chose it")
-        one.end()
+        agent.wait_for_output("out of memory, terminated by the kernel's OOM killer")
+        agent.end()
     finally:
         until(lambda: not (group / "cgroup.procs").read_text().strip(), "the cgroup is empty")
         group.rmdir()
 
 
 @pytest.mark.slow
-def test_a_forkserver_that_cannot_start(make_agent: Make, tmp_path: Path) -> None:
+def test_agent_exits_when_forkserver_repeatedly_fails_to_start(make_agent: Make, tmp_path: Path) -> None:
     (tmp_path / "deadly.py").write_text("import os; os._exit(3)")
-    one = make_agent(FOREVER).submit().start({"PYTHONPATH": str(tmp_path), "REKNIT_PRELOAD_MODULES": "deadly"})
-    assert one.wait() == 1
-    assert one.told().count("could not be started") >= 5
-    assert "given up: 5 failures in a row" in one.told()
+    agent = make_agent(FOREVER).submit().start({"PYTHONPATH": str(tmp_path), "REKNIT_PRELOAD_MODULES": "deadly"})
+    assert agent.wait() == 1
+    assert agent.output().count("failed to start") >= 5
+    assert "not restarting it after 5 consecutive failures" in agent.output()
 
 
-def test_the_context_is_not_given(tmp_path: Path) -> None:
+def test_agent_exits_when_context_variable_is_missing(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-P", "-m", "reknit.worker.agent"],
         env={k: v for k, v in os.environ.items() if k != "REKNIT_AGENT"},

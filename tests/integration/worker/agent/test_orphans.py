@@ -1,4 +1,4 @@
-"""Whatever is killed with SIGKILL, nothing of a node stays behind: workers, their children, and those that hid."""
+"""Tests that no worker or descendant process survives when any of a node's processes is killed with SIGKILL."""
 
 import os
 import signal
@@ -13,8 +13,8 @@ from support.agents import AgentUnderTest, alive, until
 
 Make = Callable[..., AgentUnderTest]
 
-# children of all kinds: a plain one, one in a session of its own, one that a shell left behind,
-# one that forked twice and changed its session without ever executing anything
+# The script starts a plain child, a child in its own session, children orphaned by a shell, and a child that forks
+# twice and calls setsid() without exec.
 FAMILY = """
 import json, os, subprocess, sys, time
 me = json.loads(os.environ["REKNIT_WORKER"])["worker"]
@@ -35,45 +35,45 @@ if os.fork() == 0:
 os.wait()
 print("family", flush=True)
 time.sleep({lives})
-""".replace("{seen}", "1.2")  # the agent looks at the process table once a second; then only it knows whose child it is
+""".replace("{seen}", "1.2")  # The agent learns a process's owner by scanning the process table once a second.
 LASTING = FAMILY.replace("{lives}", "1000")
 
 
-def children(one: AgentUnderTest, worker: str = "*") -> set[int]:
-    """What the scripts started that is still there."""
-    return {pid for file in one.folder.glob(f"{worker}.*") if (pid := _number(file.suffix)) and alive(pid)}
+def children(agent: AgentUnderTest, worker: str = "*") -> set[int]:
+    """Return the PIDs of live processes that the scripts started."""
+    return {pid for file in agent.directory.glob(f"{worker}.*") if (pid := _number(file.suffix)) and alive(pid)}
 
 
 def _number(suffix: str) -> int:
     return int(suffix[1:]) if suffix[1:].isdecimal() else 0
 
 
-def ready(one: AgentUnderTest, families: int) -> set[int]:
-    """Wait until the n-th family is complete; all living processes of the node."""
-    until(lambda: one.told().count("family") == families, "the families are there")
-    return {p.pid for p in one.descendants()}
+def ready(agent: AgentUnderTest, families: int) -> set[int]:
+    """Wait until `families` scripts have started their children, and return the node's live PIDs."""
+    until(lambda: agent.output().count("family") == families, "the scripts have started their children")
+    return {p.pid for p in agent.descendants()}
 
 
 @pytest.mark.parametrize("victim", ["agent", "agent's group", "guard", "forkserver"])
-def test_nothing_is_left(make_agent: Make, victim: str) -> None:
-    one = make_agent(LASTING, nproc=2).submit().start()
-    pids = ready(one, 2)
-    before = [one.started(1), one.started(2)]
-    assert len(children(one)) == 10
-    assert children(one) < pids
+def test_no_process_survives_sigkill(make_agent: Make, victim: str) -> None:
+    agent = make_agent(LASTING, nproc=2).submit().start()
+    pids = ready(agent, 2)
+    before = [agent.started(1), agent.started(2)]
+    assert len(children(agent)) == 10
+    assert children(agent) < pids
     forkserver = psutil.Process(before[0].pid).ppid()
     guard = psutil.Process(forkserver).ppid()
-    assert psutil.Process(guard).ppid() == one.pid
+    assert psutil.Process(guard).ppid() == agent.pid
     titles = [" ".join(psutil.Process(pid).cmdline()) for pid in (guard, forkserver, before[0].pid)]
     assert titles[0].startswith("reknit guard")
     assert titles[1].startswith("reknit forkserver")
-    assert titles[2].startswith(f"reknit worker {one.job}/{before[0].worker} ")
+    assert titles[2].startswith(f"reknit worker {agent.job}/{before[0].worker} ")
     match victim:
         case "agent":
-            one.signal(signal.SIGKILL)
+            agent.signal(signal.SIGKILL)
         case "agent's group":
-            # a launcher that wants to be rid of it: the guard is in a session of its own
-            os.killpg(one.pid, signal.SIGKILL)
+            # A launcher may kill the whole process group. The guard survives in its own session.
+            os.killpg(agent.pid, signal.SIGKILL)
         case "guard":
             os.kill(guard, signal.SIGKILL)
         case "forkserver":
@@ -81,42 +81,42 @@ def test_nothing_is_left(make_agent: Make, victim: str) -> None:
     if victim.startswith("agent"):
         until(lambda: not any(map(alive, pids)), "all processes are gone", 1.0)
         return
-    # the agent lives, says that its workers died, and begins again; only the resource tracker is still the same
+    # The agent survives, reports the deaths and restarts the workers. Only the resource tracker remains.
     until(lambda: sum(map(alive, pids)) == 1, "all processes are gone", 2.0)
-    assert {one.event(WorkerExited, 1).code, one.event(WorkerExited, 2).code} == {-9}
-    one.says("ended with the forkserver, which was killed")
-    again = [one.started(3), one.started(4)]
+    assert {agent.event(WorkerExited, 1).code, agent.event(WorkerExited, 2).code} == {-9}
+    agent.wait_for_output("died because the forkserver")
+    again = [agent.started(3), agent.started(4)]
     assert {w.worker for w in again} == {w.worker for w in before}
-    one.signal(signal.SIGTERM)
-    assert one.wait() == 0
+    agent.signal(signal.SIGTERM)
+    assert agent.wait() == 0
 
 
-def test_the_children_of_a_killed_worker_end_before_its_successor_starts(make_agent: Make) -> None:
-    one = make_agent(LASTING, nproc=2).submit().start()
-    ready(one, 2)
-    first, other = sorted((one.started(1), one.started(2)), key=lambda e: e.worker)
-    one.register(first)
-    theirs = children(one, other.worker)
+def test_children_of_killed_worker_exit_before_replacement_starts(make_agent: Make) -> None:
+    agent = make_agent(LASTING, nproc=2).submit().start()
+    ready(agent, 2)
+    first, other = sorted((agent.started(1), agent.started(2)), key=lambda e: e.worker)
+    agent.register(first)
+    theirs = children(agent, other.worker)
     for round_ in range(2):
-        ready(one, round_ + 2)
-        mine = children(one, first.worker)
+        ready(agent, round_ + 2)
+        mine = children(agent, first.worker)
         assert len(mine) == 5
         os.kill(first.pid, signal.SIGKILL)
-        first = one.started(round_ + 3)
-        # ended, not only asked: the successor is forked after the last of them
+        first = agent.started(round_ + 3)
+        # The replacement is forked only after the last child has exited.
         assert not any(map(alive, mine))
-        assert children(one, other.worker) == theirs
+        assert children(agent, other.worker) == theirs
         assert alive(other.pid)
 
 
-@pytest.mark.parametrize("end", ["asked", "by itself"])
-def test_an_orderly_end_leaves_nothing_either(make_agent: Make, end: str) -> None:
-    one = make_agent(LASTING if end == "asked" else FAMILY.replace("{lives}", "0.5")).submit().start()
-    pids = ready(one, 1)
-    if end == "asked":
-        one.signal(signal.SIGTERM)
-    assert one.wait() == 0
-    until(lambda: not any(map(alive, pids | children(one))), "all processes are gone", 1.0)
+@pytest.mark.parametrize("end", ["sigterm", "script exits"])
+def test_no_process_survives_graceful_exit(make_agent: Make, end: str) -> None:
+    agent = make_agent(LASTING if end == "sigterm" else FAMILY.replace("{lives}", "0.5")).submit().start()
+    pids = ready(agent, 1)
+    if end == "sigterm":
+        agent.signal(signal.SIGTERM)
+    assert agent.wait() == 0
+    until(lambda: not any(map(alive, pids | children(agent))), "all processes are gone", 1.0)
 
 
 LOADER = """
@@ -134,22 +134,22 @@ for n, batch in enumerate(DataLoader(Squares(), batch_size=8, num_workers=4)):
 
 
 @pytest.mark.slow
-def test_loader_processes_end_with_their_worker(make_agent: Make) -> None:
-    one = (
+def test_loader_processes_exit_with_their_worker(make_agent: Make) -> None:
+    agent = (
         make_agent(LOADER).submit().start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.training.process_main"})
     )
-    kills = 5  # each is answered with a longer pause
+    kills = 5  # The restart backoff grows with each kill.
     shm = len(list(Path("/dev/shm").iterdir()))
     for i in range(kills):
-        started = one.started(i + 1)
-        one.register(started)
-        until(lambda n=i + 1: one.told().count("loads") == n, "the loader works")
+        started = agent.started(i + 1)
+        agent.register(started)
+        until(lambda n=i + 1: agent.output().count("loads") == n, "the loader works")
         mine = [p.pid for p in psutil.Process(started.pid).children(recursive=True)]
         assert len(mine) >= 4
         os.kill(started.pid, signal.SIGKILL)
-        one.started(i + 2)
+        agent.started(i + 2)
         assert not any(map(alive, mine))
-    one.signal(signal.SIGTERM)
-    assert one.wait() == 0
-    assert len(list(Path("/dev/shm").iterdir())) <= shm + 2  # others work on this machine too
-    assert len(one.events(WorkerStarted)) == kills + 1
+    agent.signal(signal.SIGTERM)
+    assert agent.wait() == 0
+    assert len(list(Path("/dev/shm").iterdir())) <= shm + 2  # Other processes on this machine also use /dev/shm.
+    assert len(agent.events(WorkerStarted)) == kills + 1

@@ -1,4 +1,4 @@
-"""What workers write: shown, logged, and the last of it kept."""
+"""Tests for displaying and logging worker output and keeping its tail."""
 
 import io
 import os
@@ -10,7 +10,7 @@ from support.agents import until
 
 
 class Blocked(io.BytesIO):
-    """A terminal after Ctrl-S."""
+    """A stream whose writes block, like a terminal after Ctrl-S."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -23,7 +23,7 @@ class Blocked(io.BytesIO):
         return super().write(data)  # type: ignore[arg-type]
 
 
-def test_lines_that_nobody_takes_are_counted() -> None:
+def test_console_counts_dropped_lines_when_blocked() -> None:
     out, err = Blocked(), io.BytesIO()
     display = Console(out, err)
     line = b"x" * 1000
@@ -38,7 +38,7 @@ def test_lines_that_nobody_takes_are_counted() -> None:
     assert err.getvalue() == b"[reknit] %d lines not shown, see the logs\n" % (6001 - shown)
 
 
-def test_lines_of_a_stream(tmp_path: Path) -> None:
+def test_output_is_split_into_lines(tmp_path: Path) -> None:
     out, err = io.BytesIO(), io.BytesIO()
     display = Console(out, err)
     log = Log(str(tmp_path / "logs"), "w0-1")
@@ -64,7 +64,7 @@ def test_lines_of_a_stream(tmp_path: Path) -> None:
     assert (tmp_path / "logs" / "w0-1.log").read_bytes() == b"one\ntwo\r\nthree\n10%\r20%\rend"
 
 
-def test_a_line_without_an_end_does_not_grow_for_ever(tmp_path: Path) -> None:
+def test_unterminated_line_is_truncated(tmp_path: Path) -> None:
     display = Console(io.BytesIO(), io.BytesIO())
     fd, end = os.pipe()
     os.set_blocking(fd, False)
@@ -72,14 +72,14 @@ def test_a_line_without_an_end_does_not_grow_for_ever(tmp_path: Path) -> None:
     for _ in range(5):
         os.write(end, b"x" * 60000)
         stream.read()
-    until(lambda: stream.tail, "it is cut")
+    until(lambda: stream.tail, "the line is truncated")
     assert max(map(len, stream.tail.splitlines())) <= 500
     display.close(30)
     os.close(fd)
     os.close(end)
 
 
-def test_a_full_disk_is_told_once(tmp_path: Path) -> None:
+def test_full_disk_is_reported_once(tmp_path: Path) -> None:
     (tmp_path / "w.log").symlink_to("/dev/full")
     log = Log(str(tmp_path), "w")
     assert log.trouble() == ""
@@ -89,15 +89,15 @@ def test_a_full_disk_is_told_once(tmp_path: Path) -> None:
     assert log.trouble() == ""
 
 
-def test_a_folder_that_cannot_be_made(tmp_path: Path) -> None:
+def test_log_reports_directory_that_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     log = Log(str(tmp_path / "file" / "logs"), "w")
     log.write(b"x")
-    assert log.trouble().startswith("no log ")
+    assert log.trouble().startswith("failed to open log file ")
     log.close()
 
 
-def test_a_log_is_begun_anew_when_it_is_full_and_the_one_before_stays(tmp_path: Path) -> None:
+def test_log_rotates_when_full_and_keeps_previous_file(tmp_path: Path) -> None:
     log = Log(str(tmp_path), "w", 1000)
     for number in range(100):
         log.write(b"%03d %s\n" % (number, b"x" * 95))
@@ -111,7 +111,7 @@ def test_a_log_is_begun_anew_when_it_is_full_and_the_one_before_stays(tmp_path: 
     assert all((tmp_path / name).stat().st_size <= 1000 for name in ("w.log", "w.log.1"))
 
 
-def test_a_log_without_a_limit_grows(tmp_path: Path) -> None:
+def test_log_without_limit_is_not_rotated(tmp_path: Path) -> None:
     log = Log(str(tmp_path), "w")
     log.write(b"x" * 5000)
     log.write(b"x" * 5000)

@@ -1,4 +1,4 @@
-"""A replacement is forked from a process that has loaded what the script imports, or what of it nobody would notice."""
+"""Tests for forking replacement workers from a process that has preloaded the script's imports, where safe."""
 
 import os
 import signal
@@ -20,10 +20,10 @@ SCRIPT = """
 import os, sys, time
 from pathlib import Path
 there = "heavy" in sys.modules
-import heavy, beside
+import heavy, sibling
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import packages_to_preload
-Path(f"there-{os.getpid()}").write_text(f"{there} {beside.__name__ in heavy.seen} {sys.argv == heavy.argv}")
+Path(f"there-{os.getpid()}").write_text(f"{there} {sibling.__name__ in heavy.seen} {sys.argv == heavy.argv}")
 packages_to_preload.keep(packages_to_preload.beside(from_env(WORKER, WorkerContext).sources))
 time.sleep(100)
 """
@@ -31,7 +31,7 @@ HEAVY = """
 import sys
 seen = set(sys.modules)
 argv = list(sys.argv)
-class Flags:  # as tensorboard's: whatever they are asked, they read the command line, and fail
+class Flags:  # Like TensorBoard's flags, these fail on any attribute access.
     def __getattribute__(self, name):
         raise ValueError(name)
 flags = Flags()
@@ -39,9 +39,9 @@ from . import {}
 """.format(", ".join(f"part{i}" for i in range(60)))
 
 
-def package(folder: Path, name: str, source: str, parts: int = 0) -> Path:
-    """Install a package; what to add to the path."""
-    place = folder / "site-packages"
+def package(directory: Path, name: str, source: str, parts: int = 0) -> Path:
+    """Create a package and return the directory to add to the import path."""
+    place = directory / "site-packages"
     (place / name).mkdir(parents=True)
     (place / name / "__init__.py").write_text(textwrap.dedent(source))
     for number in range(parts):
@@ -49,42 +49,45 @@ def package(folder: Path, name: str, source: str, parts: int = 0) -> Path:
     return place
 
 
-def test_the_next_worker_has_them_loaded(make_agent: Make, tmp_path: Path) -> None:
+def test_replacement_worker_has_script_imports_preloaded(make_agent: Make, tmp_path: Path) -> None:
     path = package(tmp_path, "heavy", HEAVY, 60)
-    (tmp_path / "beside.py").write_text("")
-    one = make_agent(SCRIPT, args=("--x",)).submit()
-    one.start({"PYTHONPATH": str(path)})
+    (tmp_path / "sibling.py").write_text("")
+    agent = make_agent(SCRIPT, args=("--x",)).submit()
+    agent.start({"PYTHONPATH": str(path)})
 
-    def said(started: WorkerStarted) -> str:
+    def result_of(started: WorkerStarted) -> str:
         file = tmp_path / f"there-{started.pid}"
         return until(lambda: file.exists() and file.read_text(), str(file))
 
     def loaded() -> list[psutil.Process]:
-        return [p for p in one.descendants() if "has loaded what the script imports" in " ".join(p.cmdline())]
+        return [p for p in agent.descendants() if "preloaded the script's imports" in " ".join(p.cmdline())]
 
-    first = one.started()
-    assert said(first) == "False False True"
+    first = agent.started()
+    assert result_of(first) == "False False True"
     server = until(loaded, "the second forkserver")[0]
-    until(lambda: server.nice() == 0 and any(c.laddr for c in server.net_connections("unix")), "it has loaded them")
-    count, newest = 1, first
+    until(
+        lambda: server.nice() == 0 and any(c.laddr for c in server.net_connections("unix")),
+        "the second forkserver is ready",
+    )
+    count, latest = 1, first
 
-    def forked_there() -> bool:
-        """The agent may not have heard of it yet when it forks the next worker; then of the one after that."""
-        nonlocal count, newest
-        os.kill(newest.pid, signal.SIGKILL)
+    def forked_from_preloader() -> bool:
+        """Kill the worker and check its replacement's parent. The agent may not use the new forkserver at once."""
+        nonlocal count, latest
+        os.kill(latest.pid, signal.SIGKILL)
         count += 1
-        newest = one.started(count)
-        said(newest)
-        return psutil.Process(newest.pid).ppid() == server.pid
+        latest = agent.started(count)
+        result_of(latest)
+        return psutil.Process(latest.pid).ppid() == server.pid
 
-    until(forked_there, "a worker of the second forkserver")
-    assert said(newest) == "True False True"
+    until(forked_from_preloader, "a worker of the second forkserver")
+    assert result_of(latest) == "True False True"
 
-    # that process is not missed: its workers end with it, and the next one is forked from the first forkserver
+    # If the second forkserver dies, its workers exit and the next worker is forked from the first one.
     server.kill()
-    assert said(one.started(count + 1)).endswith("True")
-    one.signal(signal.SIGTERM)
-    one.wait()
+    assert result_of(agent.started(count + 1)).endswith("True")
+    agent.signal(signal.SIGTERM)
+    agent.wait()
 
 
 @pytest.mark.parametrize(
@@ -94,17 +97,17 @@ def test_the_next_worker_has_them_loaded(make_agent: Make, tmp_path: Path) -> No
         ("import os; home = os.environ.get('SOME_HOME')", "SOME_HOME, which the script or the launcher sets"),
         ("import os; home = 'SOME_HOME' in os.environ", "SOME_HOME, which the script or the launcher sets"),
         ("import random; x = random.random()", "random numbers"),
-        ("try:\n    import utils\nexcept Exception:\n    pass", "utils, which is yours"),
+        ("try:\n    import utils\nexcept Exception:\n    pass", "utils, one of your own modules"),
         ("import other", "it imports other"),
         ("import taken", "it imports taken"),
         ("import os; os.environ.setdefault('LIBRARY', '1')", ""),
-        ("import pyarrow", ""),  # whose allocator would start a thread
+        ("import pyarrow", ""),  # Its allocator would start a thread.
         ("raise RuntimeError", ""),
         ("import sys; sys.exit(3)", ""),
         ("", ""),
     ],
 )
-def test_what_a_worker_would_notice_is_left_out(tmp_path: Path, source: str, why: str) -> None:
+def test_package_with_import_side_effects_is_not_preloaded(tmp_path: Path, source: str, why: str) -> None:
     path = package(tmp_path, "outer", "import pack")
     package(tmp_path, "pack", source)
     package(tmp_path, "other", "")
@@ -117,9 +120,9 @@ def test_what_a_worker_would_notice_is_left_out(tmp_path: Path, source: str, why
         changed = {"SOME_HOME": digest("/x"), "LIBRARY": digest("1")}
         try:
             it.load(Imports(("outer", "pack"), ("utils",), ("taken",), ("a.py",), changed), frozenset({"other"}))
-        except it.Unfit as unfit:
-            assert {"outer", "pack"} & set(unfit.packages), unfit.packages
-            print(unfit.why)
+        except it.NotPreloadable as error:
+            assert {"outer", "pack"} & set(error.packages), error.packages
+            print(error.why)
         os._exit(0)
     """
     done = subprocess.run(
@@ -134,7 +137,7 @@ def test_what_a_worker_would_notice_is_left_out(tmp_path: Path, source: str, why
     assert bool(done.stdout) == bool(why)
 
 
-def test_a_package_that_got_something_of_ours_is_not_loaded_ahead(tmp_path: Path) -> None:
+def test_package_that_imports_reknit_is_not_preloaded(tmp_path: Path) -> None:
     path = package(tmp_path, "library", "class Trainer: pass")
     package(tmp_path, "builds_on_it", "from reknit.worker.process.failure import Left\nclass Better(Left): pass")
     package(tmp_path, "plain", "import library")

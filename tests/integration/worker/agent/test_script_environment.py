@@ -1,4 +1,4 @@
-"""What the user's script sees: as if `python script args…` had been typed."""
+"""Tests that a user's script runs in the same environment as with `python script args...`."""
 
 import gzip
 import json
@@ -17,22 +17,22 @@ from support.agents import AgentUnderTest
 Make = Callable[..., AgentUnderTest]
 
 
-def test_it_sees_what_was_typed(make_agent: Make, tmp_path: Path) -> None:
-    one = make_agent(
+def test_script_environment_matches_plain_python(make_agent: Make, tmp_path: Path) -> None:
+    agent = make_agent(
         """
         import atexit, gzip, json, multiprocessing, os, signal, sys, threading, time
-        import beside  # a module beside the script
+        import sibling  # a module next to the script
         atexit.register(lambda: open("atexit.txt", "w").write("ran"))
         from concurrent.futures import ThreadPoolExecutor
         def late(name="thread.txt"):
             time.sleep(0.2)
             open(name, "w").write("ran")
         threading.Thread(target=late).start()
-        pool = ThreadPoolExecutor(2)  # nobody shuts it down
+        pool = ThreadPoolExecutor(2)  # never shut down
         pool.submit(late, "pool.txt")
         left_open = open("open.txt", "w"), gzip.open("open.gz", "wt")
         for file in left_open:
-            file.write("all of it")
+            file.write("complete")
         def square(x):
             return x * x
         class Big:
@@ -56,24 +56,24 @@ def test_it_sees_what_was_typed(make_agent: Make, tmp_path: Path) -> None:
                 "squares": squares + more, "server_is_mine": server == str(os.getpid()),
                 "leader": os.getsid(0) == os.getpgid(0) == os.getpid(), "stdin": sys.stdin.read(),
                 "int": signal.getsignal(signal.SIGINT) == signal.SIG_IGN, "file": __file__,
-                "hup": signal.getsignal(signal.SIGHUP) == signal.SIG_IGN, "beside": beside.x,
+                "hup": signal.getsignal(signal.SIGHUP) == signal.SIG_IGN, "sibling": sibling.x,
             }, open("seen.json", "w"))
         """,
         args=("--nodes", "3", "--", "--x", "-v", ""),
     ).submit()
-    (tmp_path / "beside.py").write_text("x = 5")
-    # neither the agent nor its forkserver may load these: the working directory is the script's business alone
+    (tmp_path / "sibling.py").write_text("x = 5")
+    # The agent and the forkserver must not import these modules from the working directory.
     for name in ("ssl", "nats", "reknit", "msgspec", "uuid"):
         (tmp_path / f"{name}.py").write_text("raise ImportError('shadowed')")
     strays = {"RANK": "7", "WORLD_SIZE": "99", "MASTER_ADDR": "10.9.9.9", "SLURM_PROCID": "5", "LOCAL_RANK": "3"}
-    one.start(strays | {"SLURM_JOB_ID": "4711", "OMP_NUM_THREADS": "3"})
-    code = one.wait()
-    assert code == 0, one.told()
+    agent.start(strays | {"SLURM_JOB_ID": "4711", "OMP_NUM_THREADS": "3"})
+    code = agent.wait()
+    assert code == 0, agent.output()
     seen: dict[str, Any] = json.loads((tmp_path / "seen.json").read_text())
     context = json.loads(seen.pop("worker"))
     assert context["worker"] == "w0-0"
     assert seen == {
-        "argv": [str(one.script), "--nodes", "3", "--", "--x", "-v", ""],
+        "argv": [str(agent.script), "--nodes", "3", "--", "--x", "-v", ""],
         "path": str(tmp_path),
         "cwd": str(tmp_path),
         "stray": [],
@@ -88,32 +88,32 @@ def test_it_sees_what_was_typed(make_agent: Make, tmp_path: Path) -> None:
         "stdin": "",
         "int": True,
         "hup": True,
-        "file": str(one.script),
-        "beside": 5,
+        "file": str(agent.script),
+        "sibling": 5,
     }
     assert (tmp_path / "atexit.txt").exists()
     assert (tmp_path / "thread.txt").exists()
     assert (tmp_path / "pool.txt").exists()
-    assert (tmp_path / "open.txt").read_text() == "all of it"
+    assert (tmp_path / "open.txt").read_text() == "complete"
     with gzip.open(tmp_path / "open.gz", "rt") as file:
-        assert file.read() == "all of it"
-    told = one.told()
-    assert told.count("removed from the workers' environment") == 1
-    assert "LOCAL_RANK, MASTER_ADDR, RANK, SLURM_PROCID, WORLD_SIZE" in told
-    assert "3 intra-op threads a worker (OMP_NUM_THREADS)" in told
+        assert file.read() == "complete"
+    output = agent.output()
+    assert output.count("removed another launcher's variables") == 1
+    assert "LOCAL_RANK, MASTER_ADDR, RANK, SLURM_PROCID, WORLD_SIZE" in output
+    assert "3 intra-op threads per worker (OMP_NUM_THREADS)" in output
 
 
-def test_a_module(make_agent: Make, tmp_path: Path) -> None:
-    one = make_agent("", script="pack.train", module=True, args=("-x",)).submit()
+def test_script_can_be_run_as_module(make_agent: Make, tmp_path: Path) -> None:
+    agent = make_agent("", script="pack.train", module=True, args=("-x",)).submit()
     (tmp_path / "pack").mkdir()
     (tmp_path / "pack" / "other.py").write_text("y = 6")
     (tmp_path / "pack" / "train.py").write_text(
         "import sys\nfrom .other import y\nprint('got', y, __name__, __package__, sys.argv, sys.path[0])"
     )
-    one.start()
-    assert one.wait() == 0, one.told()
+    agent.start()
+    assert agent.wait() == 0, agent.output()
     file = tmp_path / "pack" / "train.py"
-    assert f"[w0-0] got 6 __main__ pack ['{file}', '-x'] {tmp_path}\n" in one.told()
+    assert f"[w0-0] got 6 __main__ pack ['{file}', '-x'] {tmp_path}\n" in agent.output()
 
 
 @pytest.mark.parametrize(
@@ -130,68 +130,70 @@ def test_a_module(make_agent: Make, tmp_path: Path) -> None:
     ],
     ids=["raises", "syntax", "import", "argparse", "missing", "exit text", "exit", "keyboard"],
 )
-def test_it_fails_at_its_start(make_agent: Make, script: str | None, code: int, text: str, failed: str | None) -> None:
-    one = make_agent(script or "").submit()
+def test_startup_failure_is_reported(
+    make_agent: Make, script: str | None, code: int, text: str, failed: str | None
+) -> None:
+    agent = make_agent(script or "").submit()
     if script is None:
-        one.script.unlink()
-    one.start()
-    exited = one.event(WorkerExited)
+        agent.script.unlink()
+    agent.start()
+    exited = agent.event(WorkerExited)
     assert (exited.code, exited.expected) == (code, False)
     assert text in exited.stderr_tail
     assert "multiprocessing" not in exited.stderr_tail
     assert "runpy" not in exited.stderr_tail or script is None
     if failed is None:
-        assert one.events(WorkerFailed) == []
+        assert agent.events(WorkerFailed) == []
     else:
-        told = one.event(WorkerFailed)
-        assert told.error.startswith(failed)
-        assert (told.worker, told.incarnation) == (exited.worker, exited.incarnation)
-        assert text in told.traceback
-    one.finished("failed", "the script failed", "w0-0")
-    assert one.wait() == 1
-    assert len(one.events(WorkerStarted)) == 1
-    last = one.told().rstrip().splitlines()[-1]
+        reported = agent.event(WorkerFailed)
+        assert reported.error.startswith(failed)
+        assert (reported.worker, reported.incarnation) == (exited.worker, exited.incarnation)
+        assert text in reported.traceback
+    agent.finished("failed", "the script failed", "w0-0")
+    assert agent.wait() == 1
+    assert len(agent.events(WorkerStarted)) == 1
+    last = agent.output().rstrip().splitlines()[-1]
     assert (text in last) or not text
 
 
-def test_the_traceback_begins_with_the_users_frames(make_agent: Make) -> None:
-    one = make_agent("def f():\n    raise ValueError('boom')\n\nf()\n").submit().start()
-    lines = one.event(WorkerExited).stderr_tail.splitlines()
+def test_traceback_starts_with_user_frames(make_agent: Make) -> None:
+    agent = make_agent("def f():\n    raise ValueError('boom')\n\nf()\n").submit().start()
+    lines = agent.event(WorkerExited).stderr_tail.splitlines()
     assert lines[0] == "Traceback (most recent call last):"
-    assert lines[1] == f'  File "{one.script}", line 4, in <module>'
-    assert one.event(WorkerFailed).traceback.splitlines()[1] == lines[1]
+    assert lines[1] == f'  File "{agent.script}", line 4, in <module>'
+    assert agent.event(WorkerFailed).traceback.splitlines()[1] == lines[1]
 
 
-def test_a_sessions_connection_reports_the_failure(make_agent: Make, tmp_path: Path) -> None:
-    """With `current_session` there, the failure goes through it; it knows the place in the run."""
-    one = make_agent(
+def test_failure_is_reported_through_current_session(make_agent: Make, tmp_path: Path) -> None:
+    """If a session exists, it reports the failure, because it knows the current step."""
+    agent = make_agent(
         """
         from reknit.worker.training import current_session
         class Current:
             bus = None
             def report_failure(self, error):
-                open("told.txt", "w").write(repr(error))
+                open("reported.txt", "w").write(repr(error))
         current_session.set_current(Current())
         raise ValueError("boom")
         """
     ).submit()
-    one.start()
-    one.event(WorkerExited)
-    assert one.events(WorkerFailed) == []
-    assert (tmp_path / "told.txt").read_text() == "ValueError('boom')"
+    agent.start()
+    agent.event(WorkerExited)
+    assert agent.events(WorkerFailed) == []
+    assert (tmp_path / "reported.txt").read_text() == "ValueError('boom')"
 
 
-def test_an_error_of_the_job_is_no_failure_of_the_script(make_agent: Make) -> None:
-    one = make_agent(
+def test_rejection_by_job_is_not_reported_as_script_failure(make_agent: Make) -> None:
+    agent = make_agent(
         "from reknit.runtime.errors import RefusedByJob\nraise RefusedByJob('seed is 1, the job has 0')"
     ).submit()
-    one.start()
-    assert "seed is 1" in one.event(WorkerExited).stderr_tail
-    assert one.events(WorkerFailed) == []
+    agent.start()
+    assert "seed is 1" in agent.event(WorkerExited).stderr_tail
+    assert agent.events(WorkerFailed) == []
 
 
-def test_torch_is_warm_and_nothing_runs_beside_it(make_agent: Make) -> None:
-    one = make_agent(
+def test_torch_is_preloaded_without_background_threads(make_agent: Make) -> None:
+    agent = make_agent(
         """
         import sys
         warm = "torch" in sys.modules and "numpy" in sys.modules
@@ -204,19 +206,19 @@ def test_torch_is_warm_and_nothing_runs_beside_it(make_agent: Make) -> None:
     ).submit()
     from reknit.worker.agent.preload import WARM
 
-    one.start({"REKNIT_PRELOAD_MODULES": ",".join(WARM)})
-    assert one.wait(100.0) == 0, one.told()  # torch takes its time where many tests run at once
-    told = one.told()
-    assert told.count("tasks 1 warm True threads 2") == 2, told
-    assert "threads run in the forkserver" not in told
-    assert "does not load" not in told
-    assert "2 intra-op threads a worker (as asked)" in told
-    drawn = {line.split()[-1] for line in told.splitlines() if "drawn" in line}
-    assert len(drawn) == 1, "what a script draws without a seed is the same in all workers"
+    agent.start({"REKNIT_PRELOAD_MODULES": ",".join(WARM)})
+    assert agent.wait(100.0) == 0, agent.output()  # Importing torch is slow when tests run in parallel.
+    reported = agent.output()
+    assert reported.count("tasks 1 warm True threads 2") == 2, reported
+    assert "running in the forkserver" not in reported
+    assert "failed to preload" not in reported
+    assert "2 intra-op threads per worker (set by --threads)" in reported
+    drawn = {line.split()[-1] for line in reported.splitlines() if "drawn" in line}
+    assert len(drawn) == 1, "unseeded random numbers must be identical in all workers"
 
 
-def test_what_it_writes(make_agent: Make) -> None:
-    one = make_agent(
+def test_script_output_is_captured(make_agent: Make) -> None:
+    agent = make_agent(
         r"""
         import os, sys
         for i in range(100):
@@ -228,42 +230,42 @@ def test_what_it_writes(make_agent: Make) -> None:
         os.kill(os.getpid(), 11)
         """
     ).submit()
-    one.start()
-    exited = one.event(WorkerExited)
+    agent.start()
+    exited = agent.event(WorkerExited)
     assert (exited.code, exited.signal) == (-signal.SIGSEGV, "SIGSEGV")
     tail = exited.stderr_tail.splitlines()
     assert len(tail) == 40
     assert "Fatal Python error: Segmentation fault" in exited.stderr_tail
     assert "20%" in tail
-    assert "[w0-0] out\n" in one.out.read_text()
-    log = (one.folder / "logs" / "w0-0.log").read_bytes()
+    assert "[w0-0] out\n" in agent.out.read_text()
+    log = (agent.directory / "logs" / "w0-0.log").read_bytes()
     assert b"line 0\n" in log
-    # two pipes: what is read of one may come in between two writes to the other
+    # stdout and stderr are separate pipes, so their output can interleave.
     assert b"10%\r20%\rno end\xff not utf-8" in log.replace(b"out\n", b"")
-    assert exited.log == str(one.folder / "logs" / "w0-0.log")
+    assert exited.log == str(agent.directory / "logs" / "w0-0.log")
 
 
-def test_its_context(make_agent: Make) -> None:
-    one = make_agent(
+def test_worker_context_is_passed_in_environment(make_agent: Make) -> None:
+    agent = make_agent(
         "import os; print('context', os.environ['REKNIT_WORKER'])",
         secret="s",
         slots=4,
         checkpoint_dir="/c",
         host="127.0.0.1",
     ).submit()
-    one.start()
-    assert one.wait() == 0
+    agent.start()
+    assert agent.wait() == 0
     import msgspec
 
-    line = next(line for line in one.told().splitlines() if "context" in line)
+    line = next(line for line in agent.output().splitlines() if "context" in line)
     context = msgspec.json.decode(line.split("context ")[1], type=WorkerContext)
-    started = one.started()
-    assert Path(context.sources).is_absolute(), "of the agent's folder for temporary files"
-    assert context.asked_at > 0, "when the agent asked for the process"
-    assert len(context.memory) == 2, "files for copies of the state"
+    started = agent.started()
+    assert Path(context.sources).is_absolute(), "the path must be in the agent's temporary directory"
+    assert context.asked_at > 0, "the time of the spawn request must be set"
+    assert len(context.memory) == 2, "there must be two snapshot files"
     assert msgspec.structs.replace(context, sources="", asked_at=0, memory=()) == WorkerContext(
-        endpoint=one.endpoint,
-        job=one.job,
+        endpoint=agent.endpoint,
+        job=agent.job,
         run="run1",
         node="w0",
         worker="w0-0",

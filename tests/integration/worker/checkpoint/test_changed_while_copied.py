@@ -1,4 +1,4 @@
-"""A script may change weights before its loop over the micro-batches, while they are copied: no copy is torn."""
+"""Tests that a checkpoint stays consistent when the script modifies weights while they are being copied."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointFailed, CheckpointRequested, CheckpointWritten
 from reknit.launcher.embedded_broker import Broker
 from support.scripts.changing import fade
-from support.worker_group import Crew, until
+from support.worker_group import WorkerGroup, until
 
 
 @pytest.fixture(scope="module")
@@ -26,24 +26,24 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
 
 
 @pytest.mark.slow
-def test_a_checkpoint_holds_the_weights_of_one_moment(endpoint: Endpoint, tmp_path: Path) -> None:
-    with Crew(endpoint, tmp_path, f"{fade.__module__}:{fade.__name__}", checkpoints=True) as crew:
-        crew.start("w0")
-        crew.world("w0")
+def test_checkpoint_is_consistent_when_weights_change_during_copy(endpoint: Endpoint, tmp_path: Path) -> None:
+    with WorkerGroup(endpoint, tmp_path, f"{fade.__module__}:{fade.__name__}", checkpoints=True) as group:
+        group.start("w0")
+        group.world("w0")
 
-        def ends(name: str) -> bool:
-            written = [e for e in crew.of(CheckpointWritten) if e.checkpoint == name]
-            failed = any(e.checkpoint == name for e in crew.of(CheckpointFailed))
+        def has_finished(name: str) -> bool:
+            written = [e for e in group.of(CheckpointWritten) if e.checkpoint == name]
+            failed = any(e.checkpoint == name for e in group.of(CheckpointFailed))
             return failed or bool(written and len(written) == written[0].chunks + 1)
 
         for name in ("run-1-c1", "run-1-c2", "run-1-c3"):
-            crew.publish(CheckpointRequested(checkpoint=name, at_step=1, reason="test"))
-            until(lambda name=name: ends(name), crew.story)
-        failed = {e.checkpoint: e.reason for e in crew.of(CheckpointFailed)}
+            group.publish(CheckpointRequested(checkpoint=name, at_step=1, reason="test"))
+            until(lambda name=name: has_finished(name), group.diagnostics)
+        failed = {e.checkpoint: e.reason for e in group.of(CheckpointFailed)}
         found = {}
-        for file in (crew.folder / "checkpoints").rglob("chunk*.safetensors"):
+        for file in (group.directory / "checkpoints").rglob("chunk*.safetensors"):
             values = load_file(file)["flat"].view(torch.float32).unique().tolist()
             found.setdefault(file.parent.name, set()).update(values)
     torn = {name: values for name, values in found.items() if len(values - {0.0}) > 1}
     assert not [name for name in torn if not any(name.endswith(one) for one in failed)], (torn, failed)
-    assert failed.keys() <= {"run-1-c1"}, "once it is known, the script waits for the copy"
+    assert failed.keys() <= {"run-1-c1"}, "after the first conflict, the script must wait for the copy"

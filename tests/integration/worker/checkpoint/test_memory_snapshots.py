@@ -1,4 +1,4 @@
-"""A worker's copies in the node's memory, and which state a run goes on from."""
+"""Tests for in-memory snapshots on a node, and for choosing the snapshot to resume from."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from support.ring.rings import wait_until
 
 
 class Worker:
-    """One of a node, with weights of its own until it loads others'."""
+    """A fake worker with its own model and optimizer that takes in-memory snapshots."""
 
     def __init__(self, memory: NodeMemory, seed: int, run: str = "run") -> None:
         torch.manual_seed(seed)
         self.model = torch.nn.Sequential(torch.nn.Linear(50, 70), torch.nn.BatchNorm1d(70))
         self.optimizer = torch.optim.Adam(self.model.parameters())
         self.tracked = Tracked(model=self.model, optimizer=self.optimizer)
-        told = context("w", run=run, memory=memory.paths)
-        self.snapshots = MemorySnapshots(told, self.tracked, lambda: b"ledger", lambda: b"script")
+        worker_context = context("w", run=run, memory=memory.paths)
+        self.snapshots = MemorySnapshots(worker_context, self.tracked, lambda: b"ledger", lambda: b"script")
 
     def train(self, step: int, *, commits: bool = True) -> None:
-        """Step `step`, which begins with a copy if one is due."""
+        """Run one training step, starting a snapshot first if one is due."""
         self.snapshots.begin(step, Committed(step - 1, 1, (), Settled(owners=()), 70 + step, 0))
         self.model(torch.randn(4, 50)).square().sum().backward()
         self.snapshots.wait()
@@ -40,11 +40,11 @@ class Worker:
             self.optimizer.step()
 
     def die(self) -> None:
-        """Let go of what a process that ends lets go of."""
+        """Release the file lock, as a process exit would."""
         self.snapshots._files[0].lock(fcntl.LOCK_UN)
 
     def train_until_copied(self, step: int = 1) -> int:
-        """Train on until there is a copy of `step` or later; returns the next step."""
+        """Train until a snapshot of `step` or later exists, and return the next step."""
         digests = {}
 
         def copied() -> bool:
@@ -52,7 +52,7 @@ class Worker:
             digests[step] = serialization.digest(self.tracked)
             self.train(step)
             step += 1
-            sealed = self.snapshots.newest()
+            sealed = self.snapshots.latest()
             return sealed is not None and sealed.step >= min(digests)
 
         wait_until(copied, what="a copy")
@@ -64,11 +64,11 @@ class Worker:
 def memory(monkeypatch: pytest.MonkeyPatch) -> NodeMemory:
     monkeypatch.setattr(
         memory_snapshots, "MAX_OVERHEAD", 1000.0
-    )  # each step is copied, as soon as the one before is sealed
+    )  # Take a snapshot at every step, as soon as the previous one is sealed.
     return NodeMemory()
 
 
-def test_another_worker_of_the_node_has_the_same_bits(memory: NodeMemory) -> None:
+def test_another_worker_on_node_restores_identical_state(memory: NodeMemory) -> None:
     one = Worker(memory, 1)
     one.train_until_copied()
     other = Worker(memory, 2)
@@ -80,29 +80,29 @@ def test_another_worker_of_the_node_has_the_same_bits(memory: NodeMemory) -> Non
     assert (sealed.chain, script, ledger) == (70 + sealed.step, b"script", b"ledger")
 
 
-def test_a_state_whose_step_was_not_committed_does_not_count(memory: NodeMemory) -> None:
+def test_snapshot_of_uncommitted_step_is_ignored(memory: NodeMemory) -> None:
     one = Worker(memory, 1)
     step = one.train_until_copied()
-    before = one.snapshots.newest()
+    before = one.snapshots.latest()
     wait_until(lambda: one.snapshots._pending is None, what="the last one is sealed")
-    before = one.snapshots.newest()
+    before = one.snapshots.latest()
     one.train(step, commits=False)
-    assert one.snapshots.newest() == before
-    one.snapshots.discard()  # another state was loaded: this one was not the run's
-    assert one.snapshots.newest() is None
+    assert one.snapshots.latest() == before
+    one.snapshots.discard()  # A worker discards its snapshots when it loads a different state.
+    assert one.snapshots.latest() is None
 
 
-def test_only_one_worker_of_a_node_copies(memory: NodeMemory) -> None:
+def test_only_one_worker_per_node_takes_snapshots(memory: NodeMemory) -> None:
     one, other = Worker(memory, 1), Worker(memory, 2)
     one.train_until_copied()
     for step in range(5):
         other.train(step)
     assert other.snapshots._pending is None
     other.snapshots.discard()
-    assert other.snapshots.newest() is not None, "it has written nothing that it could take back"
+    assert other.snapshots.latest() is not None, "a worker must not discard another worker's snapshots"
 
 
-def test_who_goes_on_from_its_own_copy_is_still_the_only_one_that_copies(memory: NodeMemory) -> None:
+def test_worker_remains_sole_writer_after_loading_its_snapshot(memory: NodeMemory) -> None:
     one, other = Worker(memory, 1), Worker(memory, 2)
     step = one.train_until_copied()
     wait_until(lambda: one.snapshots._pending is None, what="the last one is sealed")
@@ -113,7 +113,7 @@ def test_who_goes_on_from_its_own_copy_is_still_the_only_one_that_copies(memory:
     assert other.snapshots._preparing is None
 
 
-def test_weights_that_are_not_finite_and_other_runs_are_passed_over(memory: NodeMemory) -> None:
+def test_snapshots_with_nan_or_from_other_runs_are_skipped(memory: NodeMemory) -> None:
     one = Worker(memory, 1)
     with torch.no_grad():
         next(one.model.parameters())[0, 0] = torch.nan
@@ -121,19 +121,19 @@ def test_weights_that_are_not_finite_and_other_runs_are_passed_over(memory: Node
     one.die()
     with pytest.raises(LookupError, match="NaN"):
         Worker(memory, 2).snapshots.load()
-    assert Worker(memory, 2, run="another").snapshots.newest() is None
+    assert Worker(memory, 2, run="another").snapshots.latest() is None
 
 
 @pytest.mark.parametrize(
     ("generation", "step", "expected"),
     [
-        (4, 30, True),  # committed since
-        (3, 20, True),  # the very state that the run went on from
-        (3, 21, False),  # what was lost then, though it has come further
-        (2, 10, True),  # before it: another node's, whose workers have died again before they copied anything
+        (4, 30, True),  # Committed after the restore.
+        (3, 20, True),  # The state that the run resumed from.
+        (3, 21, False),  # A later step that was abandoned by the restore.
+        (2, 10, True),  # An ancestor of the restored state, left on another node.
     ],
 )
-def test_the_line_is_cut_where_the_run_went_on_from(generation: int, step: int, *, expected: bool) -> None:
+def test_lineage_excludes_steps_abandoned_by_restore(generation: int, step: int, *, expected: bool) -> None:
     last = CheckpointRestored(run="r", checkpoint="c", step=20, worker="w", generation=4)
     state = Sealed(run="r", step=step, chain=7, generation=generation, size=0, rest=0, hash=b"")
     assert is_in_lineage(last, state) is expected

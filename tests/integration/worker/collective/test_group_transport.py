@@ -1,4 +1,4 @@
-"""One step over a process group, as two workers see it: the result, and what they say when the group fails."""
+"""Tests for one step reduced over a process group by two workers: results and error reports."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from reknit.worker.collective.all_reduce import Reduction, Route
 from reknit.worker.collective.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
 from reknit.worker.collective.group_transport import GroupTransport, LinkWatch, ProcessGroupUnusable
 from reknit.worker.collective.step_agreement import Settled, StepRequests
-from reknit.worker.links.connect_neighbours import WorldMoved
+from reknit.worker.links.connect_neighbors import WorldMoved
 from reknit.worker.links.link import Link, LinkBroken
 from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
@@ -28,8 +28,8 @@ OTHER = Shape((Section("f4", 0, 80, gradients=80), Section("f8", 80, 104), Secti
 OWNERS = (Range(worker="a", first=0, end=1), Range(worker="b", first=1, end=3))
 
 
-class Two:
-    """Two workers with their links, and a transport each."""
+class WorkerPair:
+    """Two connected workers, each with its own transport."""
 
     def __init__(self, make: Callable[..., Any] = Backend) -> None:
         self.moved = False
@@ -54,22 +54,22 @@ class Two:
             own=lambda: mine,
             own_shape=lambda: shape,
             requests=lambda: StepRequests(chain=77),
-            settle=lambda wishes: Settled(
+            settle=lambda requests: Settled(
                 owners=OWNERS,
-                chain=wishes.chain,
-                nonfinite=tuple((note.slot, note.nonfinite) for note in wishes.notes),
+                chain=requests.chain,
+                nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes),
             ),
             samples=lambda number: (100 + number,),
         )
 
     def reduce(self, works: list[Reduction]) -> list[Any]:
-        """What each returned or raised."""
+        """Run both reductions and return each worker's result or exception."""
         answers: list[Any] = [None, None]
 
         def one(rank: int) -> None:
             try:
                 answers[rank] = self.transports[rank].reduce(works[rank])
-            except Exception as error:  # noqa: BLE001 - the test looks at it
+            except Exception as error:  # noqa: BLE001 - the test inspects the exception
                 answers[rank] = error
                 self.links[rank][1].abort() if not isinstance(error, LinkBroken | ProcessGroupUnusable) else None
 
@@ -98,7 +98,7 @@ def slot(number: int, shape: Shape) -> np.ndarray:
     return made
 
 
-def plain(shape: Shape) -> np.ndarray:
+def reference_sum(shape: Shape) -> np.ndarray:
     slots, result = [slot(number, shape) for number in range(3)], shape.empty()
     for piece in shape.chunks():
         flat_layout.add_in_order(slots[0][piece.start : piece.end], slots[1:], piece, result[piece.start : piece.end])
@@ -106,87 +106,87 @@ def plain(shape: Shape) -> np.ndarray:
 
 
 @pytest.fixture
-def two() -> Iterator[Two]:
-    made = Two()
+def workers() -> Iterator[WorkerPair]:
+    made = WorkerPair()
     yield made
     made.close()
 
 
-def test_result_and_chain_are_those_of_the_plain_fold(two: Two) -> None:
-    for _ in range(2):  # the same group twice
-        works = [two.work(0), two.work(1)]
-        first, second = two.reduce(works)
+def test_result_and_hash_match_reference_reduction(workers: WorkerPair) -> None:
+    for _ in range(2):  # The second iteration reuses the process group.
+        works = [workers.work(0), workers.work(1)]
+        first, second = workers.reduce(works)
         assert first == second
-        assert all(np.array_equal(work.result, plain(SHAPE)) for work in works)
+        assert all(np.array_equal(work.result, reference_sum(SHAPE)) for work in works)
         digest = xxhash.xxh3_64((77).to_bytes(8, "little"))
-        digest.update(plain(SHAPE).data)
+        digest.update(reference_sum(SHAPE).data)
         assert first[1] == digest.intdigest()
 
 
-def test_what_is_trained_may_change_and_must_be_alike(two: Two) -> None:
-    works = [two.work(0, OTHER), two.work(1, OTHER)]
-    first, second = two.reduce(works)
+def test_schema_can_change_when_all_workers_agree(workers: WorkerPair) -> None:
+    works = [workers.work(0, OTHER), workers.work(1, OTHER)]
+    first, second = workers.reduce(works)
     assert first == second
-    assert all(np.array_equal(work.result, plain(OTHER)) for work in works)
+    assert all(np.array_equal(work.result, reference_sum(OTHER)) for work in works)
 
 
-def test_who_trains_other_things_is_told(two: Two) -> None:
-    two.transports[0].reduce = lambda work: work.assemble()  # type: ignore[method-assign]
-    answers = two.reduce([two.work(0, OTHER), two.work(1)])
+def test_differing_schemas_raise_schema_mismatch(workers: WorkerPair) -> None:
+    workers.transports[0].reduce = lambda work: work.assemble()  # type: ignore[method-assign]
+    answers = workers.reduce([workers.work(0, OTHER), workers.work(1)])
     assert isinstance(answers[1], SchemaMismatch)
 
 
-def test_slots_that_are_not_finite_are_named(two: Two) -> None:
-    works = [two.work(0), two.work(1)]
+def test_nonfinite_slots_are_reported(workers: WorkerPair) -> None:
+    works = [workers.work(0), workers.work(1)]
     works[1].own()[1][:4].view(np.float32)[0] = np.nan
-    (settled, _), _ = two.reduce(works)
+    (settled, _), _ = workers.reduce(works)
     assert settled.nonfinite == ((2, (102,)),)
 
 
-def test_a_group_that_fails_while_all_links_hold_is_given_up_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_transport, "DIAGNOSIS_TIMEOUT", 0.05)
 
     def make(*_: Any) -> None:
-        raise RuntimeError("nobody answers\nat some place in C++")
+        raise RuntimeError("no response\nC++ stack trace")
 
-    two = Two(make)
+    workers = WorkerPair(make)
     try:
         for _ in range(group_transport.MAX_FAILURES - 1):
-            answers = two.reduce([two.work(0), two.work(1)])
-            assert [str(a) for a in answers] == ["link to the previous worker: process group: nobody answers"] * 2
-        answers = two.reduce([two.work(0), two.work(1)])
+            answers = workers.reduce([workers.work(0), workers.work(1)])
+            assert [str(a) for a in answers] == ["link to the previous worker: process group: no response"] * 2
+        answers = workers.reduce([workers.work(0), workers.work(1)])
         assert all(
             isinstance(a, ProcessGroupUnusable) and "3 times in a row" in str(a) and "firewall" in a.hint
             for a in answers
         )
     finally:
-        two.close()
+        workers.close()
 
 
-def test_a_fold_that_does_not_get_on_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_reduction_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_transport, "DIAGNOSIS_TIMEOUT", 0.05)
     monkeypatch.setattr(group_transport, "REDUCE_TIMEOUT", 0.2)
     over = threading.Event()
-    two = Two(lambda *args: Backend(*args, tick=lambda _: over.wait(20) and None))
+    workers = WorkerPair(lambda *args: Backend(*args, tick=lambda _: over.wait(20) and None))
     try:
-        works = [two.work(0), two.work(1)]
+        works = [workers.work(0), workers.work(1)]
         kept = [work.result for work in works]
-        answers = two.reduce(works)
-        assert all(isinstance(a, LinkBroken) and "nothing within 0.2 s" in str(a) for a in answers), answers
+        answers = workers.reduce(works)
+        assert all(isinstance(a, LinkBroken) and "timed out after 0.2 s" in str(a) for a in answers), answers
         assert all(work.result is not result for work, result in zip(works, kept, strict=True))
     finally:
         over.set()
-        two.close()
+        workers.close()
 
 
-def test_a_neighbour_that_is_gone_is_the_cause(two: Two) -> None:
-    two.reduce([two.work(0), two.work(1)])
-    threading.Timer(0.1, lambda: [link.close() for link in two.links[1]]).start()
+def test_closed_neighbor_link_is_reported_as_cause(workers: WorkerPair) -> None:
+    workers.reduce([workers.work(0), workers.work(1)])
+    threading.Timer(0.1, lambda: [link.close() for link in workers.links[1]]).start()
     with pytest.raises(LinkBroken, match="closed by the peer"):
-        two.transports[0].reduce(two.work(0))
+        workers.transports[0].reduce(workers.work(0))
 
 
-def test_a_newer_world_frees_who_waits() -> None:
+def test_membership_change_interrupts_waiting_call() -> None:
     a, b = pair()
     moved = threading.Event()
     link = Link(a, "previous", 1, lambda: None)

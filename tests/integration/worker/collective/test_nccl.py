@@ -1,6 +1,6 @@
-"""NCCL, wherever a GPU is; without one these tests say that they did not run, and why.
+"""NCCL tests, which are skipped without a GPU.
 
-All that does not need a GPU is tested over gloo, on processors: the fold, the group, deaths in it, whole runs.
+The reduction, the process group, worker failures and complete runs are also tested on CPUs with gloo.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ import torch
 from reknit.config.child_process_env import Endpoint
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.transport import TransportChoice
-from support.worker_group import Crew
+from support.worker_group import WorkerGroup
 
 GPUS = torch.cuda.device_count() if torch.cuda.is_available() else 0
 SCRIPT = "support.scripts.on_gpu:train"
-pytestmark = [pytest.mark.gpu, pytest.mark.skipif(GPUS < 1, reason="no GPU here: NCCL cannot run")]
+pytestmark = [pytest.mark.gpu, pytest.mark.skipif(GPUS < 1, reason="NCCL requires a GPU")]
 
 
-def trained(endpoint: Endpoint, folder: Path, transport: str, *names: str) -> set[str]:
-    """What workers end with that nothing happens to."""
-    with Crew(endpoint, folder, SCRIPT, gpus=GPUS) as crew:
-        crew.transport = transport
-        crew.start(*names)
-        crew.world(*names)
-        return {result["final"] for result in crew.finish(*names).values()}
+def trained(endpoint: Endpoint, directory: Path, transport: str, *names: str) -> set[str]:
+    """Return the final digests of the workers in a failure-free run."""
+    with WorkerGroup(endpoint, directory, SCRIPT, gpus=GPUS) as group:
+        group.transport = transport
+        group.start(*names)
+        group.world(*names)
+        return {result["final"] for result in group.finish(*names).values()}
 
 
-def test_one_worker_has_the_bits_of_tcp(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_single_worker_result_matches_tcp(endpoint: Endpoint, tmp_path: Path) -> None:
     assert trained(endpoint, tmp_path, "nccl", "w0") == trained(endpoint, tmp_path, "tcp", "w0")
 
 
@@ -38,17 +38,17 @@ def test_flat_buffers_are_page_locked() -> None:
     assert torch.from_numpy(shape.empty()).is_pinned()
 
 
-@pytest.mark.skipif(GPUS < 2, reason=f"NCCL needs one GPU a member, and here are {GPUS}")
-def test_a_death_between_gpus_leaves_the_bits_of_tcp(endpoint: Endpoint, tmp_path: Path) -> None:
+@pytest.mark.skipif(GPUS < 2, reason=f"NCCL requires one GPU per worker; found {GPUS}")
+def test_result_matches_tcp_after_worker_failure(endpoint: Endpoint, tmp_path: Path) -> None:
     names = [f"w{number}" for number in range(min(GPUS, 4))]
-    calm = trained(endpoint, tmp_path, "tcp", "w0")
-    assert trained(endpoint, tmp_path, "nccl", *names) == calm
-    with Crew(endpoint, tmp_path, SCRIPT, gpus=GPUS) as crew:
-        crew.transport = "nccl"
-        crew.start(*names, hold={"w1": (5, 0)})
-        crew.world(*names)
-        crew.held("w1")
-        crew.kill("w1")
+    baseline = trained(endpoint, tmp_path, "tcp", "w0")
+    assert trained(endpoint, tmp_path, "nccl", *names) == baseline
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, gpus=GPUS) as group:
+        group.transport = "nccl"
+        group.start(*names, hold={"w1": (5, 0)})
+        group.world(*names)
+        group.held("w1")
+        group.kill("w1")
         rest = [name for name in names if name != "w1"]
-        crew.world(*rest)
-        assert {result["final"] for result in crew.finish(*rest).values()} == calm
+        group.world(*rest)
+        assert {result["final"] for result in group.finish(*rest).values()} == baseline

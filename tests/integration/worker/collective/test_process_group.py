@@ -1,4 +1,4 @@
-"""How the members of a process group meet: one exchange over the ring's links, as NCCL and gloo use the store."""
+"""Tests for process group rendezvous through a store that exchanges its keys once over the ring's links."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from reknit.worker.links.link import Link
 from support.ring.pairs import pair
 
 
-def each(size: int, do: Callable[[int, Store], object]) -> list[object]:
-    """Do something as every member of a ring, at once, with a store each."""
+def run_on_all_ranks(size: int, do: Callable[[int, Store], object]) -> list[object]:
+    """Call `do` concurrently for every rank of a ring, each with its own store, and return the results."""
     pairs = [pair() for _ in range(size)]
     following = [Link(a, "next", 1, lambda: None) for a, _ in pairs]
     previous = [Link(pairs[i - 1][1], "previous", 1, lambda: None) for i in range(size)]
     answers: list[object] = [None] * size
 
-    def one(rank: int) -> None:
+    def run_rank(rank: int) -> None:
         store = RendezvousStore(lambda mine: all_gather(rank, size, previous[rank], following[rank], mine))
         answers[rank] = do(rank, store)
 
-    threads = [threading.Thread(target=one, args=(rank,), daemon=True) for rank in range(size)]
+    threads = [threading.Thread(target=run_rank, args=(rank,), daemon=True) for rank in range(size)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -35,8 +35,8 @@ def each(size: int, do: Callable[[int, Store], object]) -> list[object]:
     return answers
 
 
-def test_the_first_member_writes_an_id_and_the_others_read_it() -> None:
-    """As NCCL does it."""
+def test_other_ranks_read_key_written_by_rank_zero() -> None:
+    """This is how NCCL uses the store."""
 
     def do(rank: int, store: Store) -> bytes:
         if rank == 0:
@@ -44,11 +44,11 @@ def test_the_first_member_writes_an_id_and_the_others_read_it() -> None:
             return b""
         return bytes(store.get("0"))
 
-    assert each(4, do) == [b"", *[b"an id"] * 3]
+    assert run_on_all_ranks(4, do) == [b"", *[b"an id"] * 3]
 
 
-def test_all_write_and_read_all() -> None:
-    """As gloo does it; what is written later is nobody's business."""
+def test_every_rank_reads_keys_of_all_ranks() -> None:
+    """This is how gloo uses the store. Keys written after the exchange are not shared."""
 
     def do(rank: int, store: Store) -> list[bytes]:
         store.set(f"rank/{rank}", f"address {rank}")
@@ -56,4 +56,4 @@ def test_all_write_and_read_all() -> None:
         store.wait([f"rank/{other}" for other in range(3)])
         return [bytes(store.get(f"rank/{other}")) for other in range(3)]
 
-    assert each(3, do) == [[b"address 0", b"address 1", b"address 2"]] * 3
+    assert run_on_all_ranks(3, do) == [[b"address 0", b"address 1", b"address 2"]] * 3

@@ -1,4 +1,4 @@
-"""Whole rings whose gradients go through a process group: the bits of the ring's own links, whatever happens."""
+"""Tests that rings reducing over a process group give results bitwise identical to TCP, even under failures."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from reknit.events import RingBroken
 from reknit.worker.collective import group_transport
-from support.ring.rings import SHAPE, PretendWorker, Rings, wait_until
+from support.ring.rings import SHAPE, FakeWorker, Rings, wait_until
 from support.scripts.over_gloo import Backend
 
 SLOTS, TOTAL = 8, 12
@@ -26,8 +26,8 @@ def rings():
     r.close()
 
 
-def worker(name, *, total=TOTAL, seed=0, used=None, group=Backend) -> PretendWorker:
-    return PretendWorker(name, slots=SLOTS, total=total, seed=seed, used=used, group=group)
+def worker(name, *, total=TOTAL, seed=0, used=None, group=Backend) -> FakeWorker:
+    return FakeWorker(name, slots=SLOTS, total=total, seed=seed, used=used, group=group)
 
 
 def alone(total=TOTAL, used=None) -> str:
@@ -41,11 +41,11 @@ def alone(total=TOTAL, used=None) -> str:
 
 
 @pytest.fixture(scope="module")
-def calm() -> str:
-    """One worker, over the ring's own links: every history here must end with these bits."""
+def baseline() -> str:
+    """Return the final digest of a single worker over TCP, which every test must reproduce."""
     r = Rings()
     try:
-        r.add(PretendWorker("x", slots=SLOTS, total=TOTAL))
+        r.add(FakeWorker("x", slots=SLOTS, total=TOTAL))
         r.world(["x"])
         return r.finish(["x"])[0]
     finally:
@@ -53,19 +53,19 @@ def calm() -> str:
 
 
 @pytest.mark.parametrize("count", [2, 3, 5, 10])
-def test_same_bits_for_any_number_of_workers(rings, calm, count):
+def test_result_is_identical_for_any_number_of_workers(rings, baseline, count):
     names = [f"w{i}" for i in range(count)]
     for n in names:
         rings.add(worker(n))
     rings.world(names)
-    assert set(rings.finish(names)) == {calm}
+    assert set(rings.finish(names)) == {baseline}
     assert sorted(c for n in names for c in rings.workers[n].computed) == sorted(
         (t, s) for t in range(TOTAL) for s in range(SLOTS)
     )
 
 
-def test_an_uneven_tail(rings):
-    """The last slots of a step hold no samples: whoever owns them has nothing to add, and may own nothing else."""
+def test_result_is_identical_with_empty_trailing_slots(rings):
+    """The last slots of some steps have no samples, so a worker may have nothing to contribute."""
 
     def used(step):
         return 3 if step % 2 else SLOTS
@@ -77,7 +77,7 @@ def test_an_uneven_tail(rings):
     assert set(rings.finish(["a", "b", "c", "d"])) == {expected}
 
 
-def test_a_join_in_the_middle(rings, calm):
+def test_worker_can_join_mid_run(rings, baseline):
     for n in ("a", "b"):
         rings.add(worker(n))
     gate = rings.workers["b"].pause_at(4, 5)
@@ -86,12 +86,12 @@ def test_a_join_in_the_middle(rings, calm):
     c = rings.add(worker("c", seed=7))
     rings.world(["a", "b", "c"])
     gate.set()
-    assert set(rings.finish(["a", "b", "c"])) == {calm}
+    assert set(rings.finish(["a", "b", "c"])) == {baseline}
     assert c.applied or c.driver.state.training_step == TOTAL
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_kill_at_any_moment_keeps_the_bits_and_the_survivors_work(rings, calm, seed):
+def test_kill_preserves_result_and_work_of_survivors(rings, baseline, seed):
     rng = random.Random(seed)
     names = ["a", "b", "c", "d"][: rng.choice([2, 3, 4])]
     victim = rng.choice(names)
@@ -105,14 +105,14 @@ def test_a_kill_at_any_moment_keeps_the_bits_and_the_survivors_work(rings, calm,
     w.kill()
     rest = [n for n in names if n != victim]
     rings.world(rest)
-    assert set(rings.finish(rest)) == {calm}
+    assert set(rings.finish(rest)) == {baseline}
     for n in rest:
         done = rings.workers[n].computed
         assert len(done) == len(set(done)), "a survivor computed a slot twice"
         assert rings.workers[n].applied == list(range(TOTAL))
 
 
-def test_spares_take_part_without_slots(rings, calm):
+def test_spare_takes_over_slots_of_failed_worker(rings, baseline):
     for n in ("a", "b", "s"):
         rings.add(worker(n))
     gate = rings.workers["a"].pause_at(3)
@@ -121,11 +121,11 @@ def test_spares_take_part_without_slots(rings, calm):
     rings.workers["b"].kill()
     rings.world(["a", "s"])
     gate.set()
-    assert set(rings.finish(["a", "s"])) == {calm}
+    assert set(rings.finish(["a", "s"])) == {baseline}
     assert rings.workers["s"].computed
 
 
-def test_a_planned_world_cuts_nothing_off(rings, calm):
+def test_graceful_reconfiguration_recomputes_nothing(rings, baseline):
     for n in ("a", "b"):
         rings.add(worker(n))
     gate = rings.workers["a"].pause_at(5)
@@ -133,15 +133,15 @@ def test_a_planned_world_cuts_nothing_off(rings, calm):
     wait_until(lambda: rings.workers["a"].paused)
     rings.world(["a", "b"], planned=True)
     gate.set()
-    assert set(rings.finish(["a", "b"])) == {calm}
+    assert set(rings.finish(["a", "b"])) == {baseline}
     done = rings.workers["a"].computed + rings.workers["b"].computed
     assert len(done) == len(set(done))
     assert rings.workers["a"].driver.state.connections == 2
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "4"))))
-def test_a_storm_keeps_the_bits(rings, seed):
-    """Kills, joins, re-orderings, worlds in a row; the seed says all. Raise REKNIT_STORMS for more of them."""
+def test_result_is_identical_under_random_membership_changes(rings, seed):
+    """Apply seeded random kills, joins and reorderings. Set REKNIT_STORMS to run more seeds."""
     rng = random.Random(1000 + seed)
     total = 40
     expected = alone(total)
@@ -173,10 +173,10 @@ def test_a_storm_keeps_the_bits(rings, seed):
     if over:
         here = [n for n in here if rings.workers[n].outcome or rings.workers[n].driver.state.generation == max(over)]
     got = set(rings.finish(here))
-    assert got == {expected}, "\n".join([*history, *(w.story() for w in rings.workers.values())])
+    assert got == {expected}, "\n".join([*history, *(w.diagnostics() for w in rings.workers.values())])
 
 
-def test_thirty_world_changes_leave_no_residue(rings):
+def test_membership_changes_leak_no_threads_or_descriptors(rings):
     for n in ("a", "b", "c"):
         rings.add(worker(n, total=100_000))
 
@@ -199,17 +199,19 @@ def test_thirty_world_changes_leave_no_residue(rings):
     for _ in range(15):
         change("a", "b", "c")
         change("a", "b")
-    wait_until(lambda: held()[0] <= descriptors + 2 and held()[1] <= threads + 2, what="all that was left is gone")
+    wait_until(
+        lambda: held()[0] <= descriptors + 2 and held()[1] <= threads + 2, what="threads and descriptors are released"
+    )
     assert not any(w.error for w in rings.workers.values())
 
 
 @pytest.mark.parametrize("count", [2, 3, pytest.param(4, marks=pytest.mark.slow)])
-def test_a_member_that_dies_in_any_tick_is_nobodys_loss(monkeypatch, calm, count):
-    """In the second step's fold; what its group was at is left behind, and the others go on by the roll call."""
+def test_no_work_is_lost_when_worker_dies_at_any_exchange(monkeypatch, baseline, count):
+    """A worker dies in the second step's reduction. The others abandon the group and use the recovery handshake."""
     monkeypatch.setattr(group_transport, "CHUNK_BYTES", 4096)
     names = [f"w{i}" for i in range(count)]
     pieces = len(SHAPE.chunks(4096))
-    for tick in range(pieces + 2 * count - 3):  # exchanges of one fold; nobody takes part in more
+    for tick in range(pieces + 2 * count - 3):  # This is the maximum number of exchanges in one reduction.
         victim = names[tick % count]
         dead, over = threading.Event(), threading.Event()
 
@@ -228,7 +230,7 @@ def test_a_member_that_dies_in_any_tick_is_nobodys_loss(monkeypatch, calm, count
             rings.workers[victim].kill()
             rest = [n for n in names if n != victim]
             rings.world(rest)
-            assert set(rings.finish(rest)) == {calm}, (tick, victim)
+            assert set(rings.finish(rest)) == {baseline}, (tick, victim)
             for n in rest:
                 assert len(rings.workers[n].computed) == len(set(rings.workers[n].computed)), "computed twice"
                 assert rings.workers[n].applied == list(range(TOTAL))
@@ -237,18 +239,18 @@ def test_a_member_that_dies_in_any_tick_is_nobodys_loss(monkeypatch, calm, count
             rings.close()
 
 
-def test_a_partial_sum_that_changes_on_its_way_is_not_committed(rings, calm):
+def test_corrupted_partial_sum_is_not_committed(rings, baseline):
     broken = threading.Event()
 
-    def spoil(tensor) -> None:
+    def corrupt(tensor) -> None:
         if not broken.is_set():
             broken.set()
             tensor[5] ^= 1
 
     rings.add(worker("a"))
-    rings.add(worker("b", group=functools.partial(Backend, arrived=spoil)))
+    rings.add(worker("b", group=functools.partial(Backend, arrived=corrupt)))
     rings.world(["a", "b"])
-    found, why = rings.workers["b"].sink.events, "arrived other than they were sent"
+    found, why = rings.workers["b"].sink.events, "corrupted in transit"
     wait_until(lambda: any(isinstance(e, RingBroken) and why in e.error for e in found))
     rings.world(["a", "b"])
-    assert set(rings.finish(["a", "b"])) == {calm}
+    assert set(rings.finish(["a", "b"])) == {baseline}

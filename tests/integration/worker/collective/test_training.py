@@ -1,6 +1,6 @@
-"""Real training in real processes whose gradients go through a process group, over gloo where NCCL has no GPU.
+"""Tests for multi-process training that reduces gradients over a process group, with gloo standing in for NCCL.
 
-Every history ends with the bits of one worker over tcp, and loses no step.
+Every run must lose no step and be bitwise identical to a single worker over TCP.
 """
 
 from __future__ import annotations
@@ -16,101 +16,105 @@ import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import RingRecovered
-from support.worker_group import Crew, alone
+from support.worker_group import WorkerGroup, alone
 
-CALM, SCRIPT = "support.cases:train", "support.scripts.over_gloo:train"
+BASELINE, SCRIPT = "support.cases:train", "support.scripts.over_gloo:train"
 
 
 @pytest.fixture(scope="module")
-def calm(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    """Some cases in a world of one, over tcp."""
-    folder = tmp_path_factory.mktemp("alone")
-    return {case: alone(CALM, folder, case=case) for case in ("many", "amp", "odd")}
+def baseline(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    """Return the results of several cases for a single worker over TCP."""
+    directory = tmp_path_factory.mktemp("alone")
+    return {case: alone(BASELINE, directory, case=case) for case in ("many", "amp", "odd")}
 
 
 @pytest.fixture
-def crew(endpoint: Endpoint, tmp_path: Path):
-    with Crew(endpoint, tmp_path, SCRIPT, case="many") as crew:
-        crew.transport = "nccl"
-        yield crew
+def group(endpoint: Endpoint, tmp_path: Path):
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, case="many") as group:
+        group.transport = "nccl"
+        yield group
 
 
 def check(results: dict[str, Any], expected: dict[str, Any], whole: tuple[str, ...]) -> None:
-    """Equal after each step that a worker saw; these saw all of them."""
+    """Check that every recorded step matches `expected`, and that the workers in `whole` recorded all steps."""
     for worker, result in results.items():
-        for step, told in result["trail"].items():
-            assert told == expected["trail"][step], (worker, step)
+        for step, reported in result["trail"].items():
+            assert reported == expected["trail"][step], (worker, step)
         assert result["final"] == expected["final"], worker
-        assert result["groups"], "gradients went another way"
+        assert result["groups"], "gradients did not use a process group"
     for worker in whole:
         assert sorted(results[worker]["trail"]) == sorted(expected["trail"]), worker
 
 
 @pytest.mark.parametrize("count", [3, *(pytest.param(count, marks=pytest.mark.slow) for count in (2, 4))])
-def test_any_number_of_workers(calm: dict[str, Any], crew: Crew, count: int) -> None:
+def test_result_is_identical_for_any_number_of_workers(
+    baseline: dict[str, Any], group: WorkerGroup, count: int
+) -> None:
     names = tuple(f"w{n}" for n in range(count))
-    crew.start(*names)
-    crew.world(*names)
-    check(crew.finish(*names), calm["many"], names)
+    group.start(*names)
+    group.world(*names)
+    check(group.finish(*names), baseline["many"], names)
 
 
 @pytest.mark.parametrize("case", ["amp", "odd"])
 @pytest.mark.slow
-def test_infinities_and_odd_tensors(calm: dict[str, Any], crew: Crew, case: str) -> None:
-    """A scaler that overflows: Inf and NaN arrive as such and are told by name; doubles, complex, half, integers."""
+def test_nonfinite_gradients_and_unusual_dtypes_are_reduced(
+    baseline: dict[str, Any], group: WorkerGroup, case: str
+) -> None:
+    """Cover Inf and NaN from an overflowing GradScaler, and double, complex, half and integer tensors."""
     names = ("w0", "w1", "w2")
-    crew.start(*names, case=case)
-    crew.world(*names)
-    results = crew.finish(*names)
-    check(results, calm[case], names)
-    assert all(r["nonfinite"] == calm[case]["nonfinite"] for r in results.values())
-    assert bool(calm[case]["nonfinite"]) == (case == "amp")
+    group.start(*names, case=case)
+    group.world(*names)
+    results = group.finish(*names)
+    check(results, baseline[case], names)
+    assert all(r["nonfinite"] == baseline[case]["nonfinite"] for r in results.values())
+    assert bool(baseline[case]["nonfinite"]) == (case == "amp")
 
 
-def test_a_death_and_a_joiner(calm: dict[str, Any], crew: Crew) -> None:
-    crew.start("w0", "w1", "w2", hold={"w1": (1, 1), "w2": (3, 0)})
-    crew.world("w0", "w1", "w2")
-    crew.held("w1")
-    crew.kill("w1")
-    crew.world("w0", "w2")
-    crew.held("w2")
-    crew.start("w3")
-    crew.world("w0", "w2", "w3")
-    crew.go("w2")
-    check(crew.finish("w0", "w2", "w3"), calm["many"], ("w0", "w2"))
+def test_result_is_identical_after_failure_and_join(baseline: dict[str, Any], group: WorkerGroup) -> None:
+    group.start("w0", "w1", "w2", hold={"w1": (1, 1), "w2": (3, 0)})
+    group.world("w0", "w1", "w2")
+    group.held("w1")
+    group.kill("w1")
+    group.world("w0", "w2")
+    group.held("w2")
+    group.start("w3")
+    group.world("w0", "w2", "w3")
+    group.go("w2")
+    check(group.finish("w0", "w2", "w3"), baseline["many"], ("w0", "w2"))
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow
-def test_kills_at_swept_moments(calm: dict[str, Any], crew: Crew, seed: int) -> None:
+def test_result_is_identical_after_kill_at_random_time(baseline: dict[str, Any], group: WorkerGroup, seed: int) -> None:
     rng = random.Random(seed)
     names = ["w0", "w1", "w2", "w3"]
     victim = names[seed]
     at = (rng.randrange(1, 6), 0)
-    crew.start(*names, hold={victim: at})
-    crew.world(*names)
-    crew.held(victim)
-    crew.go(victim)
-    time.sleep(rng.random() * 0.03)  # where it is then, in computing or in the fold, is what is swept
-    crew.kill(victim)
+    group.start(*names, hold={victim: at})
+    group.world(*names)
+    group.held(victim)
+    group.go(victim)
+    time.sleep(rng.random() * 0.03)  # The delay decides whether the kill hits the computation or the reduction.
+    group.kill(victim)
     rest = [n for n in names if n != victim]
-    crew.world(*rest)
-    check(crew.finish(*rest), calm["many"], tuple(rest))
-    assert crew.of(RingRecovered)
+    group.world(*rest)
+    check(group.finish(*rest), baseline["many"], tuple(rest))
+    assert group.of(RingRecovered)
 
 
-def test_a_frozen_worker_is_left_out_and_comes_back(calm: dict[str, Any], crew: Crew) -> None:
-    crew.start("w0", "w1", "w2", hold={"w0": (2, 0), "w2": (5, 0)})
-    crew.world("w0", "w1", "w2")
-    crew.held("w0")
-    pid = crew.processes["w1"].pid
+def test_training_continues_after_frozen_worker_is_evicted(baseline: dict[str, Any], group: WorkerGroup) -> None:
+    group.start("w0", "w1", "w2", hold={"w0": (2, 0), "w2": (5, 0)})
+    group.world("w0", "w1", "w2")
+    group.held("w0")
+    pid = group.processes["w1"].pid
     assert pid is not None
     os.kill(pid, signal.SIGSTOP)
     try:
-        crew.go("w0")
-        crew.world("w0", "w2")
-        crew.held("w2")
+        group.go("w0")
+        group.world("w0", "w2")
+        group.held("w2")
     finally:
         os.kill(pid, signal.SIGCONT)
-    crew.go("w2")
-    check(crew.finish("w0", "w2"), calm["many"], ("w0", "w2"))
+    group.go("w2")
+    check(group.finish("w0", "w2"), baseline["many"], ("w0", "w2"))

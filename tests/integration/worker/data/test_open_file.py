@@ -1,4 +1,4 @@
-"""Files at hand: read once from where they are kept, then from the disks of the nodes, and always whole."""
+"""Tests for the data cache behind `reknit.open`: files are fetched once, shared between nodes and verified."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ fork = multiprocessing.get_context("fork")
 
 
 class Node:
-    """One node: a disk of its own, a worker that serves it, and a process that opens files."""
+    """A node with its own cache directory, file server and client."""
 
-    def __init__(self, folder: Path, name: str, run: str = "r1", copies: int = 2) -> None:
-        self.folder = folder / name
+    def __init__(self, directory: Path, name: str, run: str = "r1", copies: int = 2) -> None:
+        self.directory = directory / name
         self.context = WorkerContext(
             endpoint=Endpoint(url="nats://nobody"),
             job="j",
@@ -44,7 +44,7 @@ class Node:
             worker=f"{name}-0",
             incarnation=1,
             secret="s",
-            data_dir=str(self.folder),
+            data_dir=str(self.directory),
             data_copies=copies,
         )
         self.server = FileServer(self.context)
@@ -64,12 +64,12 @@ class Node:
         self.server.close()
 
 
-class Town:
-    """Nodes that know of each other, and the source that all read."""
+class Cluster:
+    """A set of nodes that know each other, and the remote source that they read from."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        kept = folder / "kept"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        kept = directory / "kept"
         kept.mkdir()
         for number in range(FILES):
             (kept / f"{number}").write_bytes(self.content(number))
@@ -80,22 +80,22 @@ class Town:
     def content(number: int) -> bytes:
         return random.Random(number).randbytes(1000 * number)
 
-    def come(self, name: str, **more: object) -> Node:
-        self.nodes[name] = Node(self.folder, name, **more)
-        self._tell()
+    def add_node(self, name: str, **more: object) -> Node:
+        self.nodes[name] = Node(self.directory, name, **more)
+        self._announce_members()
         return self.nodes[name]
 
-    def lose(self, name: str) -> None:
+    def remove_node(self, name: str) -> None:
         node = self.nodes.pop(name)
         node.close()
-        shutil.rmtree(node.folder)
-        self._tell()
+        shutil.rmtree(node.directory)
+        self._announce_members()
 
-    def _tell(self) -> None:
+    def _announce_members(self) -> None:
         for node in self.nodes.values():
             node.server.serving([n.member for n in self.nodes.values()])
 
-    def all_read(self, node: Node) -> None:
+    def read_all(self, node: Node) -> None:
         for number in range(FILES):
             assert node.read(f"{self.source.url}/{number}") == self.content(number)
 
@@ -106,111 +106,114 @@ class Town:
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Iterator[Town]:
-    made = Town(tmp_path)
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    made = Cluster(tmp_path)
     yield made
     made.close()
 
 
-def test_a_lost_nodes_files_are_read_from_others_and_not_from_the_source(town: Town) -> None:
-    nodes = [town.come(name) for name in "abc"]
+def test_files_of_lost_node_are_read_from_peers(cluster: Cluster) -> None:
+    nodes = [cluster.add_node(name) for name in "abc"]
     for number in range(FILES):
-        assert nodes[number % 3].read(f"{town.source.url}/{number}") == town.content(number)
-    assert town.source.total == FILES
-    town.lose("c")
-    loader = fork.Process(target=town.all_read, args=(town.nodes["a"],))  # a process of its own, as loaders have them
+        assert nodes[number % 3].read(f"{cluster.source.url}/{number}") == cluster.content(number)
+    assert cluster.source.total == FILES
+    cluster.remove_node("c")
+    # Read in a separate process, as a DataLoader would.
+    loader = fork.Process(target=cluster.read_all, args=(cluster.nodes["a"],))
     loader.start()
     loader.join(60)
     assert loader.exitcode == 0
-    town.all_read(town.nodes["b"])
-    town.all_read(town.come("d"))
-    assert town.source.total == FILES, "each was read once"
+    cluster.read_all(cluster.nodes["b"])
+    cluster.read_all(cluster.add_node("d"))
+    assert cluster.source.total == FILES, "each file must be fetched from the source once"
 
 
-def test_files_of_two_archives_may_have_the_same_path(town: Town) -> None:
-    node = town.come("a")
+def test_same_path_in_two_archives_is_cached_separately(cluster: Cluster) -> None:
+    node = cluster.add_node("a")
     for name in ("train", "val"):
-        with zipfile.ZipFile(town.folder / f"{name}.zip", "w") as archive:
+        with zipfile.ZipFile(cluster.directory / f"{name}.zip", "w") as archive:
             archive.writestr("0.txt", name)
     for name in ("train", "val"):
-        assert node.read(f"zip://0.txt::{town.folder}/{name}.zip") == name.encode()
+        assert node.read(f"zip://0.txt::{cluster.directory}/{name}.zip") == name.encode()
 
 
-def test_a_file_has_as_many_copies_as_wanted_again_once_it_is_read(town: Town) -> None:
-    a, b, c = (town.come(name, copies=2) for name in "abc")
-    address = f"{town.source.url}/7"
+def test_read_restores_missing_replica(cluster: Cluster) -> None:
+    a, b, c = (cluster.add_node(name, copies=2) for name in "abc")
+    address = f"{cluster.source.url}/7"
     name = name_of("r1", address)
     owners = ranked(address, "abc")[:2]
     a.read(address)
-    wait_until(lambda: all(town.nodes[owner].server._disk.find(name) for owner in owners), "both owners have it")
-    shutil.rmtree(town.nodes[owners[1]].folder)
+    wait_until(
+        lambda: all(cluster.nodes[owner].server._disk.find(name) for owner in owners), "both owners have the file"
+    )
+    shutil.rmtree(cluster.nodes[owners[1]].directory)
     reader = next(node for node in (a, b, c) if node.context.node not in owners)
-    shutil.rmtree(reader.folder, ignore_errors=True)
+    shutil.rmtree(reader.directory, ignore_errors=True)
     reader.read(address)
-    wait_until(lambda: town.nodes[owners[1]].server._disk.find(name), "it has it again")
-    assert town.source.total == 1
+    wait_until(lambda: cluster.nodes[owners[1]].server._disk.find(name), "the replica is restored")
+    assert cluster.source.total == 1
 
 
-def test_a_damaged_copy_is_never_read(town: Town) -> None:
-    a, b = town.come("a"), town.come("b")
-    town.all_read(a)
-    for node in (a, b):  # as after a power cut: the names are there, the bytes are not
-        for file in node.folder.glob("data/*/*"):
+def test_corrupted_local_copy_is_not_returned(cluster: Cluster) -> None:
+    a, b = cluster.add_node("a"), cluster.add_node("b")
+    cluster.read_all(a)
+    for node in (a, b):  # Simulate a power failure that keeps the file names but loses the contents.
+        for file in node.directory.glob("data/*/*"):
             size = file.stat().st_size
             file.unlink()
             file.write_bytes(bytes(size))
-    node = Files(a.context)  # another process: this one has compared them
+    node = Files(a.context)  # Use a new client, because the old one has already verified the files.
     for number in range(1, FILES):
-        with node.open(*fsspec.core.url_to_fs(f"{town.source.url}/{number}")) as file:
-            assert file.read() == town.content(number)
+        with node.open(*fsspec.core.url_to_fs(f"{cluster.source.url}/{number}")) as file:
+            assert file.read() == cluster.content(number)
 
 
-def test_what_comes_damaged_from_a_node_is_read_elsewhere(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    a, b = town.come("a"), town.come("b")
-    town.all_read(a)
-    wait_until(lambda: len(list(b.folder.glob("data/*/*"))) == FILES, "b has all")
-    for file in b.folder.glob("data/*/*"):
-        file.write_bytes(file.read_bytes()[:-1] + b"?")  # after b has compared it
-    shutil.rmtree(a.folder)
-    town.all_read(a)
+def test_corrupted_peer_copy_is_fetched_elsewhere(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    a, b = cluster.add_node("a"), cluster.add_node("b")
+    cluster.read_all(a)
+    wait_until(lambda: len(list(b.directory.glob("data/*/*"))) == FILES, "node b has all files")
+    for file in b.directory.glob("data/*/*"):
+        file.write_bytes(file.read_bytes()[:-1] + b"?")  # Node b has already verified this file.
+    shutil.rmtree(a.directory)
+    cluster.read_all(a)
 
 
-def test_the_folder_may_be_deleted_while_it_is_read(town: Town) -> None:
-    node = town.come("a")
+def test_cache_directory_can_be_deleted_during_reads(cluster: Cluster) -> None:
+    node = cluster.add_node("a")
     over = threading.Event()
 
     def delete() -> None:
         while not over.wait(0.002):
-            shutil.rmtree(node.folder, ignore_errors=True)
+            shutil.rmtree(node.directory, ignore_errors=True)
 
     deleting = threading.Thread(target=delete)
     deleting.start()
     try:
         for _ in range(8):
             for number in range(FILES):
-                assert node.read(str(town.folder / "kept" / f"{number}")) == town.content(number)
+                assert node.read(str(cluster.directory / "kept" / f"{number}")) == cluster.content(number)
     finally:
         over.set()
         deleting.join()
-    opened = node.files.open(*fsspec.core.url_to_fs(str(town.folder / "kept" / "9")))
-    shutil.rmtree(node.folder)
+    opened = node.files.open(*fsspec.core.url_to_fs(str(cluster.directory / "kept" / "9")))
+    shutil.rmtree(node.directory)
     with opened:
-        assert opened.read() == town.content(9)
+        assert opened.read() == cluster.content(9)
 
 
-def test_a_folder_that_cannot_be_written_costs_only_time(town: Town) -> None:
-    (town.folder / "a").write_text("no folder")
-    town.all_read(town.come("a"))
-    assert town.source.total == FILES
+def test_unwritable_cache_falls_back_to_source(cluster: Cluster) -> None:
+    (cluster.directory / "a").write_text("not a directory")
+    cluster.read_all(cluster.add_node("a"))
+    assert cluster.source.total == FILES
 
 
-def test_processes_of_a_node_read_a_file_once(town: Town) -> None:
-    node = town.come("a")
+def test_processes_on_one_node_fetch_each_file_once(cluster: Cluster) -> None:
+    node = cluster.add_node("a")
     gate = fork.Barrier(4)
 
     def read() -> None:
         gate.wait(30)
-        town.all_read(node)
+        cluster.read_all(node)
 
     processes = [fork.Process(target=read) for _ in range(4)]
     for process in processes:
@@ -218,43 +221,43 @@ def test_processes_of_a_node_read_a_file_once(town: Town) -> None:
     for process in processes:
         process.join(60)
     assert [process.exitcode for process in processes] == [0] * 4
-    assert set(town.source.reads.values()) == {1}
+    assert set(cluster.source.reads.values()) == {1}
 
 
-def test_a_new_run_reads_only_what_has_changed(town: Town) -> None:
-    town.all_read(town.come("a"))
-    town.nodes.pop("a").close()
-    changed = town.folder / "kept" / "5"
+def test_new_run_fetches_only_changed_files(cluster: Cluster) -> None:
+    cluster.read_all(cluster.add_node("a"))
+    cluster.nodes.pop("a").close()
+    changed = cluster.directory / "kept" / "5"
     before = changed.stat().st_mtime
-    changed.write_bytes(b"x" * 5000)  # of the same size
+    changed.write_bytes(b"x" * 5000)  # The size is unchanged.
     os.utime(changed, (before + 10, before + 10))
-    node = town.come("a", run="r2")
-    assert node.read(f"{town.source.url}/5") == b"x" * 5000
-    assert node.read(f"{town.source.url}/6") == town.content(6)
-    assert town.source.total == FILES + 1
+    node = cluster.add_node("a", run="r2")
+    assert node.read(f"{cluster.source.url}/5") == b"x" * 5000
+    assert node.read(f"{cluster.source.url}/6") == cluster.content(6)
+    assert cluster.source.total == FILES + 1
 
 
-def test_without_a_launcher_files_are_read_from_where_they_are(town: Town, tmp_path: Path) -> None:
-    for address in (tmp_path / "kept" / "3", f"{town.source.url}/3"):
+def test_open_reads_source_directly_without_launcher(cluster: Cluster, tmp_path: Path) -> None:
+    for address in (tmp_path / "kept" / "3", f"{cluster.source.url}/3"):
         with reknit.open(address) as file:
-            assert file.read() == town.content(3)
-    with pytest.raises(UsageError, match="reads bytes"):
+            assert file.read() == cluster.content(3)
+    with pytest.raises(UsageError, match="only mode 'rb'"):
         reknit.open(tmp_path / "kept" / "3", "r")
 
 
-def test_paths_are_addresses_too(town: Town, tmp_path: Path) -> None:
-    node = town.come("a")
-    assert node.read(str(tmp_path / "kept" / "3")) == town.content(3)
+def test_open_accepts_local_paths(cluster: Cluster, tmp_path: Path) -> None:
+    node = cluster.add_node("a")
+    assert node.read(str(tmp_path / "kept" / "3")) == cluster.content(3)
     with pytest.raises(FileNotFoundError):
         node.read(str(tmp_path / "kept" / "none"))
     with pytest.raises(FileNotFoundError):
-        node.read(f"{town.source.url}/none")
+        node.read(f"{cluster.source.url}/none")
     with pytest.raises(IsADirectoryError):
         node.read(str(tmp_path / "kept"))
 
 
 @pytest.mark.slow
-def test_an_object_store_that_fails_now_and_then_is_read_once(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flaky_object_store_is_retried_and_cached(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     from support.servers.object_server import BUCKET, ObjectServer
 
     server = ObjectServer()
@@ -263,28 +266,28 @@ def test_an_object_store_that_fails_now_and_then_is_read_once(town: Town, monkey
             monkeypatch.setenv(key, value)
         store = fsspec.filesystem("s3", skip_instance_cache=True)
         store.mkdir(BUCKET)
-        store.pipe({f"{BUCKET}/{number}": town.content(number) for number in range(FILES)})
+        store.pipe({f"{BUCKET}/{number}": cluster.content(number) for number in range(FILES)})
         server.fail_every = 5
-        a, b = town.come("a"), town.come("b")
+        a, b = cluster.add_node("a"), cluster.add_node("b")
         for node in (a, b, a):
             for number in range(FILES):
-                assert node.read(f"s3://{BUCKET}/{number}") == town.content(number)
-            shutil.rmtree(a.folder, ignore_errors=True)
+                assert node.read(f"s3://{BUCKET}/{number}") == cluster.content(number)
+            shutil.rmtree(a.directory, ignore_errors=True)
         server.fail_every = 0
         with pytest.raises(FileNotFoundError):
             b.read(f"s3://{BUCKET}/none")
         read = [line for line in server.seen if line.startswith(f"GET /{BUCKET}/")]
-        assert len(read) < 2 * FILES, "each once, and those that failed again"
+        assert len(read) < 2 * FILES, "only failed requests may be repeated"
     finally:
         server.close()
 
 
-def sizes(folder: Path) -> int:
-    return sum(file.stat().st_size for file in folder.glob("data/*/*"))
+def sizes(directory: Path) -> int:
+    return sum(file.stat().st_size for file in directory.glob("data/*/*"))
 
 
-def test_it_is_bounded_and_keeps_what_was_used_last(tmp_path: Path) -> None:
-    disk = DiskCache(tmp_path, most=100_000)
+def test_cache_evicts_least_recently_used_files(tmp_path: Path) -> None:
+    disk = DiskCache(tmp_path, max_bytes=100_000)
     old = 1_000_000_000
     for number in range(50):
         file, digest = disk.add(
@@ -293,15 +296,15 @@ def test_it_is_bounded_and_keeps_what_was_used_last(tmp_path: Path) -> None:
         file.close()
         os.utime(tmp_path / "data" / digest[:2] / digest, (old + number, old + number))
         assert sizes(tmp_path) <= 100_000
-        if found := disk.find(name_of("r", "0")):  # in use all the time
+        if found := disk.find(name_of("r", "0")):  # Keep file 0 recently used.
             found[0].close()
     kept = [number for number in range(50) if disk.find(name_of("r", str(number)))]
     assert 0 in kept
     assert kept[1:] == list(range(50 - len(kept) + 1, 50))
-    assert len(list(tmp_path.glob("names/*/*/*"))) < 15, "names go with their files"
+    assert len(list(tmp_path.glob("names/*/*/*"))) < 15, "names must be deleted with their files"
 
 
-def test_names_of_old_runs_go_as_new_ones_come(tmp_path: Path) -> None:
+def test_names_of_old_runs_are_deleted(tmp_path: Path) -> None:
     disk = DiskCache(tmp_path)
     for run in range(12):
         for number in range(12):
@@ -313,7 +316,7 @@ def test_names_of_old_runs_go_as_new_ones_come(tmp_path: Path) -> None:
     assert len(list(tmp_path.glob("names/*/*/*"))) <= 12 * 7
 
 
-def test_a_process_killed_while_it_writes_leaves_nothing_to_read(tmp_path: Path) -> None:
+def test_partial_file_of_killed_writer_is_never_read(tmp_path: Path) -> None:
     disk = DiskCache(tmp_path)
 
     def die(file: object) -> None:
@@ -332,7 +335,7 @@ def test_a_process_killed_while_it_writes_leaves_nothing_to_read(tmp_path: Path)
         assert not left.exists()
 
 
-def test_a_node_more_or_less_moves_only_its_own_files() -> None:
+def test_removing_node_moves_only_its_own_files() -> None:
     for number in range(200):
         before = ranked(f"s3://b/{number}", ["a", "b", "c", "d"])
         assert ranked(f"s3://b/{number}", ["a", "b", "d"]) == [node for node in before if node != "c"]

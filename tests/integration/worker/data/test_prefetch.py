@@ -1,4 +1,4 @@
-"""Loader processes fetch ahead; what they give does not depend on it."""
+"""Tests that prefetching in loader processes does not affect the batches."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from reknit.worker.data.loader import LoaderBatches, batches_of_loader
 
 
 class Noisy(Dataset[Any]):
-    """Says who fetched it, besides what must be the same whoever does."""
+    """A dataset that returns deterministic values, random noise, and the PID of the fetching process."""
 
     level = 1.0
     bad = -1
@@ -28,19 +28,19 @@ class Noisy(Dataset[Any]):
         return torch.tensor([sample, self.level]), torch.rand(2), os.getpid()
 
 
-def of(processes: int, data: Noisy | None = None, **more: Any) -> LoaderBatches:
+def make_batches(processes: int, data: Noisy | None = None, **more: Any) -> LoaderBatches:
     loader = DataLoader(data or Noisy(), batch_size=3, shuffle=True, num_workers=processes, **more)
     return batches_of_loader(loader, slots=4, epochs=2, seed=5)
 
 
 def fetched(batches: LoaderBatches, step: int, slot: int) -> tuple[Any, set[int]]:
-    """The micro-batch with what is drawn after it, and the processes that fetched it."""
+    """Return the micro-batch with the next random number, and the PIDs of the processes that fetched it."""
     rows, noise, pids = batches.fetch(step, slot)
     return [rows.tolist(), noise.tolist(), torch.rand(1).tolist()], set(pids.tolist())
 
 
-def test_the_same_bits_whatever_the_plan_was() -> None:
-    alone, ahead = of(0), of(2, prefetch_factor=3)
+def test_batches_are_identical_for_any_slot_assignment() -> None:
+    alone, ahead = make_batches(0), make_batches(2, prefetch_factor=3)
     try:
         pids: set[int] = set()
         ahead.owned = lambda _step: [0, 1]
@@ -58,7 +58,7 @@ def test_the_same_bits_whatever_the_plan_was() -> None:
 
 
 def test_every_epoch_uses_num_workers_processes() -> None:
-    alone, ahead = of(0), of(2)
+    alone, ahead = make_batches(0), make_batches(2)
     ahead.owned = lambda _step: [0, 1, 2, 3]
     try:
         for step in (0, 4):
@@ -69,9 +69,9 @@ def test_every_epoch_uses_num_workers_processes() -> None:
         ahead.close()
 
 
-def test_what_the_script_changes_in_its_data_is_seen_at_once() -> None:
+def test_dataset_changes_invalidate_prefetched_batches() -> None:
     data = Noisy()
-    batches = of(1, data, persistent_workers=True)
+    batches = make_batches(1, data, persistent_workers=True)
     batches.owned = lambda _step: [0, 1, 2, 3]
     try:
         fetched(batches, 0, 0)
@@ -81,9 +81,9 @@ def test_what_the_script_changes_in_its_data_is_seen_at_once() -> None:
         batches.close()
 
 
-def test_an_error_is_raised_where_its_micro_batch_is_wanted() -> None:
+def test_dataset_error_is_raised_when_its_batch_is_fetched() -> None:
     data = Noisy()
-    batches = of(1, data)
+    batches = make_batches(1, data)
     data.bad = batches.samples(0, 2)[0]
     batches.owned = lambda _step: [0, 1, 2, 3]
     try:
@@ -95,17 +95,17 @@ def test_an_error_is_raised_where_its_micro_batch_is_wanted() -> None:
         batches.close()
 
 
-def test_a_process_begins_as_in_the_script() -> None:
-    told: dict[str, Any] = {}
+def test_worker_init_fn_runs_in_loader_process() -> None:
+    reported: dict[str, Any] = {}
 
-    def begin(number: int) -> None:
+    def init_worker(number: int) -> None:
         info = get_worker_info()
         assert info is not None
         info.dataset.level = 10.0 + number  # type: ignore[attr-defined]
 
-    batches = of(1, worker_init_fn=begin)
+    batches = make_batches(1, worker_init_fn=init_worker)
     try:
-        told["level"] = fetched(batches, 0, 0)[0][0][0][1]
+        reported["level"] = fetched(batches, 0, 0)[0][0][0][1]
     finally:
         batches.close()
-    assert told == {"level": 10.0}
+    assert reported == {"level": 10.0}

@@ -1,4 +1,4 @@
-"""Generators that a dataset keeps for itself are found, and seeded for each slot; samples are digested by content."""
+"""Tests for per-slot seeding of a dataset's own random generators, and for content digests of samples."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from reknit.worker.process import script_misuse
 
 
 class Noisy:
-    """Augments with a generator of its own, made at the first sample if `lazy`."""
+    """A dataset that adds noise from its own generator, which is created on first access if `lazy` is set."""
 
     def __init__(self, make: Callable[[], Any], draw: Callable[[Any], float], *, lazy: bool = False) -> None:
         self.make, self.draw = make, draw
@@ -48,26 +48,28 @@ KINDS: dict[str, tuple[Callable[[], Any], Callable[[Any], float]]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_slot_is_the_same_whoever_has_drawn_before(kind: str) -> None:
-    course = SampleSchedule(24, 4, 3, 2, 7)
-    one, other = (Batches(Noisy(*KINDS[kind]), course) for _ in range(2))
+def test_slot_data_does_not_depend_on_earlier_fetches(kind: str) -> None:
+    schedule = SampleSchedule(24, 4, 3, 2, 7)
+    one, other = (Batches(Noisy(*KINDS[kind]), schedule) for _ in range(2))
     for slot in (2, 0, 1):
         other.fetch(1, slot)
     for slot in range(3):
         assert torch.equal(one.fetch(0, slot), other.fetch(0, slot))
-    assert not torch.equal(one.fetch(0, 1) - one.fetch(0, 0), torch.zeros(4, 1)), "and it is noise all the same"
+    assert not torch.equal(one.fetch(0, 1) - one.fetch(0, 0), torch.zeros(4, 1)), (
+        "different slots must get different data"
+    )
     assert one.generators() == [one.dataset.inner.own]
 
 
-def test_one_that_is_made_late_is_found_too() -> None:
-    course = SampleSchedule(24, 4, 3, 2, 7)
-    one, other = (Batches(Noisy(*KINDS["random.Random"], lazy=True), course) for _ in range(2))
+def test_lazily_created_generator_is_seeded() -> None:
+    schedule = SampleSchedule(24, 4, 3, 2, 7)
+    one, other = (Batches(Noisy(*KINDS["random.Random"], lazy=True), schedule) for _ in range(2))
     one.fetch(0, 0)
     other.fetch(1, 2), other.fetch(0, 0)
     assert torch.equal(one.fetch(0, 1), other.fetch(0, 1))
 
 
-def test_generators_behind_functions_are_found() -> None:
+def test_generators_in_closures_and_partials_are_found() -> None:
     own = np.random.default_rng(0)
 
     def collate(items: list[Any], rng: Any) -> Any:
@@ -77,7 +79,7 @@ def test_generators_behind_functions_are_found() -> None:
     assert random_generators.find({"collate": functools.partial(collate, rng=bound)}) == [bound, own]
 
 
-def test_what_a_dataset_holds_is_told_in_little_time() -> None:
+def test_fingerprint_detects_swapped_samples_within_time_budget() -> None:
     rows = [(torch.tensor([float(n)]), f"word {n}", {n, "x"}) for n in range(300)]
     swapped = [*rows]
     swapped[17], swapped[203] = rows[203], rows[17]
@@ -86,17 +88,17 @@ def test_what_a_dataset_holds_is_told_in_little_time() -> None:
     assert differing(one, dataset_fingerprint.take(rows, 300, nothing, seconds=60.0)) is None
     assert differing(one, other) == (17, 203)
     few = dataset_fingerprint.take(rows, 300, nothing, seconds=0.0)
-    assert len(few.samples) == 1, "one sample at least"
+    assert len(few.samples) == 1, "at least one sample must be digested"
     assert differing(few, one) is None
 
 
-def test_a_dataset_that_is_not_reproducible_tells_nothing() -> None:
+def test_nondeterministic_dataset_has_empty_fingerprint() -> None:
     noisy = Noisy(*KINDS["random.Random"])
-    told = dataset_fingerprint.take(noisy, 24, lambda _seed: None)
-    assert (told.samples, told.sums, noisy.fetched) == ({}, {}, 2)
+    fingerprint = dataset_fingerprint.take(noisy, 24, lambda _seed: None)
+    assert (fingerprint.samples, fingerprint.sums, noisy.fetched) == ({}, {}, 2)
 
 
-def test_a_broken_sample_is_left_to_the_step_that_needs_it() -> None:
+def test_fingerprint_tolerates_sample_that_raises() -> None:
     class Broken(Noisy):
         def __getitem__(self, sample: int) -> torch.Tensor:
             if sample == 5:
@@ -130,18 +132,18 @@ print([content_digest.digest(v) for v in values])
 
 
 def test_digests_do_not_depend_on_the_process() -> None:
-    def told(seed: str) -> list[int]:
+    def digests(seed: str) -> list[int]:
         env = {"PYTHONHASHSEED": seed, "OMP_NUM_THREADS": "1"}
         out = subprocess.run([sys.executable, "-c", VALUES], env=env, capture_output=True, text=True, check=True)
         return list(map(int, out.stdout.strip()[1:-1].split(",")))
 
-    first = told("1")
-    assert told("2") == first
+    first = digests("1")
+    assert digests("2") == first
     assert 0 not in first
     assert len(set(first)) == len(first)
 
 
-def test_what_cannot_be_seen_has_no_digest() -> None:
+def test_opaque_values_have_no_digest() -> None:
     assert content_digest.digest([1, iter([])]) == 0
     assert content_digest.digest({"f": print}) == 0
     endless: list[Any] = []
@@ -188,10 +190,10 @@ def test_tracked_generators_do_not_depend_on_earlier_draws(capsys: pytest.Captur
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_untracked_generator_is_left_alone_and_named(
+def test_untracked_generator_is_not_reseeded_and_warns(
     kind: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(script_misuse, "_said", set())
+    monkeypatch.setattr(script_misuse, "_warned", set())
     make, draw = KINDS[kind]
     forgotten, reference, dataset = make(), make(), Noisy(make, draw)
     expected, found = [draw(reference) for _ in range(4)], []

@@ -1,4 +1,4 @@
-"""What a loader process sends: small tensors by value, and nothing about them is changed by that."""
+"""Tests that loader processes send small tensors by value without altering them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def batch_of(_items: object) -> list[torch.Tensor]:
     return [tokens, tokens[:, 1:].T, tokens.bfloat16(), tokens > 3, torch.empty(0), torch.ones(1 << 16)]
 
 
-def test_values_strides_and_views_arrive_as_they_were() -> None:
+def test_values_strides_and_views_are_preserved() -> None:
     init = ProcessInit(os.getpid(), DataLoader([0], num_workers=1), None)
     [got] = DataLoader([0], num_workers=1, collate_fn=batch_of, worker_init_fn=init, multiprocessing_context="fork")
     torch.testing.assert_close(got, batch_of(None), rtol=0, atol=0, check_stride=True)

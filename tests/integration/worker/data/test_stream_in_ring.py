@@ -9,7 +9,7 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFinished
 from reknit.ledger.exactly_once import verify
-from support.worker_group import Crew, alone
+from support.worker_group import WorkerGroup, alone
 
 SCRIPT = "support.scripts.streams:train"
 
@@ -20,19 +20,19 @@ def test_stream_gives_identical_weights_when_workers_die_and_join(
 ) -> None:
     expected = alone(SCRIPT, tmp_path)
     assert expected["ends"] == [[45, 1]]  # 91 rows, files 0 and 4, are 23 micro-batches
-    with Crew(endpoint, tmp_path, SCRIPT, processes=processes) as crew:
-        crew.verifies = True
-        crew.start("w0", "w1", "w2", hold={"w1": (20, 0), "w0": (30, 0)})
-        crew.world("w0", "w1", "w2")
-        crew.held("w1")
-        crew.kill("w1")
-        crew.world("w0", "w2")
-        crew.held("w0")
-        crew.start("w3")
-        crew.go("w0")
-        crew.world("w0", "w2", "w3")
-        assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
-        assert {event.step for event in crew.of(WorkerFinished)} == {46}
-        proof = verify([received.event for received in crew.events])
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, processes=processes) as group:
+        group.verifies = True
+        group.start("w0", "w1", "w2", hold={"w1": (20, 0), "w0": (30, 0)})
+        group.world("w0", "w1", "w2")
+        group.held("w1")
+        group.kill("w1")
+        group.world("w0", "w2")
+        group.held("w0")
+        group.start("w3")
+        group.go("w0")
+        group.world("w0", "w2", "w3")
+        assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
+        assert {event.step for event in group.of(WorkerFinished)} == {46}
+        proof = verify([received.event for received in group.events])
         assert proof.ok, proof.text()
         assert proof.steps == 46

@@ -1,4 +1,4 @@
-"""Frames that no honest neighbour sends: refused, whatever place this worker has, and nothing of them is used."""
+"""Tests that frames violating the protocol are rejected and discarded at every position in the ring."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ FIRST, MIDDLE, LAST = Route(0, 2, 3, 0, 1), Route(1, 2, 3, 1, 1), Route(2, 2, 3,
 @pytest.mark.parametrize(
     ("where", "kind", "piece", "coverage", "step", "size"),
     [
-        (LAST, Kind.FINAL, 0, 3, STEP, 16),  # it makes the result itself
-        (FIRST, Kind.REDUCE, 0, 0, STEP, 16),  # it begins the sum itself
+        (LAST, Kind.FINAL, 0, 3, STEP, 16),  # The last worker computes the result itself.
+        (FIRST, Kind.REDUCE, 0, 0, STEP, 16),  # The first worker starts the sum itself.
         (FIRST, Kind.REDUCE, 3, 0, STEP, 16),
         (MIDDLE, Kind.REDUCE, 1, 1, STEP, 16),  # out of order
-        (MIDDLE, Kind.REDUCE, 0, 2, STEP, 16),  # covers slots that are ours
+        (MIDDLE, Kind.REDUCE, 0, 2, STEP, 16),  # The frame covers this worker's own slots.
         (MIDDLE, Kind.REDUCE, 0, 1, STEP - 1, 16),
         (MIDDLE, Kind.REDUCE, 0, 1, STEP, 12),
-        (MIDDLE, Kind.FINAL, 0, 2, STEP, 16),  # covers too little to be a result
+        (MIDDLE, Kind.FINAL, 0, 2, STEP, 16),  # The frame covers too few slots to be a result.
         (MIDDLE, Kind.TOKEN, 0, 1, STEP, 16),
     ],
 )
-def test_a_frame_that_is_not_due_is_refused(
+def test_unexpected_frame_is_rejected(
     where: Route, kind: Kind, piece: int, coverage: int, step: int, size: int
 ) -> None:
     before, mine = linked(share_memory=False)
@@ -50,12 +50,12 @@ def test_a_frame_that_is_not_due_is_refused(
             chain=1,
             own=lambda: [np.zeros(32, np.uint8)],
             requests=StepRequests,
-            settle=lambda _wishes: Settled(()),
+            settle=lambda _requests: Settled(()),
         )
         reduction.chunks = CUT
         with pytest.raises(LinkBroken, match="protocol"):
             reduction.run()
-        if where is not FIRST:  # who begins has begun
+        if where is not FIRST:  # The first worker has already written its own contribution.
             assert (result == 7).all()
     finally:
         for link in (before, mine, onward, behind):

@@ -1,4 +1,4 @@
-"""Hello, listener, link and frames on real sockets."""
+"""Tests for peer authentication, listeners, links and frames over real sockets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 
 from reknit.runtime import msgpack_codec
 from reknit.worker.links import frames, peer_authentication
-from reknit.worker.links.connect_neighbours import WorldMoved, link_next
+from reknit.worker.links.connect_neighbors import WorldMoved, link_next
 from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import Link, LinkBroken
 from reknit.worker.links.listener import Listener
@@ -31,7 +31,7 @@ def listener():
     made.close()
 
 
-def greeting(**other) -> Hello:
+def hello(**other) -> Hello:
     values = {"job": "job", "purpose": "ring", "generation": 3, "worker": "a", "incarnation": 1, "to": "b"} | other
     return Hello(**values)
 
@@ -44,21 +44,21 @@ def connect(listener: Listener) -> socket.socket:
 @pytest.mark.parametrize(
     ("claim", "secret", "oldest", "why"),
     [
-        (greeting(), "wrong", 0, "secret"),
-        (greeting(job="other"), "secret", 0, "belongs to job"),
-        (greeting(to="c"), "secret", 0, "this is 'b'"),
-        (greeting(generation=2), "secret", 3, "generation 2 is over"),
+        (hello(), "wrong", 0, "secret"),
+        (hello(job="other"), "secret", 0, "belongs to job"),
+        (hello(to="c"), "secret", 0, "but reached 'b'"),
+        (hello(generation=2), "secret", 3, "generation 2 is stale"),
     ],
 )
-def test_a_wrong_claim_is_refused_by_name(listener, claim, secret, oldest, why):
+def test_invalid_hello_is_rejected_with_reason(listener, claim, secret, oldest, why):
     listener.forget_before(oldest)
     with connect(listener) as sock, pytest.raises((Refused, OSError), match=why):
         peer_authentication.initiate(sock, claim, secret)
     assert listener.take("ring", claim.generation, "a") is None
 
 
-def test_a_proof_cannot_be_replayed(listener):
-    """Recording a whole good hello and sending it again does not get in: the listener's nonce is new each time."""
+def test_handshake_cannot_be_replayed(listener):
+    """A recorded handshake is rejected, because the listener uses a new nonce for each connection."""
     sent = []
 
     class Recording:
@@ -73,7 +73,7 @@ def test_a_proof_cannot_be_replayed(listener):
             return self.sock.recv(count)
 
     with connect(listener) as sock:
-        peer_authentication.initiate(Recording(sock), greeting(), "secret")
+        peer_authentication.initiate(Recording(sock), hello(), "secret")
     wait_until(lambda: listener.take("ring", 3, "a") is not None)
     with connect(listener) as sock:
         sock.sendall(b"".join(sent))
@@ -84,15 +84,15 @@ def test_a_proof_cannot_be_replayed(listener):
 
 @pytest.mark.parametrize("garbage", [b"", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, b"\x04\x00\x00\x00\xc1\xc1\xc1\xc1",
                                      b"\x05\x00\x00\x00" + msgpack_codec.pack({"h": 1})])  # fmt: skip
-def test_garbage_on_the_port_delays_nobody(listener, garbage):
+def test_garbage_does_not_block_other_connections(listener, garbage):
     with connect(listener) as noise:
         noise.sendall(garbage)
         with connect(listener) as sock:
-            peer_authentication.initiate(sock, greeting(), "secret")
+            peer_authentication.initiate(sock, hello(), "secret")
         wait_until(lambda: listener.take("ring", 3, "a") is not None)
 
 
-def test_a_hundred_silent_connections_do_not_block_a_later_one_for_ever(listener):
+def test_idle_connections_do_not_exhaust_listener(listener):
     noise = [connect(listener) for _ in range(100)]
     for sock in noise:
         sock.close()
@@ -100,7 +100,7 @@ def test_a_hundred_silent_connections_do_not_block_a_later_one_for_ever(listener
     def arrived() -> bool:
         with connect(listener) as sock:
             try:
-                peer_authentication.initiate(sock, greeting(), "secret")
+                peer_authentication.initiate(sock, hello(), "secret")
             except (OSError, Refused):
                 return False
         return True
@@ -108,10 +108,10 @@ def test_a_hundred_silent_connections_do_not_block_a_later_one_for_ever(listener
     wait_until(arrived)
 
 
-def test_a_later_generation_is_kept_an_older_one_is_closed(listener):
+def test_listener_keeps_newer_generation_and_closes_older(listener):
     for generation in (3, 4):
         with connect(listener) as sock:
-            peer_authentication.initiate(sock, greeting(generation=generation), "secret")
+            peer_authentication.initiate(sock, hello(generation=generation), "secret")
     wait_until(lambda: len(listener._waiting) == 2)
     listener.forget_before(4)
     assert listener.take("ring", 3, "a") is None
@@ -123,7 +123,7 @@ def pair(request) -> Callable[[], tuple[Link, Link]]:
     return lambda: linked(share_memory=request.param)
 
 
-def test_frames_arrive_in_order_whatever_the_kernel_takes_at_once(pair):
+def test_frames_arrive_in_order_despite_partial_writes(pair):
     left, right = pair()
     payloads = [bytes([i % 256]) * (i * 40_000) for i in range(60)]
     received = []
@@ -133,7 +133,7 @@ def test_frames_arrive_in_order_whatever_the_kernel_takes_at_once(pair):
             header = right.receive_header()
             received.append((header.piece, right.receive_payload(header)))
 
-    for i, p in enumerate(payloads[:30]):  # nobody reads yet: the sender thread has to take over
+    for i, p in enumerate(payloads[:30]):  # The receiver is not reading yet, so the sender thread must take over.
         left.send(Kind.REDUCE, 9, i, 1, p)
     thread = threading.Thread(target=read)
     thread.start()
@@ -149,7 +149,7 @@ def test_frames_arrive_in_order_whatever_the_kernel_takes_at_once(pair):
 
 
 @pytest.mark.parametrize("end", ["abort", "close-peer", "interrupt"])
-def test_a_blocked_receive_is_freed_at_once(end, pair):
+def test_blocked_receive_is_interrupted(end, pair):
     left, right = pair()
     broken = []
 
@@ -170,7 +170,7 @@ def test_a_blocked_receive_is_freed_at_once(end, pair):
     right.close()
 
 
-def test_a_blocked_sender_is_freed_at_once_and_leaves_no_thread(pair):
+def test_close_stops_blocked_sender_thread(pair):
     left, right = pair()
     before = threading.active_count()
     for i in range(64):
@@ -181,7 +181,7 @@ def test_a_blocked_sender_is_freed_at_once_and_leaves_no_thread(pair):
     right.close()
 
 
-def test_bye_is_orderly_and_a_foreign_generation_is_not(pair):
+def test_bye_is_graceful_and_wrong_generation_is_an_error(pair):
     left, right = pair()
     left.bye(7)
     with pytest.raises(LinkBroken) as broken:
@@ -193,28 +193,28 @@ def test_bye_is_orderly_and_a_foreign_generation_is_not(pair):
     left, right = pair()
     left.generation = 4
     left.send(Kind.TOKEN, 0, 1, 0, b"x")
-    with pytest.raises(LinkBroken, match="generation 4 in 5"):
+    with pytest.raises(LinkBroken, match="generation 4 in generation 5"):
         right.receive_header()
     left.close()
     right.close()
 
 
-def test_a_closed_port_is_reported_and_a_silent_one_waited_for():
+def test_connect_fails_on_closed_port_and_waits_on_unresponsive_port():
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     with pytest.raises(LinkBroken, match="REFUSED") as refused:
-        link_next(f"127.0.0.1:{port}", greeting(), "secret", lambda: None, lambda: False)
+        link_next(f"127.0.0.1:{port}", hello(), "secret", lambda: None, lambda: False)
     assert refused.value.unmade
-    with socket.create_server(("127.0.0.1", 0)) as server:  # accepts (the kernel does) and never answers
+    with socket.create_server(("127.0.0.1", 0)) as server:  # The kernel accepts the connection, but nothing replies.
         looks = iter(range(3))
         with pytest.raises(WorldMoved):
             link_next(
-                f"127.0.0.1:{server.getsockname()[1]}", greeting(), "secret", lambda: None,
+                f"127.0.0.1:{server.getsockname()[1]}", hello(), "secret", lambda: None,
                 lambda: next(looks, None) is None,
             )  # fmt: skip
 
 
-def test_a_header_that_is_not_ours_is_named():
+def test_invalid_header_error_names_the_field():
     good = frames.Header(Kind.FINAL, 3, 2, 8, 10, 7).pack()
     assert frames.unpack(good) == frames.Header(Kind.FINAL, 3, 2, 8, 10, 7)
     for at, value, why in ((0, 0x58, "magic"), (4, 99, "kind"), (23, 0xFF, "bytes")):
@@ -225,43 +225,43 @@ def test_a_header_that_is_not_ours_is_named():
 
 
 @pytest.mark.parametrize("bit", range(8 * frames.HEADER.size))
-def test_a_header_in_which_a_bit_turned_over_is_not_believed(bit):
+def test_header_with_flipped_bit_is_rejected(bit):
     bad = bytearray(frames.Header(Kind.FINAL, 3, 2, 8, 10, 7, check=5).pack())
     bad[bit // 8] ^= 1 << bit % 8
-    with pytest.raises(frames.WireError, match=r"damaged|magic"):
+    with pytest.raises(frames.WireError, match=r"corrupted|magic"):
         frames.unpack(bad)
 
 
 @pytest.mark.parametrize("size", [1, 100, frames.CHECKED - 1])
-def test_a_short_payload_in_which_a_bit_turned_over_is_not_believed(pair, size):
+def test_short_payload_with_flipped_bit_is_rejected(pair, size):
     left, right = pair()
     payload = bytearray(range(256)) * 64
     payload = payload[:size]
     header = frames.Header(Kind.TOKEN, 5, 0, 1, 0, size, check=frames.check_of(memoryview(payload))).pack()
     payload[size // 2] ^= 4
     left._sock.sendall(header + payload)
-    with pytest.raises(LinkBroken, match="damaged"):
+    with pytest.raises(LinkBroken, match="corrupted"):
         right.receive_payload(right.receive_header())
     left.close()
     right.close()
 
 
-def test_a_script_may_have_thousands_of_files_open(listener):
+def test_link_works_with_descriptors_above_1024(listener):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 4096), hard))
     with ExitStack() as files:
         files.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
         while files.enter_context(Path(os.devnull).open()).fileno() < 1100:
             pass
-        link = link_next(listener.address, greeting(), "secret", lambda: None, lambda: False)
+        link = link_next(listener.address, hello(), "secret", lambda: None, lambda: False)
         assert link._sock.fileno() > 1024
         link.close()
 
 
-def test_a_link_that_several_threads_close_closes_its_descriptors_once(pair, monkeypatch):
+def test_concurrent_close_closes_descriptors_once(pair, monkeypatch):
     closed: list[int] = []
-    right = os.close
-    monkeypatch.setattr(os, "close", lambda fd: (closed.append(fd), time.sleep(0.01), right(fd)))
+    real_close = os.close
+    monkeypatch.setattr(os, "close", lambda fd: (closed.append(fd), time.sleep(0.01), real_close(fd)))
     for link in pair():
         threads = [threading.Thread(target=link.close) for _ in range(4)]
         for thread in threads:

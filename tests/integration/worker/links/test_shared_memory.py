@@ -1,4 +1,4 @@
-"""Payloads through memory that two workers of one host share: what is in a chunk, when it is used again, by whom."""
+"""Tests for the shared-memory transport between two workers on one host."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ def pattern(number: int, size: int) -> bytes:
     return np.random.default_rng(number).bytes(size)
 
 
-def test_a_chunk_is_not_written_again_before_it_was_released(ends):
+def test_chunk_is_not_overwritten_before_release(ends):
     left, right = ends
     sent = [pattern(n, CHUNK) for n in range(3 * CHUNKS)]
     for number, payload in enumerate(sent):
         left.send(Kind.REDUCE, 1, number, 1, payload)
     held = []
-    for number in range(CHUNKS):  # as many as there are, none given back: all of them still hold what was sent
+    for number in range(CHUNKS):  # Receive every chunk without releasing any.
         assert right.receive_header().piece == number
         held.append(right.payload(np.empty(CHUNK, np.uint8)))
-        right._incoming._next = (right._incoming._next + 1) % CHUNKS  # look on without releasing
+        right._incoming._next = (right._incoming._next + 1) % CHUNKS  # Advance without releasing the chunk.
     assert left.done == CHUNKS
     assert [bytes(view) for view in held] == sent[:CHUNKS]
     for _ in range(CHUNKS):
@@ -83,7 +83,7 @@ def test_reserved_payload_is_read_in_place(ends):
         right.release()
 
 
-def test_nothing_is_reserved_while_frames_wait(ends):
+def test_reserve_fails_while_frames_are_queued(ends):
     left, right = ends
     for number in range(CHUNKS + 1):
         left.send(Kind.REDUCE, 1, number, 1, bytes(CHUNK))
@@ -108,7 +108,7 @@ def test_small_and_huge_payloads_go_through_the_socket(ends, size):
 
 
 @pytest.mark.parametrize("end", ["abort", "close-peer", "kill-peer"])
-def test_a_sender_without_chunks_notices_the_end_of_the_peer(end):
+def test_sender_waiting_for_chunks_detects_closed_peer(end):
     left, right = linked(share_memory=True)
     failed = threading.Event()
     left._on_error = failed.set
@@ -120,7 +120,7 @@ def test_a_sender_without_chunks_notices_the_end_of_the_peer(end):
         left._sender.join(10)
         assert not left._sender.is_alive()
     else:
-        if end == "kill-peer":  # as the kernel ends a killed process: unread data, so a reset
+        if end == "kill-peer":  # Simulate a killed process, whose unread data causes a connection reset.
             right._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
             right._sock.close()
         right.close()
@@ -132,7 +132,7 @@ def test_a_sender_without_chunks_notices_the_end_of_the_peer(end):
     right.close()
 
 
-def test_what_was_sent_survives_the_end_of_the_sender():
+def test_sent_payloads_remain_readable_after_sender_closes():
     left, right = linked(share_memory=True)
     sent = [pattern(n, CHUNK) for n in range(CHUNKS)]
     for number, payload in enumerate(sent):
@@ -174,7 +174,7 @@ def test_closed_links_leak_no_descriptors_or_mappings():
     assert Path("/proc/self/maps").read_text().count("reknit-link") <= mapped
 
 
-def test_the_receiver_can_neither_write_nor_shrink_the_memory():
+def test_receiver_cannot_write_or_shrink_segment():
     outgoing = Outgoing()
     memory, back = outgoing.descriptors
     with pytest.raises(PermissionError):
@@ -195,7 +195,7 @@ def test_invalid_segment_is_rejected():
     fcntl.fcntl(small, fcntl.F_ADD_SEALS, shared_memory._SEALS)
     with pytest.raises(OSError, match="not a sealed segment"):
         Incoming(small, os.eventfd(0))
-    with pytest.raises(OSError, match="cannot be shared"):
+    with pytest.raises(OSError, match="failed to map"):
         Incoming(os.open(os.devnull, os.O_RDWR), os.eventfd(0))
 
 
@@ -213,7 +213,7 @@ def test_handoff_socket_discards_garbage_without_blocking_or_leaking():
         assert taken is not None
         assert handoff.take(token) is None, "a segment can be claimed only once"
         kept = offer.settle(taken=True)
-        for number in range(200):  # and nobody reads meanwhile
+        for number in range(200):  # Fill the queue without reading from it.
             try:
                 socket.send_fds(noise, [secrets.token_bytes(16)], [0, 1])
             except BlockingIOError:
@@ -256,12 +256,12 @@ def test_handoff_socket_is_reachable_only_within_its_network_namespace(apart):
     if apart and subprocess.run([*namespace, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no network namespaces here")
     handoff = HandoffSocket()
-    said = subprocess.run(
+    output = subprocess.run(
         [*namespace, sys.executable, "-c", _OFFER, handoff.name], capture_output=True, text=True, check=True, timeout=60
     ).stdout.strip()
-    assert (said == "unreachable") == apart
+    assert (output == "unreachable") == apart
     if not apart:
-        taken = handoff.take(bytes.fromhex(said))
+        taken = handoff.take(bytes.fromhex(output))
         assert taken is not None, "the segment outlives the client's process"
         taken.close()
     handoff.close()

@@ -1,4 +1,4 @@
-"""Faults on purpose: one bit, where it was asked for, when, and only where that is allowed."""
+"""Tests that fault injection flips exactly the requested bit, at the requested time, and only if allowed."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import numpy as np
 import pytest
 import torch
 
-from reknit.events import ChaosAsked
+from reknit.events import ChaosRequested
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.fault_injection import FaultInjector, flip
 from support.ring.rings import wait_until
 
 
-class Bench:
-    """A model, its optimizer after one step, and what spoils them."""
+class Harness:
+    """A model, its optimizer after one step, and a fault injector for both."""
 
     def __init__(self, *, allowed: bool = True) -> None:
         torch.manual_seed(0)
@@ -36,7 +36,7 @@ class Bench:
         return {name: tensor.detach().numpy().tobytes() for name, tensor in held.items()}
 
     def changed(self) -> dict[str, int]:
-        """Name -> how many bits are not as before."""
+        """Return the number of flipped bits for each changed tensor."""
         count = {}
         for name, now in self.bits().items():
             bits = np.unpackbits(np.frombuffer(now, np.uint8) ^ np.frombuffer(self.before[name], np.uint8)).sum()
@@ -44,8 +44,8 @@ class Bench:
                 count[name] = int(bits)
         return count
 
-    def ask(self, worker: str = "w", **what: Any) -> None:
-        self.chaos.on_request(ChaosAsked(worker=worker, fault="flip-bit", **what))
+    def request(self, worker: str = "w", **what: Any) -> None:
+        self.chaos.on_request(ChaosRequested(worker=worker, fault="flip-bit", **what))
 
 
 def as_result(gradient: np.ndarray) -> Any:
@@ -53,79 +53,79 @@ def as_result(gradient: np.ndarray) -> Any:
     return SimpleNamespace(buffer=gradient, shape=Shape((Section("f4", 0, size, gradients=size),)))
 
 
-def test_one_bit_of_the_weights_at_once() -> None:
-    bench = Bench()
-    bench.ask(bit=32 * 15 + 3)  # behind the 15 weights: the first bias
-    assert bench.changed() == {"bias": 1}
-    bench.ask(bit=32 * 15 + 3)
-    assert bench.changed() == {}
-    bench.ask()
-    assert sum(bench.changed().values()) == 1
-    assert len(bench.chaos.injected) == 3
+def test_weight_bit_is_flipped_immediately() -> None:
+    harness = Harness()
+    harness.request(bit=32 * 15 + 3)  # The first bias follows the 15 weights.
+    assert harness.changed() == {"bias": 1}
+    harness.request(bit=32 * 15 + 3)
+    assert harness.changed() == {}
+    harness.request()
+    assert sum(harness.changed().values()) == 1
+    assert len(harness.chaos.injected) == 3
 
 
-def test_a_bit_of_the_moments_never_touches_weights_or_step_counts() -> None:
+def test_moments_target_does_not_touch_weights_or_step_counts() -> None:
     for _ in range(20):
-        bench = Bench()
-        bench.ask(target="moments")
-        ((name, bits),) = bench.changed().items()
+        harness = Harness()
+        harness.request(target="moments")
+        ((name, bits),) = harness.changed().items()
         assert bits == 1
         assert name.endswith(("exp_avg", "exp_avg_sq"))
 
 
-def test_others_and_the_forbidden_are_left_alone(capfd: pytest.CaptureFixture[str]) -> None:
-    bench = Bench()
-    bench.ask("v")
-    assert bench.changed() == {}
-    bench = Bench(allowed=False)
-    bench.ask()
-    bench.ask(target="result")
-    bench.ask(at_step=0)
-    bench.chaos.before_slot(5)
+def test_request_is_ignored_for_other_worker_or_without_allow_chaos(capfd: pytest.CaptureFixture[str]) -> None:
+    harness = Harness()
+    harness.request("v")
+    assert harness.changed() == {}
+    harness = Harness(allowed=False)
+    harness.request()
+    harness.request(target="result")
+    harness.request(at_step=0)
+    harness.chaos.before_slot(5)
     result = np.zeros(16, np.uint8)
-    bench.chaos.before_apply(5, as_result(result))
+    harness.chaos.before_apply(5, as_result(result))
     assert not result.any()
-    assert bench.changed() == {}
-    assert "refused: this job was not submitted with --allow-chaos" in capfd.readouterr().err
+    assert harness.changed() == {}
+    assert "not started with --allow-chaos" in capfd.readouterr().err
 
 
-def test_what_waits_for_a_step_comes_in_it_or_later() -> None:
-    bench = Bench()
-    bench.ask(at_step=7)
-    bench.chaos.before_slot(6)
-    bench.chaos.before_slot(7)
-    wait_until(bench.changed, what="the bit flips")
-    bench.chaos.before_slot(8)
-    assert len(bench.chaos.injected) == 1
+def test_scheduled_fault_is_injected_at_or_after_its_step() -> None:
+    harness = Harness()
+    harness.request(at_step=7)
+    harness.chaos.before_slot(6)
+    harness.chaos.before_slot(7)
+    wait_until(harness.changed, what="the bit flips")
+    harness.chaos.before_slot(8)
+    assert len(harness.chaos.injected) == 1
 
 
-def test_the_next_result_only() -> None:
-    bench = Bench()
+def test_result_fault_is_injected_once() -> None:
+    harness = Harness()
     result = np.zeros(16, np.uint8)
-    bench.ask(target="result", bit=9, at_step=3)
-    bench.chaos.before_apply(2, as_result(result))
+    harness.request(target="result", bit=9, at_step=3)
+    harness.chaos.before_apply(2, as_result(result))
     assert not result.any()
-    bench.chaos.before_apply(4, as_result(result))
+    harness.chaos.before_apply(4, as_result(result))
     assert result.tolist() == [0, 2] + [0] * 14
-    bench.chaos.before_apply(5, as_result(result))
+    harness.chaos.before_apply(5, as_result(result))
     assert result.tolist() == [0, 2] + [0] * 14
 
 
-def test_the_scripts_random_numbers_stay_its_own() -> None:
-    bench = Bench()
+def test_injection_does_not_change_global_rng_state() -> None:
+    harness = Harness()
     random.seed(3)
     states = random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
     for target in ("weights", "moments"):
-        bench.ask(target=target)
+        harness.request(target=target)
     flip(memoryview(bytearray(4)))
     assert (random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()) == states
 
 
-def test_a_model_without_moments_has_nothing_to_flip(capfd: pytest.CaptureFixture[str]) -> None:
+def test_moments_target_warns_when_optimizer_has_no_state(capfd: pytest.CaptureFixture[str]) -> None:
     model = torch.nn.Linear(2, 2)
     chaos = FaultInjector(
         "w", Tracked(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1)), allowed=True
     )
-    chaos.on_request(ChaosAsked(worker="w", fault="flip-bit", target="moments"))
+    chaos.on_request(ChaosRequested(worker="w", fault="flip-bit", target="moments"))
     assert chaos.injected == []
-    assert "nothing to flip" in capfd.readouterr().err
+    assert "no bits to flip" in capfd.readouterr().err

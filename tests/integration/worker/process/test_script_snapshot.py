@@ -1,4 +1,4 @@
-"""A worker that comes later runs script and modules as they were when the run began."""
+"""Tests that a worker started later runs the script and its modules as they were at the start of the run."""
 
 from __future__ import annotations
 
@@ -25,16 +25,17 @@ import sys, helper, pack.part
 from pathlib import Path
 from reknit.worker.process import script_snapshot
 assert __name__ == "__main__" and __file__ == sys.argv[1]
+texts = script_snapshot.loaded()
 if sys.argv[3] == "first":
-    texts = script_snapshot.loaded()
     script_snapshot.keep(Path(sys.argv[2]), texts)
     print(*script_snapshot.digests(texts))
 print("rate", 1, helper.factor, pack.part.value)
+print(script_snapshot.digests(texts))
 """
 
 
 @pytest.mark.parametrize("after", ["other", "broken", "gone"])
-def test_what_was_edited_since_is_not_run(tmp_path: Path, after: str) -> None:
+def test_later_edits_are_not_executed(tmp_path: Path, after: str) -> None:
     script, helper, part = tmp_path / "train.py", tmp_path / "helper.py", tmp_path / "pack" / "part.py"
     part.parent.mkdir()
     files = {script: SCRIPT, helper: "factor = 1", part: "value = 1", part.with_name("__init__.py"): ""}
@@ -54,7 +55,7 @@ def test_what_was_edited_since_is_not_run(tmp_path: Path, after: str) -> None:
         match after:
             case "other":
                 file.write_text(files[file].replace("1", "2"))
-                if file is not script:  # bytecode of the new text lies there too
+                if file is not script:  # Also create bytecode for the edited source.
                     subprocess.run([sys.executable, "-m", "compileall", "-q", str(file)], check=True)
             case "broken":
                 file.write_text("def (")
@@ -62,10 +63,11 @@ def test_what_was_edited_since_is_not_run(tmp_path: Path, after: str) -> None:
                 file.unlink()
     then = run("later")
     assert then[0] == first[0] == "rate 1 1 1"
-    assert then[1] == str(["helper.py", "part.py"] + ["train.py"] * (after != "gone"))
+    assert then[1] == first[1], "the worker must register with the digests of the source that it runs"
+    assert then[2] == str(["helper.py", "part.py"] + ["train.py"] * (after != "gone"))
 
 
-def test_line_ends_are_no_other_text() -> None:
+def test_digests_ignore_line_endings() -> None:
     assert script_snapshot.digests({"/a/x.py": b"a = 1\r\nb\r\n"}) == script_snapshot.digests(
         {"/b/x.py": b"a = 1\nb\n"}
     )

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from support.ring.healing import TOTAL, Healing
+from support.ring.healing import TOTAL, RecoveringRing
 from support.ring.rings import Rings
 
 
@@ -17,11 +17,11 @@ def rings() -> Iterator[Rings]:
 
 
 @pytest.fixture
-def heal(rings: Rings) -> Iterator[Any]:
-    made: list[Healing] = []
+def make_ring(rings: Rings) -> Iterator[Any]:
+    made: list[RecoveringRing] = []
 
-    def make(names: str, total: int = TOTAL, **roles: str) -> Healing:
-        made.append(Healing(rings, names, total, **roles))
+    def make(names: str, total: int = TOTAL, **roles: str) -> RecoveringRing:
+        made.append(RecoveringRing(rings, names, total, **roles))
         return made[-1]
 
     yield make

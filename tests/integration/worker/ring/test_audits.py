@@ -1,4 +1,4 @@
-"""Slots that two workers compute, on real sockets: who is wrong is put out in time, and nobody else ever is."""
+"""Tests over real sockets that redundant computation evicts faulty workers in time and never evicts healthy ones."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective.step_agreement import Plan
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.verification import Diverged
-from support.ring.rings import PretendWorker, Rings, wait_until
+from support.ring.rings import FakeWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 40
 
@@ -26,77 +26,77 @@ def rings():
 
 
 @pytest.fixture(scope="module")
-def calm() -> str:
+def baseline() -> str:
     r = Rings()
     try:
-        r.add(PretendWorker("a", slots=SLOTS, total=TOTAL))
+        r.add(FakeWorker("a", slots=SLOTS, total=TOTAL))
         r.world(["a"])
         return r.finish(["a"])[0]
     finally:
         r.close()
 
 
-def refused(rings: Rings) -> set[str]:
-    """Who was put out, as all have told it."""
+def evicted(rings: Rings) -> set[str]:
+    """Return the names of the workers that any member has reported as evicted."""
     return {e.worker for w in rings.workers.values() for e in w.sink.events if isinstance(e, WorkerRefused)}
 
 
 @pytest.mark.parametrize("others", [["a"], ["a", "b"]])
-def test_a_newcomer_that_computes_wrongly_is_put_out_in_its_first_steps(rings, others):
-    """It has learned beside the ring, and computes wrongly from its first slot on: none of that is committed."""
+def test_faulty_joining_worker_is_evicted_in_its_first_steps(rings, others):
+    """The worker catches up and then computes every slot incorrectly. None of its results is committed."""
     for name in others:
-        rings.add(PretendWorker(name, slots=SLOTS, total=3000)).hold = lambda _step, _slot: time.sleep(0.0005)
+        rings.add(FakeWorker(name, slots=SLOTS, total=3000)).hold = lambda _step, _slot: time.sleep(0.0005)
     rings.world(others)
     wait_until(lambda: rings.workers["a"].driver.state.step > 10)
-    new = rings.add(PretendWorker("new", slots=SLOTS, total=3000, seed=7))
+    new = rings.add(FakeWorker("new", slots=SLOTS, total=3000, seed=7))
     new.hold = lambda step, _slot: setattr(new, "wrong_from", min(new.wrong_from, step))
-    wait_until(lambda: new.driver.state.up_to_date and len(new.applied) > 3, what="it has caught up")
+    wait_until(lambda: new.driver.state.up_to_date and len(new.applied) > 3, what="the new worker has caught up")
     rings.world([*others, "new"], planned=True)
     wait_until(lambda: all(w.driver.state.generation == 2 for w in rings.workers.values()))
     plan = Plan(2, 1, split(SLOTS, [*others, "new"]))
     for worker in rings.workers.values():
         worker.driver.send(ev.PlanReceived(plan))
-    wait_until(lambda: isinstance(new.error, RefusedByJob), what="it is put out")
+    wait_until(lambda: isinstance(new.error, RefusedByJob), what="the new worker is evicted")
     # Each worker reaches the verdict in its own thread, so the new worker can fail before another one reports it.
-    wait_until(lambda: refused(rings), what="the eviction is reported")
-    assert refused(rings) == {"new"}
+    wait_until(lambda: evicted(rings), what="the eviction is reported")
+    assert evicted(rings) == {"new"}
     assert isinstance(new.error, RefusedByJob)
     assert new.driver.state.step == new.wrong_from
     assert new.wrong_from not in rings.workers["a"].applied
 
 
-def test_of_two_that_begin_together_nobody_is_put_out(rings):
-    """One has learned its fresh weights from the other: that does not tell whose processor is right."""
+def test_no_worker_is_evicted_when_two_initial_workers_disagree(rings):
+    """Having copied the initial weights from the other worker does not show which worker's CPU is faulty."""
     for seed, name in enumerate("ab"):
-        rings.add(PretendWorker(name, slots=SLOTS, total=TOTAL, seed=seed))
+        rings.add(FakeWorker(name, slots=SLOTS, total=TOTAL, seed=seed))
     rings.workers["b"].wrong_from = 0
     rings.world(["a", "b"])
     wait_until(lambda: all(isinstance(w.error, Diverged) for w in rings.workers.values()), what="both stop")
-    assert refused(rings) == set()
+    assert evicted(rings) == set()
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_nobody_is_blamed_because_another_one_has_died_in_an_audited_step(rings, calm, seed):
+def test_death_during_audited_step_evicts_no_worker(rings, baseline, seed):
     rng = random.Random(seed)
     names = ["a", "b", "c", "d"][: rng.choice([2, 3, 4])]
     for name in names:
-        rings.add(PretendWorker(name, slots=SLOTS, total=TOTAL))
+        rings.add(FakeWorker(name, slots=SLOTS, total=TOTAL))
     victim = rings.workers[rng.choice(names)]
     victim.pause_at(rng.choice([0, 1, 2, 4, 8, 16]), rng.randrange(SLOTS))
     rings.world(names)
     wait_until(lambda: victim.paused)
     victim.kill()
     rest = [name for name in names if name != victim.name]
-    new = rings.add(PretendWorker("new", slots=SLOTS, total=TOTAL, seed=0 if victim.driver.state.step == 0 else 9))
+    new = rings.add(FakeWorker("new", slots=SLOTS, total=TOTAL, seed=0 if victim.driver.state.step == 0 else 9))
     rings.world([*rest, "new"])
     later = new.pause_at(20, rng.randrange(SLOTS))
     wait_until(lambda: new.paused or bool(new.outcome))
-    if rng.random() < 0.5:  # and once more, in its own first steps
+    if rng.random() < 0.5:  # Also kill the replacement during its first steps.
         new.kill()
         rings.world(rest)
     else:
         later.set()
         rest.append("new")
-    assert set(rings.finish(rest)) == {calm}
-    assert refused(rings) == set()
+    assert set(rings.finish(rest)) == {baseline}
+    assert evicted(rings) == set()
     assert any(line.startswith("audit") for name in rest for line in rings.workers[name].trail)

@@ -1,4 +1,4 @@
-"""Wrong bits in whole rings inside one process: found before the step is committed, named, healed; real sockets."""
+"""Tests that in-process rings detect, attribute and repair corrupted state before the step is committed."""
 
 from __future__ import annotations
 
@@ -12,98 +12,98 @@ from reknit.events import RingBroken, WorkerDiverged
 from reknit.worker.collective import flat_layout
 from reknit.worker.collective.all_reduce import Reduction
 from reknit.worker.ring.verification import Diverged
-from support.ring.healing import LONG, MOMENTS, SLOTS, TOTAL, calm_run, go_slowly, spoil
-from support.ring.rings import PretendWorker, wait_until
+from support.ring.healing import LONG, MOMENTS, SLOTS, TOTAL, baseline_digest, corrupt, go_slowly
+from support.ring.rings import FakeWorker, wait_until
 
 
 @pytest.fixture
-def calm() -> str:
-    return calm_run(TOTAL)
+def baseline() -> str:
+    return baseline_digest(TOTAL)
 
 
 @pytest.mark.parametrize("victim", "abc")
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("step", [0, 3])
-def test_a_flipped_bit_in_the_weights_of_one_of_three(heal, calm, moment, victim, step):
-    ring = heal("abc")
-    done = spoil(ring[victim], moment, step)
-    ring.begin()
-    assert set(ring.finish()) == {calm}
+def test_flipped_weight_bit_is_repaired_by_majority(make_ring, baseline, moment, victim, step):
+    ring = make_ring("abc")
+    done = corrupt(ring[victim], moment, step)
+    ring.start()
+    assert set(ring.finish()) == {baseline}
     assert done == [step]
-    (told,) = ring.told(WorkerDiverged)
-    # the first digest after the bit: that of the same step, or of the next one if this one's was taken
+    (reported,) = ring.events(WorkerDiverged)
+    # The next digest detects the flip: this step's, or the next step's if this one was already taken.
     found = {step} if moment in ("compute", "put", "verify") else {step + 1}
     if moment == "verified" and step == 0:
-        found = {0, 1}  # before anybody has slots, a digest may be taken once more
-    assert (told.worker, told.node, told.what, told.by) == (victim, victim, "weights", "majority")
-    assert told.step in found
-    assert told.observer != victim
-    assert told.digest != told.right
-    assert any(b.diverged for b in ring.told(RingBroken))
+        found = {0, 1}  # The digest can be taken again before slots are assigned.
+    assert (reported.worker, reported.node, reported.what, reported.by) == (victim, victim, "weights", "majority")
+    assert reported.step in found
+    assert reported.observer != victim
+    assert reported.digest != reported.right
+    assert any(b.diverged for b in ring.events(RingBroken))
 
 
 @pytest.mark.parametrize("victim", "abc")
-def test_a_bit_that_flips_after_the_last_step_is_found_before_anybody_leaves(heal, calm, victim):
-    ring = heal("abc")
-    spoil(ring[victim], "applied", TOTAL - 1)
-    ring.begin()
-    assert set(ring.finish()) == {calm}
-    (told,) = ring.told(WorkerDiverged)
-    assert (told.worker, told.step) == (victim, TOTAL)
+def test_flip_after_last_step_is_detected_before_exit(make_ring, baseline, victim):
+    ring = make_ring("abc")
+    corrupt(ring[victim], "applied", TOTAL - 1)
+    ring.start()
+    assert set(ring.finish()) == {baseline}
+    (reported,) = ring.events(WorkerDiverged)
+    assert (reported.worker, reported.step) == (victim, TOTAL)
 
 
 @pytest.mark.parametrize("victim", "abc")
-def test_a_result_that_changes_before_it_is_applied_shows_as_other_weights(heal, calm, victim):
-    ring = heal("abc")
-    spoil(ring[victim], "apply", 3, what="result")
-    ring.begin()
-    assert set(ring.finish()) == {calm}
-    (told,) = ring.told(WorkerDiverged)
-    assert (told.worker, told.what, told.step) == (victim, "weights", 4)
+def test_corrupted_result_is_detected_as_weight_divergence(make_ring, baseline, victim):
+    ring = make_ring("abc")
+    corrupt(ring[victim], "apply", 3, what="result")
+    ring.start()
+    assert set(ring.finish()) == {baseline}
+    (reported,) = ring.events(WorkerDiverged)
+    assert (reported.worker, reported.what, reported.step) == (victim, "weights", 4)
 
 
 @pytest.mark.parametrize("receiver", [1, 2])
-def test_a_partial_sum_that_arrives_other_than_it_was_sent_is_not_committed(heal, calm, monkeypatch, receiver):
-    """A bit that TCP's checksum let through: else all would get the same wrong result, and none could tell."""
-    ring = heal("abc")
-    spoilt = []
+def test_partial_sum_corrupted_in_transit_is_not_committed(make_ring, baseline, monkeypatch, receiver):
+    """If TCP's checksum misses a bit flip in a partial sum, all workers would get the same wrong result."""
+    ring = make_ring("abc")
+    corrupted = []
     right = flat_layout.add_in_order
 
     def fold(start: Any, own: Any, piece: Any, out: Any) -> None:
         right(start, own, piece, out)
         me = ring["abc"[receiver - 1]]
-        if me.driver.state.step == 3 and threading.current_thread() is me.ring_thread._thread and not spoilt:
-            spoilt.append(3)
+        if me.driver.state.step == 3 and threading.current_thread() is me.ring_thread._thread and not corrupted:
+            corrupted.append(3)
             out_after.append(out)
 
     out_after: list[Any] = []
     send = Reduction._forward
 
-    def spoil_on_the_wire(self: Reduction, kind: Any, number: int, coverage: int, values: Any) -> None:
+    def corrupt_in_transit(self: Reduction, kind: Any, number: int, coverage: int, values: Any) -> None:
         if out_after and out_after[-1] is values:
             out_after.clear()
-            values[6] ^= 2  # after its digest was taken: as a wire would do it
+            values[6] ^= 2  # Corrupt the data after its digest was taken, as the network would.
         send(self, kind, number, coverage, values)
 
     monkeypatch.setattr(flat_layout, "add_in_order", fold)
-    monkeypatch.setattr(Reduction, "_forward", spoil_on_the_wire)
-    ring.begin()
-    assert set(ring.finish()) == {calm}
-    assert spoilt == [3]
-    assert ring.told(WorkerDiverged) == []
-    assert any("partial sums of step 3 arrived other" in b.error for b in ring.told(RingBroken))
+    monkeypatch.setattr(Reduction, "_forward", corrupt_in_transit)
+    ring.start()
+    assert set(ring.finish()) == {baseline}
+    assert corrupted == [3]
+    assert ring.events(WorkerDiverged) == []
+    assert any("partial sums of step 3 were corrupted" in b.error for b in ring.events(RingBroken))
 
 
-def test_a_result_that_arrives_other_than_it_was_sent_is_not_committed(heal, calm):
-    """A bit that TCP's checksum let through: found by the last active's chain, in the same step."""
-    ring = heal("abc")
+def test_result_corrupted_in_transit_is_not_committed(make_ring, baseline):
+    """The last active worker's rolling hash reveals, in the same step, a flip that TCP's checksum missed."""
+    ring = make_ring("abc")
     a = ring["a"]
-    spoilt: list[int] = []
+    corrupted: list[int] = []
 
     def receive(piece: Any, was: Any) -> memoryview:
         view = was(piece)
-        if a.driver.state.step == 3 and not spoilt:
-            spoilt.append(a.driver.state.step)
+        if a.driver.state.step == 3 and not corrupted:
+            corrupted.append(a.driver.state.step)
             view[5] ^= 1
         return view
 
@@ -112,91 +112,91 @@ def test_a_result_that_arrives_other_than_it_was_sent_is_not_committed(heal, cal
         Reduction._receive = lambda self, piece: (
             receive(piece, lambda p: was(self, p)) if self.route.place == 0 else was(self, piece)
         )
-        ring.begin()
-        assert set(ring.finish()) == {calm}
+        ring.start()
+        assert set(ring.finish()) == {baseline}
     finally:
         Reduction._receive = was
-    assert spoilt == [3]
-    assert ring.told(WorkerDiverged) == []  # nobody holds wrong bits: it was not taken
-    assert any(b.diverged and "the result of step 3 arrived here" in b.error for b in ring.told(RingBroken))
+    assert corrupted == [3]
+    assert ring.events(WorkerDiverged) == []  # No worker diverged, because the result was rejected.
+    assert any(b.diverged and "the result of step 3 has rolling hash" in b.error for b in ring.events(RingBroken))
 
 
 @pytest.mark.parametrize(("moment", "step"), [("verified", 3), ("put", 4)])
-def test_of_two_nobody_goes_on_when_nothing_tells_who_is_right(heal, moment, step):
-    ring = heal("ab")
-    spoil(ring["b"], moment, step)
-    ring.begin()
+def test_two_diverged_workers_both_fail_without_majority(make_ring, moment, step):
+    ring = make_ring("ab")
+    corrupt(ring["b"], moment, step)
+    ring.start()
     wait_until(lambda: ring["a"].error and ring["b"].error, what="both fail")
     for name in "ab":
         assert isinstance(ring[name].error, Diverged)
         assert "different weights in step 4" in str(ring[name].error)
-        assert max(ring[name].applied) == 3, "the doubtful step was not committed"
+        assert max(ring[name].applied) == 3, "the unverified step must not be committed"
 
 
 @pytest.mark.parametrize("victim", ["a", "b", "s"])
-def test_two_workers_and_a_spare_are_three_witnesses(heal, calm, victim):
-    ring = heal("abs", s="spare")
-    done = spoil(ring[victim], "verified", 3)
-    ring.begin()
-    assert set(ring.finish()) == {calm}
+def test_spare_counts_toward_majority(make_ring, baseline, victim):
+    ring = make_ring("abs", s="spare")
+    done = corrupt(ring[victim], "verified", 3)
+    ring.start()
+    assert set(ring.finish()) == {baseline}
     assert done == [3]
-    (told,) = ring.told(WorkerDiverged)
-    assert (told.worker, told.what, told.step) == (victim, "weights", 4)
+    (reported,) = ring.events(WorkerDiverged)
+    assert (reported.worker, reported.what, reported.step) == (victim, "weights", 4)
 
 
-def test_a_sole_active_is_compared_with_its_spares_before_it_commits(heal, calm):
-    ring = heal("ast", s="spare", t="spare")
-    spoil(ring["a"], "verified", 3)
-    ring.begin()
-    assert set(ring.finish()) == {calm}
-    (told,) = ring.told(WorkerDiverged)
-    assert (told.worker, told.step) == ("a", 4)
+def test_single_active_worker_is_compared_with_spares_before_commit(make_ring, baseline):
+    ring = make_ring("ast", s="spare", t="spare")
+    corrupt(ring["a"], "verified", 3)
+    ring.start()
+    assert set(ring.finish()) == {baseline}
+    (reported,) = ring.events(WorkerDiverged)
+    assert (reported.worker, reported.step) == ("a", 4)
 
 
-def test_a_spare_that_is_wrong_does_not_stop_the_others(heal, calm):
-    ring = heal("abs", s="spare")
-    spoil(ring["s"], "applied", 3)
-    ring.begin()
-    assert set(ring.finish()) == {calm}
-    assert {w.worker for w in ring.told(WorkerDiverged)} == {"s"}
+def test_diverged_spare_does_not_disturb_active_workers(make_ring, baseline):
+    ring = make_ring("abs", s="spare")
+    corrupt(ring["s"], "applied", 3)
+    ring.start()
+    assert set(ring.finish()) == {baseline}
+    assert {w.worker for w in ring.events(WorkerDiverged)} == {"s"}
     for name in "ab":
         assert len(ring[name].computed) == len(set(ring[name].computed)), "a slot was computed twice"
 
 
-def test_two_wrong_ones_of_five(heal, calm):
-    ring = heal("abcde")
-    spoil(ring["b"], "compute", 3)
-    spoil(ring["d"], "verify", 3)
-    ring.begin()
-    assert set(ring.finish()) == {calm}
-    assert {w.worker for w in ring.told(WorkerDiverged)} == {"b", "d"}
+def test_two_diverged_workers_of_five_are_repaired(make_ring, baseline):
+    ring = make_ring("abcde")
+    corrupt(ring["b"], "compute", 3)
+    corrupt(ring["d"], "verify", 3)
+    ring.start()
+    assert set(ring.finish()) == {baseline}
+    assert {w.worker for w in ring.events(WorkerDiverged)} == {"b", "d"}
 
 
-def test_the_same_worker_twice(heal):
-    ring = heal("abc", LONG)
+def test_worker_that_diverges_twice_is_repaired_twice(make_ring):
+    ring = make_ring("abc", LONG)
     b = ring["b"]
     go_slowly(ring["a"], ring["c"])
-    first = spoil(b, "compute", 2)
-    once, second = b.meddle, []
+    first = corrupt(b, "compute", 2)
+    once, second = b.on_phase, []
 
     def again(when: str, step: int) -> None:
         once(when, step)
-        # as soon as it is back it is spoilt once more
+        # Corrupt the worker again as soon as it has recovered.
         if first and when == "verified" and step > first[0] + 1 and not second:
             second.append(step)
             b.weights = b.weights.copy()
             b.weights.view(np.uint32)[7] ^= 4
 
-    b.meddle = again
-    ring.begin()
-    assert set(ring.finish()) == {calm_run(LONG)}
+    b.on_phase = again
+    ring.start()
+    assert set(ring.finish()) == {baseline_digest(LONG)}
     assert second[0] < LONG
-    assert [w.worker for w in ring.told(WorkerDiverged)] == ["b", "b"]
+    assert [w.worker for w in ring.events(WorkerDiverged)] == ["b", "b"]
 
 
-def test_with_verification_off_nothing_is_asked_for(rings, calm):
+def test_no_digests_are_computed_when_verification_is_off(rings, baseline):
     for name in "ab":
-        rings.add(PretendWorker(name, slots=SLOTS, total=TOTAL, verify=False))
+        rings.add(FakeWorker(name, slots=SLOTS, total=TOTAL, verify=False))
     rings.world(["a", "b"])
-    assert set(rings.finish(["a", "b"])) == {calm}
+    assert set(rings.finish(["a", "b"])) == {baseline}
     assert not any("verify" in line for name in "ab" for line in rings.workers[name].trail)

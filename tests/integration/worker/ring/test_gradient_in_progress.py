@@ -1,4 +1,4 @@
-"""Slots whose first pieces are reduced while the rest is computed: real engines on real sockets, a pretend model."""
+"""Tests for reducing a slot's first chunks while the rest is still computed, with real sockets and a fake model."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from reknit.worker.collective.all_reduce import Reduction
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.links.frames import Kind
 from reknit.worker.ring import events as ev
-from support.ring.rings import FLOATS, PretendWorker, Rings, wait_until
+from support.ring.rings import FLOATS, FakeWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 10
 SIZE = 1024
 EARLY = 4 * FLOATS // SIZE
-"""Pieces that hold nothing but gradients."""
+"""Number of chunks that contain only gradients."""
 
 
 @pytest.fixture(autouse=True)
-def small_pieces(monkeypatch):
+def small_chunks(monkeypatch):
     cut = Shape.chunks
     monkeypatch.setattr(Shape, "chunks", lambda self, size=SIZE: cut(self, size))
 
@@ -35,27 +35,28 @@ def rings():
 
 
 @pytest.fixture(scope="module")
-def calm() -> str:
+def baseline() -> str:
     r = Rings()
     try:
-        r.add(PretendWorker("a", slots=SLOTS, total=TOTAL))
+        r.add(FakeWorker("a", slots=SLOTS, total=TOTAL))
         r.world(["a"])
         return r.finish(["a"])[0]
     finally:
         r.close()
 
 
-class EarlyWorker(PretendWorker):
-    """Gives the pieces of its last slot one by one.
+class EarlyWorker(FakeWorker):
+    """A worker that hands over its last slot one chunk at a time.
 
-    `between(step, slot, pieces)` is called after each. In steps that `lies` names, what it gives is wrong.
+    `between(step, slot, pieces)` is called after each chunk. In the steps listed in `wrong_steps`, the early chunks are
+    wrong.
     """
 
     def __init__(self, name: str, **options) -> None:
         super().__init__(name, slots=SLOTS, total=TOTAL, **options)
         self.between: Callable[[int, int, int], None] = lambda step, slot, pieces: None
-        self.begun: list[tuple[int, int]] = []
-        self.lies: set[int] = set()
+        self.overlapped: list[tuple[int, int]] = []
+        self.wrong_steps: set[int] = set()
         self.broke: list[bool] = []
 
     def _compute(self, step: int, slot: int) -> None:
@@ -66,15 +67,15 @@ class EarlyWorker(PretendWorker):
             buffer[:] = right
             self.driver.send(ev.SlotComputed(step, slot, buffer))
             return
-        self.begun.append((step, slot))
-        lie = step in self.lies
+        self.overlapped.append((step, slot))
+        is_wrong = step in self.wrong_steps
         for pieces in range(1, EARLY + 1):
-            if not lie:
+            if not is_wrong:
                 buffer[(pieces - 1) * SIZE : pieces * SIZE] = right[(pieces - 1) * SIZE : pieces * SIZE]
             self.driver.partial_slot.advance(pieces)
             self.between(step, slot, pieces)
-        if lie:
-            self.lies.discard(step)
+        if is_wrong:
+            self.wrong_steps.discard(step)
             self.broke.append(self.driver.partial_slot.invalidate("a gradient has changed"))
             buffer = self.driver.pool.take()
             buffer[:] = right
@@ -83,7 +84,7 @@ class EarlyWorker(PretendWorker):
         self.driver.partial_slot.end()
 
     def gate_at(self, step: int, pieces: int) -> threading.Event:
-        """Stop after so many pieces of the last slot of a step, until the event is set."""
+        """Pause after `pieces` chunks of the last slot in `step`, until the returned event is set."""
         gate = threading.Event()
         self.paused = False
 
@@ -97,8 +98,8 @@ class EarlyWorker(PretendWorker):
 
 
 @pytest.fixture
-def heard(monkeypatch) -> list[tuple[str, int, Kind, int]]:
-    """What each worker took in: (worker, step, kind, piece)."""
+def received(monkeypatch) -> list[tuple[str, int, Kind, int]]:
+    """Record each received frame as (worker, step, kind, chunk index)."""
     found: list[tuple[str, int, Kind, int]] = []
     check = Reduction._check
 
@@ -121,20 +122,20 @@ def add(rings: Rings, *names: str, **options) -> list[EarlyWorker]:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 8, 10])
-def test_same_bits_for_any_number_of_workers(rings, calm, count):
+def test_result_is_identical_for_any_number_of_workers(rings, baseline, count):
     names = [f"w{i}" for i in range(count)]
     workers = add(rings, *names)
     rings.world(names)
-    assert set(rings.finish(names)) == {calm}
+    assert set(rings.finish(names)) == {baseline}
     busy = [w for w in workers if w.computed]
     assert len(busy) == min(count, SLOTS)
-    assert all(len(w.begun) == TOTAL for w in busy), "one slot of each worker a step"
+    assert all(len(w.overlapped) == TOTAL for w in busy), "each worker must overlap one slot per step"
 
 
-def test_same_bits_with_an_uneven_tail(rings):
+def test_result_is_identical_with_empty_trailing_slots(rings):
     used = {4: 3, 9: 1}
     alone = Rings()
-    alone.add(PretendWorker("x", slots=SLOTS, total=TOTAL, used=lambda step: used.get(step, SLOTS)))
+    alone.add(FakeWorker("x", slots=SLOTS, total=TOTAL, used=lambda step: used.get(step, SLOTS)))
     alone.world(["x"])
     (expected,) = alone.finish(["x"])
     alone.close()
@@ -144,56 +145,58 @@ def test_same_bits_with_an_uneven_tail(rings):
     assert set(rings.finish(names)) == {expected}
 
 
-def test_the_first_active_sends_early_and_takes_back_what_is_finished(rings, calm, heard):
+def test_first_worker_sends_early_chunks_and_receives_their_results(rings, baseline, received):
     a, _ = add(rings, "a", "b")
     gate = a.gate_at(3, 7)
     rings.world(["a", "b"])
     wait_until(lambda: a.paused)
-    wait_until(lambda: ("b", 3, Kind.REDUCE, 6) in heard, what="b has heard all that a gave")
-    wait_until(lambda: ("a", 3, Kind.FINAL, 6) in heard, what="a has heard what became of it")
-    assert not any(step == 3 and piece > 6 for _, step, _, piece in heard)
+    wait_until(lambda: ("b", 3, Kind.REDUCE, 6) in received, what="b has received the early chunks of a")
+    wait_until(lambda: ("a", 3, Kind.FINAL, 6) in received, what="a has received their results")
+    assert not any(step == 3 and piece > 6 for _, step, _, piece in received)
     assert 3 not in a.applied
     gate.set()
-    assert set(rings.finish(["a", "b"])) == {calm}
+    assert set(rings.finish(["a", "b"])) == {baseline}
 
 
-def test_one_in_the_middle_takes_in_what_it_cannot_add_to_yet(rings, calm, heard):
+def test_middle_worker_buffers_chunks_it_cannot_reduce_yet(rings, baseline, received):
     _, b, _ = add(rings, "a", "b", "c")
     gate = b.gate_at(3, 4)
     rings.world(["a", "b", "c"])
     wait_until(lambda: b.paused)
-    wait_until(lambda: ("b", 3, Kind.REDUCE, EARLY) in heard, what="all partial sums of a")
-    wait_until(lambda: ("b", 3, Kind.FINAL, 3) in heard, what="the first results, behind them on the same link")
-    assert not any(who == "c" and step == 3 and piece > 3 for who, step, _, piece in heard)
+    wait_until(lambda: ("b", 3, Kind.REDUCE, EARLY) in received, what="all partial sums of a")
+    wait_until(lambda: ("b", 3, Kind.FINAL, 3) in received, what="the first results, which follow on the same link")
+    assert not any(receiver == "c" and step == 3 and piece > 3 for receiver, step, _, piece in received)
     gate.set()
-    assert set(rings.finish(["a", "b", "c"])) == {calm}
+    assert set(rings.finish(["a", "b", "c"])) == {baseline}
 
 
-def test_the_last_active_gives_results_early(rings, calm, heard):
+def test_last_worker_sends_results_early(rings, baseline, received):
     _, b = add(rings, "a", "b")
     gate = b.gate_at(3, 5)
     rings.world(["a", "b"])
     wait_until(lambda: b.paused)
-    wait_until(lambda: ("a", 3, Kind.FINAL, 4) in heard)
-    assert not any(who == "a" and step == 3 and kind is Kind.FINAL and piece > 4 for who, step, kind, piece in heard)
+    wait_until(lambda: ("a", 3, Kind.FINAL, 4) in received)
+    assert not any(
+        receiver == "a" and step == 3 and kind is Kind.FINAL and piece > 4 for receiver, step, kind, piece in received
+    )
     gate.set()
-    assert set(rings.finish(["a", "b"])) == {calm}
+    assert set(rings.finish(["a", "b"])) == {baseline}
 
 
-def test_a_sole_active_gives_results_to_its_spares_early(rings, calm, heard):
+def test_single_active_worker_sends_results_to_spares_early(rings, baseline, received):
     a, s = add(rings, "a", "s")
     gate = a.gate_at(3, 5)
     rings.world(["a", "s"], s="spare")
     wait_until(lambda: a.paused)
-    wait_until(lambda: ("s", 3, Kind.FINAL, 4) in heard)
+    wait_until(lambda: ("s", 3, Kind.FINAL, 4) in received)
     gate.set()
-    assert set(rings.finish(["a", "s"])) == {calm}
+    assert set(rings.finish(["a", "s"])) == {baseline}
     assert not s.computed
 
 
 @pytest.mark.parametrize(("gated", "victim"), [("a", "b"), ("a", "c"), ("b", "c"), ("c", "b"), ("b", "a"), ("c", "a")])
-def test_a_death_in_the_middle_of_an_early_slot(rings, calm, gated, victim):
-    """The slot that was half given is finished once and used in the world that follows; nothing of the half is."""
+def test_worker_death_during_overlapped_slot_preserves_result(rings, baseline, gated, victim):
+    """The partly sent slot is computed once and reused in the next generation. Its partial sums are discarded."""
     workers = {w.name: w for w in add(rings, "a", "b", "c")}
     held = workers[gated]
     gate = held.gate_at(4, 6)
@@ -204,11 +207,11 @@ def test_a_death_in_the_middle_of_an_early_slot(rings, calm, gated, victim):
     rings.world(left)
     wait_until(lambda: all(workers[n].driver.state.generation == 2 for n in left))
     gate.set()
-    assert set(rings.finish(left)) == {calm}
-    assert held.computed.count(held.begun[4]) == 1, "computed once"
+    assert set(rings.finish(left)) == {baseline}
+    assert held.computed.count(held.overlapped[4]) == 1, "the slot must be computed only once"
 
 
-def test_a_newcomer_in_the_middle_of_an_early_slot(rings, calm):
+def test_join_during_overlapped_slot_preserves_result(rings, baseline):
     a, _ = add(rings, "a", "b")
     gate = a.gate_at(4, 6)
     rings.world(["a", "b"])
@@ -217,14 +220,14 @@ def test_a_newcomer_in_the_middle_of_an_early_slot(rings, calm):
     rings.world(["a", "b", "c"])
     wait_until(lambda: rings.workers["b"].driver.state.generation == 2)
     gate.set()
-    assert set(rings.finish(["a", "b", "c"])) == {calm}
+    assert set(rings.finish(["a", "b", "c"])) == {baseline}
 
 
-def mended_by_hand(rings: Rings, names: list[str]) -> Callable[[], None]:
-    """As membership does it: a broken ring without a death is followed by a new world of the same members."""
+def rebuild_on_break(rings: Rings, names: list[str]) -> Callable[[], None]:
+    """Publish a new generation whenever the ring breaks, like the membership service. Return a stop function."""
     ended = threading.Event()
 
-    def look() -> None:
+    def watch() -> None:
         seen = 0
         while not ended.wait(0.001):
             broken = [e for n in names for e in rings.workers[n].sink.events if isinstance(e, RingBroken)]
@@ -232,7 +235,7 @@ def mended_by_hand(rings: Rings, names: list[str]) -> Callable[[], None]:
                 seen = len(broken)
                 rings.world(names)
 
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=watch)
     thread.start()
 
     def end() -> None:
@@ -242,53 +245,53 @@ def mended_by_hand(rings: Rings, names: list[str]) -> Callable[[], None]:
     return end
 
 
-@pytest.mark.parametrize("liar", ["a", "b", "c"])
-def test_what_was_given_and_was_wrong_is_committed_nowhere(rings, calm, liar):
+@pytest.mark.parametrize("faulty", ["a", "b", "c"])
+def test_invalidated_early_chunks_are_never_committed(rings, baseline, faulty):
     names = ["a", "b", "c"]
     workers = {w.name: w for w in add(rings, *names)}
-    workers[liar].lies = {3, 6}
-    gate = workers[liar].gate_at(3, EARLY)
-    end = mended_by_hand(rings, names)
+    workers[faulty].wrong_steps = {3, 6}
+    gate = workers[faulty].gate_at(3, EARLY)
+    end = rebuild_on_break(rings, names)
     try:
         rings.world(names)
-        wait_until(lambda: workers[liar].paused)
-        wait_until(lambda: workers[liar].driver.partial_slot._handed_out, what="some of it was given")
+        wait_until(lambda: workers[faulty].paused)
+        wait_until(lambda: workers[faulty].driver.partial_slot._handed_out, what="some chunks were sent")
         gate.set()
-        assert set(rings.finish(names)) == {calm}
+        assert set(rings.finish(names)) == {baseline}
     finally:
         end()
-    assert workers[liar].broke[0] is True
-    told = {name: [e for e in workers[name].sink.events if isinstance(e, RingBroken)] for name in names}
-    assert any(told.values())
-    # its neighbours may be heard first; then a newer world is there before it has said anything
-    assert {e.error for e in told[liar]} <= {"a gradient has changed"}
+    assert workers[faulty].broke[0] is True
+    breaks = {name: [e for e in workers[name].sink.events if isinstance(e, RingBroken)] for name in names}
+    assert any(breaks.values())
+    # The neighbors may report the break first, so the new generation can arrive before this worker reports.
+    assert {e.error for e in breaks[faulty]} <= {"a gradient has changed"}
     for worker in workers.values():
         assert worker.applied == list(range(TOTAL))
         assert len(worker.computed) == len(set(worker.computed)), "no slot was computed twice"
 
 
-def test_what_was_wrong_and_not_given_breaks_nothing(rings, calm):
+def test_invalidating_unsent_chunks_does_not_break_ring(rings, baseline):
     a, b = add(rings, "a", "b")
     gate = a.pause_at(3, 0)
-    b.lies = {3}  # its partial sums need those of a, which is at its first slot
+    b.wrong_steps = {3}  # b needs the partial sums of a, which is paused at its first slot.
     rings.world(["a", "b"])
     wait_until(lambda: b.broke)
     assert b.broke == [False]
     gate.set()
-    assert set(rings.finish(["a", "b"])) == {calm}
+    assert set(rings.finish(["a", "b"])) == {baseline}
     assert not [e for w in (a, b) for e in w.sink.events if isinstance(e, RingBroken)]
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_storm_keeps_the_bits(rings, calm, seed):
-    """Gates at random places, a lie, a death."""
+def test_result_is_identical_under_random_faults(rings, baseline, seed):
+    """Combine a random pause, invalidated chunks and a worker death."""
     rng = random.Random(seed)
     names = ["a", "b", "c", "d"][: rng.choice([3, 4])]
     workers = {w.name: w for w in add(rings, *names)}
-    liar, held, victim = rng.choice(names), rng.choice(names[:2]), names[-1]
-    workers[liar].lies = {rng.randrange(1, 4)}
+    faulty, held, victim = rng.choice(names), rng.choice(names[:2]), names[-1]
+    workers[faulty].wrong_steps = {rng.randrange(1, 4)}
     gate = workers[held].gate_at(5, rng.randrange(1, EARLY))
-    end = mended_by_hand(rings, names)
+    end = rebuild_on_break(rings, names)
     rings.world(names)
     try:
         wait_until(lambda: workers[held].paused)
@@ -296,10 +299,10 @@ def test_a_storm_keeps_the_bits(rings, calm, seed):
         end()
     workers[victim].kill()
     left = names[:-1]
-    end = mended_by_hand(rings, left)
+    end = rebuild_on_break(rings, left)
     try:
         rings.world(left)
         gate.set()
-        assert set(rings.finish(left)) == {calm}
+        assert set(rings.finish(left)) == {baseline}
     finally:
         end()

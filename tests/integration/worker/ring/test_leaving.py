@@ -1,4 +1,4 @@
-"""Who wants to leave leaves, also when nothing moves."""
+"""Tests that workers can leave gracefully, even while the run is paused."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from reknit.events import Range
 from reknit.worker.collective.step_agreement import Plan
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.tasks import StateCopy
-from support.ring.rings import PretendWorker, Rings, wait_until
+from support.ring.rings import FakeWorker, Rings, wait_until
 
 
 @pytest.fixture
@@ -20,25 +20,25 @@ def rings():
     r.close()
 
 
-def test_out_of_a_paused_world(rings):
-    a, b = (rings.add(PretendWorker(n, slots=4, total=1000)) for n in "ab")
+def test_workers_can_leave_paused_run(rings):
+    a, b = (rings.add(FakeWorker(n, slots=4, total=1000)) for n in "ab")
     rings.world(["a", "b"])
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a", "b"], status="paused")
     for worker in (a, b):
-        worker.driver.send(ev.LeaveRequested("asked"))
+        worker.driver.send(ev.LeaveRequested("drain"))
     wait_until(lambda: a.outcome.startswith("left") and b.outcome.startswith("left"))
 
 
-def test_all_leave_together_with_the_same_bits(rings):
-    workers = [rings.add(PretendWorker(n, slots=4, total=100_000)) for n in "abc"]
+def test_workers_that_leave_together_have_identical_state(rings):
+    workers = [rings.add(FakeWorker(n, slots=4, total=100_000)) for n in "abc"]
     rings.world(["a", "b", "c"])
     wait_until(lambda: all(w.driver.state.step > 2 for w in workers))
     for worker in workers:
         worker.driver.send(ev.LeaveRequested("stop"))
 
     def over() -> bool:
-        # as membership does: who is idle (planned out before the others asked) is not in the next world
+        # Like the membership service, remove workers that were drained before the others asked to leave.
         staying = [w.name for w in workers if not w.driver.state.drained]
         if staying and len(staying) < len(workers[0].driver.state.world.members):
             rings.world(staying)
@@ -47,36 +47,36 @@ def test_all_leave_together_with_the_same_bits(rings):
     try:
         wait_until(over, what="all have left")
     except AssertionError as error:
-        raise AssertionError("\n".join([str(error), *(w.story() for w in workers)])) from None
+        raise AssertionError("\n".join([str(error), *(w.diagnostics() for w in workers)])) from None
     stopped = [w for w in workers if w.outcome == "done"]
-    assert stopped, "somebody must be the last, and stop the run with its state"
+    assert stopped, "the last worker must stop the run with its state"
     assert len({w.digest for w in stopped}) == 1
 
 
-@pytest.mark.parametrize("inside", [False, True], ids=["beside the ring", "in the ring"])
-def test_the_last_one_with_the_state_stays_until_whoever_learns_has_it(rings, inside):
+@pytest.mark.parametrize("inside", [False, True], ids=["catching up outside the ring", "in the ring"])
+def test_last_worker_with_state_stays_until_joining_worker_has_synced(rings, inside):
     total = 100_000
-    a = rings.add(PretendWorker("a", slots=4, total=total))
+    a = rings.add(FakeWorker("a", slots=4, total=total))
     rings.world(["a"])
     wait_until(lambda: a.driver.state.step > 2)
-    b = rings.add(PretendWorker("b", slots=4, total=total, seed=5))
+    b = rings.add(FakeWorker("b", slots=4, total=total, seed=5))
     gate = threading.Event()
-    take_in = b.driver.offer_state
+    offer_state_now = b.driver.offer_state
 
     def late(copy: StateCopy) -> bool:
         gate.wait(30.0)
-        return take_in(copy)
+        return offer_state_now(copy)
 
     b.driver.offer_state = late  # type: ignore[method-assign]
     if inside:
         rings.world(["a", "b"])
         wait_until(lambda: a.driver.state.generation == b.driver.state.generation == 2, what="both are in the ring")
     else:
-        wait_until(lambda: a.ring_thread.catch_up_server.clients == ("b",), what="b is fed")
+        wait_until(lambda: a.ring_thread.catch_up_server.clients == ("b",), what="b has a catch-up stream")
     with a.driver.lock:
-        a.driver.send(ev.LeaveRequested("asked"))
+        a.driver.send(ev.LeaveRequested("drain"))
         then = a.driver.state.step
-    wait_until(lambda: a.driver.state.step > then + 20, what="a goes on")
+    wait_until(lambda: a.driver.state.step > then + 20, what="a keeps training")
     assert (a.driver.state.drained, a.outcome) == (False, "")
     gate.set()
 
@@ -94,41 +94,44 @@ def test_the_last_one_with_the_state_stays_until_whoever_learns_has_it(rings, in
     rings.world(["b"], planned=True)
     wait_until(lambda: a.outcome.startswith("left"), what="a has left")
     then = b.driver.state.step
-    wait_until(lambda: b.driver.state.step > then + 20 or b.outcome == "done", what="b goes on")
+    wait_until(lambda: b.driver.state.step > then + 20 or b.outcome == "done", what="b keeps training")
 
 
-def test_the_last_one_does_not_leave_its_slots_to_one_that_has_gone(rings):
-    """The plan takes b's slots before b could tell the ring why; membership is slow to take it out."""
-    a, b = (rings.add(PretendWorker(n, slots=4, total=100_000)) for n in "ab")
+def test_last_worker_does_not_hand_slots_to_drained_worker(rings):
+    """A plan removes b's slots before b can announce that it is leaving, and b remains a member for a while."""
+    a, b = (rings.add(FakeWorker(n, slots=4, total=100_000)) for n in "ab")
     rings.world(["a", "b"])
     wait_until(lambda: a.driver.state.step > 2)
     for worker in (a, b):
         worker.driver.send(ev.PlanReceived(Plan(1, 9, (Range(worker="a", first=0, end=4),))))
     wait_until(lambda: not b.driver.state.own_slots(), what="b has no slots")
-    b.driver.send(ev.LeaveRequested("asked"))
+    b.driver.send(ev.LeaveRequested("drain"))
     wait_until(lambda: b.driver.state.drained, what="b is idle")
-    a.driver.send(ev.LeaveRequested("asked"))
-    wait_until(lambda: a.outcome or a.driver.state.drained, what="a has stopped the run, or given it away")
+    a.driver.send(ev.LeaveRequested("drain"))
+    wait_until(lambda: a.outcome or a.driver.state.drained, what="a has stopped the run or handed over its slots")
     assert (a.driver.state.drained, a.outcome) == (False, "done")
 
 
-def test_out_of_a_paused_world_that_it_knows_already(rings):
-    a, b = (rings.add(PretendWorker(n, slots=4, total=1000)) for n in "ab")
+def test_workers_can_leave_after_processing_paused_generation(rings):
+    a, b = (rings.add(FakeWorker(n, slots=4, total=1000)) for n in "ab")
     rings.world(["a", "b"])
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a", "b"], status="paused")
-    wait_until(lambda: all(w.driver.state.examined_generation == 2 for w in (a, b)), what="both have seen it")
+    wait_until(
+        lambda: all(w.driver.state.examined_generation == 2 for w in (a, b)),
+        what="both workers have processed the generation",
+    )
     for worker in (a, b):
-        worker.driver.send(ev.LeaveRequested("asked"))
+        worker.driver.send(ev.LeaveRequested("drain"))
     wait_until(lambda: a.outcome.startswith("left") and b.outcome.startswith("left"))
 
 
-def test_one_that_was_left_out_and_learns_again_leaves_at_once(rings):
-    a, b = (rings.add(PretendWorker(n, slots=4, total=100_000)) for n in "ab")
+def test_evicted_worker_leaves_immediately_while_catching_up(rings):
+    a, b = (rings.add(FakeWorker(n, slots=4, total=100_000)) for n in "ab")
     rings.world(["a", "b"])
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a"])
-    wait_until(lambda: b.registered and b.driver.state.catching_up, what="b learns")
-    b.driver.send(ev.LeaveRequested("asked"))
+    wait_until(lambda: b.registered and b.driver.state.catching_up, what="b is catching up")
+    b.driver.send(ev.LeaveRequested("drain"))
     wait_until(lambda: b.outcome.startswith("left"), what="b has left")
     assert a.outcome == ""

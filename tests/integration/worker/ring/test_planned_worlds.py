@@ -1,11 +1,11 @@
-"""A planned world takes over at the end of a step: nothing is cut off, nothing is computed twice."""
+"""Tests that graceful reconfigurations take effect at a step boundary and interrupt or repeat no work."""
 
 from __future__ import annotations
 
 import pytest
 
 from reknit.worker.ring import events as ev
-from support.ring.rings import PretendWorker, Rings, wait_until
+from support.ring.rings import FakeWorker, Rings, wait_until
 
 SLOTS, TOTAL = 6, 300
 
@@ -18,23 +18,23 @@ def rings():
 
 
 @pytest.fixture(scope="module")
-def calm():
+def baseline():
     alone = Rings()
-    alone.add(PretendWorker("x", slots=SLOTS, total=TOTAL))
+    alone.add(FakeWorker("x", slots=SLOTS, total=TOTAL))
     alone.world(["x"])
     yield alone.finish(["x"])[0]
     alone.close()
 
 
-def add(rings: Rings, names: str, seed: int = 0) -> list[PretendWorker]:
-    return [rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL, seed=seed)) for n in names]
+def add(rings: Rings, names: str, seed: int = 0) -> list[FakeWorker]:
+    return [rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL, seed=seed)) for n in names]
 
 
-def told(rings: Rings, kind: str) -> list[object]:
+def events_of(rings: Rings, kind: str) -> list[object]:
     return [e for w in rings.workers.values() for e in w.sink.events if type(e).__name__ == kind]
 
 
-def test_joins_cut_nothing_off(rings, calm):
+def test_graceful_join_interrupts_no_work(rings, baseline):
     workers = add(rings, "abc")
     rings.world(list("abc"))
     wait_until(lambda: workers[0].driver.state.step > 5)
@@ -42,14 +42,14 @@ def test_joins_cut_nothing_off(rings, calm):
     rings.world(list("abcd"), planned=True)
     wait_until(lambda: all(w.driver.state.generation == 2 for w in workers))
     rings.world(list("abcd"), planned=True)
-    assert set(rings.finish(list("abcd"))) == {calm}
-    assert not told(rings, "RingBroken")
+    assert set(rings.finish(list("abcd"))) == {baseline}
+    assert not events_of(rings, "RingBroken")
     done = [c for w in workers for c in w.computed]
     assert len(done) == len(set(done)) == SLOTS * TOTAL
 
 
-def test_all_wait_for_the_slowest_to_hear_of_it(rings, calm):
-    """Whoever has not heard of the planned world takes part in the old ring, and all go over together."""
+def test_switch_waits_until_all_workers_know_new_generation(rings, baseline):
+    """The old ring keeps running until the last worker has received the new generation; then all switch at once."""
     workers = add(rings, "abc")
     a, _, c = workers
     rings.world(list("abc"))
@@ -63,11 +63,11 @@ def test_all_wait_for_the_slowest_to_hear_of_it(rings, calm):
     assert {w.driver.state.generation for w in workers} == {1}
     c.ring_thread.on_world(*late)
     wait_until(lambda: all(w.driver.state.generation == 2 for w in workers))
-    assert set(rings.finish(list("abc"))) == {calm}
-    assert not told(rings, "RingBroken")
+    assert set(rings.finish(list("abc"))) == {baseline}
+    assert not events_of(rings, "RingBroken")
 
 
-def test_a_break_before_the_switch_goes_over_at_once(rings, calm):
+def test_broken_link_triggers_pending_switch_immediately(rings, baseline):
     workers = add(rings, "abc")
     a, b, c = workers
     rings.world(list("abc"))
@@ -76,12 +76,12 @@ def test_a_break_before_the_switch_goes_over_at_once(rings, calm):
     rings.world(list("abc"), planned=True)
     assert {a.driver.state.pending_world.generation, b.driver.state.pending_world.generation} == {2}
     a.ring_thread.links.following.abort()
-    wait_until(lambda: b.driver.state.generation == 2, what="who sees the break has gone over")
-    gate.set()  # c computes what the step needs from it anyway, then it sees that its links are closed
-    assert set(rings.finish(list("abc"))) == {calm}
+    wait_until(lambda: b.driver.state.generation == 2, what="b has detected the break and switched")
+    gate.set()  # c finishes its slots and then finds that its links are closed.
+    assert set(rings.finish(list("abc"))) == {baseline}
 
 
-def test_a_death_before_the_switch_overrides_it(rings, calm):
+def test_death_overrides_pending_switch(rings, baseline):
     workers = add(rings, "abc")
     a, b, c = workers
     rings.world(list("abc"))
@@ -91,27 +91,27 @@ def test_a_death_before_the_switch_overrides_it(rings, calm):
     b.kill()
     rings.world(list("ca"))
     gate.set()
-    assert set(rings.finish(list("ac"))) == {calm}
+    assert set(rings.finish(list("ac"))) == {baseline}
     assert a.driver.state.generation == c.driver.state.generation == 3
 
 
-def test_who_leaves_goes_at_the_switch(rings, calm):
+def test_drained_worker_leaves_at_switch(rings, baseline):
     workers = add(rings, "abc")
     b = workers[1]
     rings.world(list("abc"))
     wait_until(lambda: b.driver.state.step > 3)
-    b.driver.send(ev.LeaveRequested("asked"))
+    b.driver.send(ev.LeaveRequested("drain"))
     wait_until(lambda: b.driver.state.drained)
     rings.world(list("ac"), planned=True)
     wait_until(lambda: b.outcome.startswith("left"))
-    assert set(rings.finish(list("ac"))) == {calm}
-    assert not told(rings, "RingBroken")
+    assert set(rings.finish(list("ac"))) == {baseline}
+    assert not events_of(rings, "RingBroken")
     done = [x for w in workers for x in w.computed]
     assert len(done) == len(set(done)) == SLOTS * TOTAL
 
 
-def test_planned_at_the_end_of_the_run(rings, calm):
-    """Planned for a ring that has finished its last step, or is about to: it follows or is not needed any more."""
+def test_graceful_reconfiguration_in_last_step_completes(rings, baseline):
+    """A reconfiguration requested during the last step is either applied or no longer needed."""
     workers = add(rings, "ab")
     a, b = workers
     rings.world(list("ab"))
@@ -120,4 +120,4 @@ def test_planned_at_the_end_of_the_run(rings, calm):
     workers += add(rings, "c", seed=3)
     rings.world(list("abc"), planned=True)
     gate.set()
-    assert set(rings.finish(list("abc"))) == {calm}
+    assert set(rings.finish(list("abc"))) == {baseline}

@@ -1,4 +1,4 @@
-"""The engine on real sockets: same bits for every history of the world."""
+"""Tests over real sockets that the ring's result is bitwise identical for any sequence of membership changes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 from reknit.worker.ring import events as ev
 from support.ring.exchange import intercept
-from support.ring.rings import PretendWorker, Rings, wait_until
+from support.ring.rings import FakeWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 12
 
@@ -27,10 +27,10 @@ def rings():
 
 
 @pytest.fixture(scope="module")
-def calm() -> str:
+def baseline() -> str:
     r = Rings()
     try:
-        r.add(PretendWorker("a", slots=SLOTS, total=TOTAL))
+        r.add(FakeWorker("a", slots=SLOTS, total=TOTAL))
         r.world(["a"])
         return r.finish(["a"])[0]
     finally:
@@ -38,46 +38,46 @@ def calm() -> str:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 8, 10])
-def test_same_bits_for_any_number_of_workers(rings, calm, count):
+def test_result_is_identical_for_any_number_of_workers(rings, baseline, count):
     names = [f"w{i}" for i in range(count)]
     for n in names:
-        rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL))
+        rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL))
     rings.world(names)
-    assert set(rings.finish(names)) == {calm}
+    assert set(rings.finish(names)) == {baseline}
     assert sorted(c for n in names for c in rings.workers[n].computed) == sorted(
         (t, s) for t in range(TOTAL) for s in range(SLOTS)
     )
 
 
-def test_different_fresh_states_are_made_equal_before_the_first_step(rings, calm):
+def test_different_initial_states_are_synced_before_first_step(rings, baseline):
     names = ["a", "b", "c"]
     for i, n in enumerate(names):
-        rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL, seed=i))
+        rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL, seed=i))
     rings.world(names)
-    assert set(rings.finish(names)) == {calm}
+    assert set(rings.finish(names)) == {baseline}
 
 
-def test_a_join_in_the_middle(rings, calm):
+def test_worker_can_join_mid_run(rings, baseline):
     for n in ("a", "b"):
-        rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL))
+        rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL))
     gate = rings.workers["b"].pause_at(4, 5)
     rings.world(["a", "b"])
     wait_until(lambda: rings.workers["b"].paused)
-    c = rings.add(PretendWorker("c", slots=SLOTS, total=TOTAL, seed=7))
+    c = rings.add(FakeWorker("c", slots=SLOTS, total=TOTAL, seed=7))
     rings.world(["a", "b", "c"])
     gate.set()
-    assert set(rings.finish(["a", "b", "c"])) == {calm}
+    assert set(rings.finish(["a", "b", "c"])) == {baseline}
     assert c.applied or c.driver.state.training_step == TOTAL
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_kill_at_any_moment_keeps_the_bits_and_the_survivors_work(rings, calm, seed):
+def test_kill_preserves_result_and_work_of_survivors(rings, baseline, seed):
     rng = random.Random(seed)
     names = ["a", "b", "c", "d"][: rng.choice([2, 3, 4])]
     victim = rng.choice(names)
     moment = (rng.randrange(1, TOTAL - 1), rng.randrange(SLOTS))
     for n in names:
-        rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL))
+        rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL))
     w = rings.workers[victim]
     w.pause_at(*moment)
     rings.world(names)
@@ -85,17 +85,17 @@ def test_a_kill_at_any_moment_keeps_the_bits_and_the_survivors_work(rings, calm,
     w.kill()
     rest = [n for n in names if n != victim]
     rings.world(rest)
-    assert set(rings.finish(rest)) == {calm}
+    assert set(rings.finish(rest)) == {baseline}
     for n in rest:
         done = rings.workers[n].computed
         assert len(done) == len(set(done)), "a survivor computed a slot twice"
         assert rings.workers[n].applied == list(range(TOTAL))
 
 
-def test_a_kill_while_the_ring_is_being_mended(rings, calm):
+def test_ring_survives_kill_during_recovery(rings, baseline):
     names = ["a", "b", "c", "d"]
     for n in names:
-        rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL))
+        rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL))
     rings.workers["b"].pause_at(4)
     rings.world(names)
     wait_until(lambda: rings.workers["b"].paused)
@@ -103,26 +103,26 @@ def test_a_kill_while_the_ring_is_being_mended(rings, calm):
     rings.workers["c"].kill()
     rings.world(["a", "c", "d"])
     rings.world(["a", "d"])
-    assert set(rings.finish(["a", "d"])) == {calm}
+    assert set(rings.finish(["a", "d"])) == {baseline}
 
 
-def test_only_one_survivor(rings, calm):
+def test_single_survivor_finishes_run(rings, baseline):
     names = ["a", "b", "c"]
     for n in names:
-        rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL))
+        rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL))
     rings.workers["a"].pause_at(4)
     rings.world(names)
     wait_until(lambda: rings.workers["a"].paused)
     rings.workers["a"].kill()
     rings.workers["c"].kill()
     rings.world(["b"])
-    assert rings.finish(["b"]) == [calm]
+    assert rings.finish(["b"]) == [baseline]
 
 
-def test_an_evicted_worker_comes_back_and_learns(rings, calm):
+def test_evicted_worker_rejoins_and_syncs(rings, baseline):
     names = ["a", "b", "c"]
     for n in names:
-        rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL))
+        rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL))
     gate = rings.workers["b"].pause_at(4, 3)
     rings.world(names)
     wait_until(lambda: rings.workers["b"].paused)
@@ -130,34 +130,34 @@ def test_an_evicted_worker_comes_back_and_learns(rings, calm):
     wait_until(lambda: bool(rings.workers["c"].registered))
     rings.world(["a", "b", "c"])
     gate.set()
-    assert set(rings.finish(names)) == {calm}
+    assert set(rings.finish(names)) == {baseline}
 
 
-def test_a_drained_worker_leaves_at_a_step_boundary(rings, calm):
+def test_drained_worker_leaves_at_step_boundary(rings, baseline):
     names = ["a", "b", "c"]
     for n in names:
-        rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL))
+        rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL))
     gate = rings.workers["a"].pause_at(4)
     rings.world(names)
     wait_until(lambda: rings.workers["a"].paused)
     later = rings.workers["c"].pause_at(6)
     gate.set()
     b = rings.workers["b"]
-    b.driver.send(ev.LeaveRequested("asked"))
+    b.driver.send(ev.LeaveRequested("drain"))
     wait_until(lambda: b.driver.state.drained)
     rings.world(["a", "c"])
     later.set()
     wait_until(lambda: b.outcome.startswith("left"))
-    assert set(rings.finish(["a", "c"])) == {calm}
+    assert set(rings.finish(["a", "c"])) == {baseline}
 
 
 @pytest.mark.parametrize("changes", [60, pytest.param(200, marks=pytest.mark.slow)])
-def test_many_world_changes_leave_no_residue(rings, changes):
-    """Members come and go; descriptors and threads are as many at the end as after the warm-up."""
+def test_membership_changes_leak_no_threads_or_descriptors(rings, changes):
+    """The numbers of descriptors and threads do not grow after the warm-up."""
     names = ["a", "b", "c"]
     total = 100_000
     for n in names:
-        rings.add(PretendWorker(n, slots=SLOTS, total=total))
+        rings.add(FakeWorker(n, slots=SLOTS, total=total))
     counts = []
     for change in range(changes):
         rings.world(names if change % 2 == 0 else ["a", "b"])
@@ -179,13 +179,13 @@ def test_many_world_changes_leave_no_residue(rings, changes):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "6"))))
-def test_a_storm_of_kills_joins_and_evictions_keeps_the_bits(rings, seed):
-    """Random histories; the seed says all. Raise REKNIT_STORMS for more of them."""
+def test_result_is_identical_under_random_kills_joins_and_evictions(rings, seed):
+    """Apply seeded random membership changes. Set REKNIT_STORMS to run more seeds."""
     rng = random.Random(seed)
     total = 60
     alone = Rings()
     try:
-        alone.add(PretendWorker("x", slots=SLOTS, total=total))
+        alone.add(FakeWorker("x", slots=SLOTS, total=total))
         x = alone.workers["x"]
         alone.world(["x"])
         expected = alone.finish(["x"])[0]
@@ -193,40 +193,47 @@ def test_a_storm_of_kills_joins_and_evictions_keeps_the_bits(rings, seed):
     finally:
         alone.close()
     fresh = itertools.count()
-    here = [
-        rings.add(PretendWorker(f"w{next(fresh)}", slots=SLOTS, total=total)).name for _ in range(rng.randrange(1, 5))
-    ]
+    here = [rings.add(FakeWorker(f"w{next(fresh)}", slots=SLOTS, total=total)).name for _ in range(rng.randrange(1, 5))]
 
-    def begun(names) -> bool:
+    def has_started(names) -> bool:
         return any(rings.workers[n].driver.state.up_to_date and rings.workers[n].driver.state.step > 0 for n in names)
 
     rings.world(here)
     history = [f"begin {here}"]
-    beside: list[str] = []
+    catching_up: list[str] = []
     for _ in range(rng.randrange(4, 12)):
         until, deadline = rng.randrange(total), time.monotonic() + rng.random() * 0.02
         while time.monotonic() < deadline and all(rings.workers[n].driver.state.step < until for n in here):
             time.sleep(0.0005)
         if any(rings.workers[n].outcome for n in here):
             break
-        event = rng.choice(["kill", "join", "evict", "same", "kill+join", "reorder", "beside", "beside", "let in"])
+        event = rng.choice(["kill", "join", "evict", "same", "kill+join", "reorder", "catch up", "catch up", "admit"])
         victim = rng.choice(here)
-        if "kill" in event and len(here) > 1 and (not begun(here) or begun([n for n in here if n != victim])):
-            here.remove(victim)  # somebody with the state stays: without a checkpoint it would be lost with the last
+        if (
+            "kill" in event
+            and len(here) > 1
+            and (not has_started(here) or has_started([n for n in here if n != victim]))
+        ):
+            here.remove(victim)  # Keep a worker that has the state, since there is no checkpoint.
             rings.workers[victim].kill()
         if "join" in event and len(here) < 6:
-            # before the first step any fresh state may become the run's; after it a joiner's must not matter
-            seed_of_joiner = 99 if begun(here) else 0
-            joiner = rings.add(PretendWorker(f"w{next(fresh)}", slots=SLOTS, total=total, seed=seed_of_joiner))
-            here.append(joiner.name)
-        if event == "beside" and len(here) + len(beside) < 7:
-            beside.append(rings.add(PretendWorker(f"w{next(fresh)}", slots=SLOTS, total=total, seed=99)).name)
+            # Before the first step, any initial state can be chosen. Afterward a joining worker's state must not
+            # matter.
+            joining_seed = 99 if has_started(here) else 0
+            joining = rings.add(FakeWorker(f"w{next(fresh)}", slots=SLOTS, total=total, seed=joining_seed))
+            here.append(joining.name)
+        if event == "catch up" and len(here) + len(catching_up) < 7:
+            catching_up.append(rings.add(FakeWorker(f"w{next(fresh)}", slots=SLOTS, total=total, seed=99)).name)
             continue
-        if event == "let in":  # whether they have caught up or not
-            here += beside
-            beside.clear()
+        if event == "admit":  # Admit the workers even if they have not caught up.
+            here += catching_up
+            catching_up.clear()
         away = rng.choice(here)
-        if event == "evict" and len(here) > 1 and (not begun(here) or begun([n for n in here if n != away])):
+        if (
+            event == "evict"
+            and len(here) > 1
+            and (not has_started(here) or has_started([n for n in here if n != away]))
+        ):
             before = len(rings.workers[away].registered)
             rings.world([n for n in here if n != away])
             wait_until(
@@ -235,16 +242,16 @@ def test_a_storm_of_kills_joins_and_evictions_keeps_the_bits(rings, seed):
                     or rings.workers[away].outcome
                     or rings.workers[first].outcome
                 ),
-                what="the evicted one registers again",
+                what="the evicted worker registers again",
             )
         if event == "reorder":
             rng.shuffle(here)
-        planned = event in ("join", "same", "reorder", "let in") and rng.random() < 0.6
+        planned = event in ("join", "same", "reorder", "admit") and rng.random() < 0.6
         history.append(f"{event} {victim} {planned}: {here} {[(n, rings.workers[n].driver.state.step) for n in here]}")
         rings.world(here, planned=planned)
     rings.world(here)
     over = [rings.workers[n].driver.state.generation for n in here if rings.workers[n].outcome]
-    if over:  # over before the last ones came (back): the job tells those so
+    if over:  # The run finished before the last workers were admitted.
         here = [n for n in here if rings.workers[n].outcome or rings.workers[n].driver.state.generation == max(over)]
     got = set(rings.finish(here))
     wrong = [
@@ -253,15 +260,15 @@ def test_a_storm_of_kills_joins_and_evictions_keeps_the_bits(rings, seed):
         for i, t in enumerate(w.trail)
         if t.startswith("apply") and f"{t.split()[1]} {t.split()[3]}" not in right
     ]
-    told = [*history, *(w.story() for w in rings.workers.values()), *wrong[:2]]
-    assert got == {expected}, "\n".join(told)
+    details = [*history, *(w.diagnostics() for w in rings.workers.values()), *wrong[:2]]
+    assert got == {expected}, "\n".join(details)
 
 
-def test_a_wrong_result_on_one_worker_is_found_at_the_next_step_and_healed(rings, calm):
-    """One worker's result of one step is not what the others have (a bit that TCP's checksum let through, say)."""
+def test_corrupted_result_is_detected_at_next_step_and_repaired(rings, baseline):
+    """One worker's result differs from the others', as after a bit flip that TCP's checksum missed."""
     names = ["a", "b", "c"]
     for n in names:
-        rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL))
+        rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL))
     b = rings.workers["b"]
 
     def corrupt(event: ev.AllReduceFinished) -> ev.AllReduceFinished:
@@ -273,7 +280,7 @@ def test_a_wrong_result_on_one_worker_is_found_at_the_next_step_and_healed(rings
     intercept(b.driver, ev.AllReduceFinished, corrupt)
     rings.world(names)
     wait_until(lambda: any(type(e).__name__ == "RingBroken" for w in rings.workers.values() for e in w.sink.events))
-    told = [e for w in rings.workers.values() for e in w.sink.events if type(e).__name__ == "RingBroken"]
-    assert any(e.diverged for e in told)
+    breaks = [e for w in rings.workers.values() for e in w.sink.events if type(e).__name__ == "RingBroken"]
+    assert any(e.diverged for e in breaks)
     rings.world(names)
-    assert set(rings.finish(names)) == {calm}
+    assert set(rings.finish(names)) == {baseline}

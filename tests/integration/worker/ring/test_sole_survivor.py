@@ -1,4 +1,4 @@
-"""Who is left alone with an old state, or with none, after others had gone on and saved more than it has."""
+"""Tests for a sole survivor whose state is missing or older than the latest checkpoint."""
 
 from __future__ import annotations
 
@@ -12,51 +12,51 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointRequested, CheckpointRestored, CheckpointWritten
 from support.cases import SEED
 from support.checkpoints import manifest_of
-from support.worker_group import Crew, alone, until
+from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT, CASE = "support.cases:train", "many"
-SAVED = 6  # steps in the checkpoint
+SAVED = 6  # Number of steps in the checkpoint.
 
 
-def commit(crew: Crew, checkpoint: str) -> None:
-    """Write the manifest once all files are there, as the service does."""
+def commit(group: WorkerGroup, checkpoint: str) -> None:
+    """Write the manifest once all files exist, as the checkpoint service does."""
 
     def whole() -> bool:
-        there = crew.of(CheckpointWritten)
+        there = group.of(CheckpointWritten)
         return bool(there) and {e.chunk for e in there} == set(file_numbers(there[0].chunks))
 
-    until(whole, crew.story)
-    made = manifest_of(crew.folder, crew.of(CheckpointWritten), run=crew.run)
-    folder = crew.folder / "checkpoints" / crew.job / directory_name(SAVED, checkpoint)
-    write_manifest(folder, msgspec.structs.replace(made, job=crew.job, seed=SEED))
+    until(whole, group.diagnostics)
+    made = manifest_of(group.directory, group.of(CheckpointWritten), run=group.run)
+    directory = group.directory / "checkpoints" / group.job / directory_name(SAVED, checkpoint)
+    write_manifest(directory, msgspec.structs.replace(made, job=group.job, seed=SEED))
 
 
-@pytest.mark.parametrize("learns", [True, False], ids=["it was learning", "it still has an old state"])
+@pytest.mark.parametrize("syncing", [True, False], ids=["syncing", "stale state"])
 @pytest.mark.slow
-def test_the_run_goes_on_from_the_newest_checkpoint(endpoint: Endpoint, tmp_path: Path, *, learns: bool) -> None:
-    with Crew(endpoint, tmp_path, SCRIPT, case=CASE, checkpoints=True) as crew:
-        crew.start("w0", "w1", hold={"w0": (SAVED + 2, 0), "w1": (2, 0)})
-        crew.world("w0", "w1")
-        crew.held("w1")
-        crew.publish(CheckpointRequested(checkpoint="run-1-1", at_step=SAVED, reason="test"))
-        crew.world("w0")  # w1 is frozen, and left out
-        crew.held("w0")
-        commit(crew, "run-1-1")
-        if learns:  # w0 is in a micro-batch: it can copy nothing
-            crew.go("w1")
-            until(lambda: crew.pulses["w1"].phase == "learn", crew.story)
-            crew.kill("w0")
+def test_run_resumes_from_latest_checkpoint(endpoint: Endpoint, tmp_path: Path, *, syncing: bool) -> None:
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, case=CASE, checkpoints=True) as group:
+        group.start("w0", "w1", hold={"w0": (SAVED + 2, 0), "w1": (2, 0)})
+        group.world("w0", "w1")
+        group.held("w1")
+        group.publish(CheckpointRequested(checkpoint="run-1-1", at_step=SAVED, reason="test"))
+        group.world("w0")  # w1 is frozen and evicted.
+        group.held("w0")
+        commit(group, "run-1-1")
+        if syncing:  # w0 is inside a micro-batch, so it cannot copy its state.
+            group.go("w1")
+            until(lambda: group.heartbeats["w1"].phase == "sync", group.diagnostics)
+            group.kill("w0")
         else:
-            crew.kill("w0")
-            crew.pause()
-            crew.go("w1")
-        until(lambda: crew.registered("w1").incarnation == 2, crew.story)
-        crew.world("w1")
-        until(lambda: crew.processes["w1"].exitcode is not None, crew.story, 20.0)
-        assert "the script here is in step 2" in crew.failure("w1")
-        crew._incarnations["w1"] = 2
-        crew.start("w1")  # as its agent does
-        crew.world("w1")
-        result = crew.finish("w1")["w1"]
-        assert [(e.step, e.checkpoint) for e in crew.of(CheckpointRestored)] == [(SAVED, "run-1-1")]
+            group.kill("w0")
+            group.pause()
+            group.go("w1")
+        until(lambda: group.registered("w1").incarnation == 2, group.diagnostics)
+        group.world("w1")
+        until(lambda: group.processes["w1"].exitcode is not None, group.diagnostics, 20.0)
+        assert "in the middle of step 2" in group.failure("w1")
+        group._incarnations["w1"] = 2
+        group.start("w1")  # Restart the worker, as its agent would.
+        group.world("w1")
+        result = group.finish("w1")["w1"]
+        assert [(e.step, e.checkpoint) for e in group.of(CheckpointRestored)] == [(SAVED, "run-1-1")]
     assert result["final"] == alone(SCRIPT, tmp_path, case=CASE)["final"]

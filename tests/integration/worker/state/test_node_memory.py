@@ -1,4 +1,4 @@
-"""Copies of the state in the agent's memory: whatever moment a worker is killed at, what counts is whole."""
+"""Tests that state snapshots in the agent's memory stay consistent when a worker is killed at any point."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ import pytest
 
 from reknit.runtime.errors import StateError
 from reknit.worker.process.memory import NodeMemory
-from reknit.worker.state.memory_file import MemoryFile, newest, opened, unchanged
+from reknit.worker.state.memory_file import MemoryFile, latest, opened, unchanged
 
 SIZE = 3_000_001
 WRITER = """
 import sys
-from reknit.worker.state.memory_file import newest, opened
+from reknit.worker.state.memory_file import latest, opened
 files, size, step = opened(sys.argv[1:3]), int(sys.argv[3]), int(sys.argv[4])
 while True:
     step += 1
-    file = next(file for file in files if file is not newest(files))
+    file = next(file for file in files if file is not latest(files))
     file.reserve(size)[:] = step % 251
     file.seal(run="r", step=step, chain=step, generation=1, size=size, rest=str(step).encode())
     print(step, flush=True)
@@ -33,48 +33,48 @@ def put(file: MemoryFile, step: int, generation: int = 1, size: int = SIZE) -> N
     file.seal(run="r", step=step, chain=7, generation=generation, size=size, rest=b"rest")
 
 
-def test_what_was_sealed_is_read_by_whoever_opens_the_files() -> None:
+def test_sealed_snapshot_is_readable_by_other_openers() -> None:
     memory = NodeMemory()
-    assert memory.figures() == {"copied": -1, "copied_bytes": 0}
+    assert memory.heartbeat_fields() == {"copied": -1, "copied_bytes": 0}
     one, two = opened(memory.paths)
-    assert newest((one, two)) is None
+    assert latest((one, two)) is None
     put(one, 3)
     put(two, 5)
-    assert newest((one, two)) is two
-    put(one, 4, generation=2)  # the run went on from an older state
-    later = newest(opened(memory.paths))
+    assert latest((one, two)) is two
+    put(one, 4, generation=2)  # The run resumed from an older state.
+    later = latest(opened(memory.paths))
     assert later is not None
     sealed, state, rest = later.read()
     assert (sealed.run, sealed.step, sealed.chain, sealed.generation, rest) == ("r", 4, 7, 2, b"rest")
     assert bytes(state) == bytes([4]) * SIZE
-    figures = memory.figures()
+    figures = memory.heartbeat_fields()
     assert figures["copied"] == 5
     assert 2 * SIZE <= figures["copied_bytes"] < 3 * SIZE
 
 
-def test_memory_is_touched_without_a_change_to_what_is_there() -> None:
+def test_prepare_preserves_existing_snapshot() -> None:
     file, _ = opened(NodeMemory().paths)
     put(file, 9)
     file.prepare(2 * SIZE)
     assert bytes(file.read()[1]) == bytes([9]) * SIZE
 
 
-def test_a_changed_bit_is_found() -> None:
+def test_corrupted_snapshot_is_detected() -> None:
     file, _ = opened(NodeMemory().paths)
     put(file, 3)
     sealed = file.sealed()
     file.reserve(SIZE)[77] = 3 ^ 1
     assert sealed is not None
-    assert file.sealed() is None, "what is being written does not count"
-    with pytest.raises(StateError, match="no copy"):
+    assert file.sealed() is None, "an unsealed snapshot must be ignored"
+    with pytest.raises(StateError, match="no snapshot"):
         file.read()
     put(file, 3)
     file._mapped()[77] = 3 ^ 1
-    with pytest.raises(StateError, match=r"step 3 .* damaged"):
+    with pytest.raises(StateError, match=r"step 3 .* corrupted"):
         file.read()
 
 
-def test_there_is_one_writer_and_none_while_somebody_reads() -> None:
+def test_write_lock_excludes_readers_and_other_writers() -> None:
     paths = NodeMemory().paths
     one, other = opened(paths), opened(paths)
     with unchanged(one) as held:
@@ -86,20 +86,20 @@ def test_there_is_one_writer_and_none_while_somebody_reads() -> None:
         assert not held
 
 
-def test_too_little_memory_is_an_error_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_insufficient_memory_raises_and_keeps_previous_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     one, two = opened(NodeMemory().paths)
     put(one, 3)
     monkeypatch.setattr("reknit.worker.state.memory_file.free_memory", lambda: 8 * SIZE)
     with pytest.raises(StateError, match="MiB are free"):
         two.reserve(SIZE + 8192)
-    assert newest((one, two)) is one
+    assert latest((one, two)) is one
 
 
-def test_nobody_has_files_whose_agent_is_gone() -> None:
+def test_no_files_are_opened_when_agent_has_exited() -> None:
     assert opened(("/proc/1/fd/99999", "/proc/1/fd/99998")) == ()
 
 
-def test_a_writer_that_is_killed_at_any_moment_leaves_the_newest_whole_copy(tmp_path: Path) -> None:
+def test_killed_writer_leaves_latest_complete_snapshot(tmp_path: Path) -> None:
     memory, step = NodeMemory(), 0
     for turn in range(3):
         command = [sys.executable, "-c", WRITER, *memory.paths, str(SIZE), str(step)]
@@ -108,11 +108,11 @@ def test_a_writer_that_is_killed_at_any_moment_leaves_the_newest_whole_copy(tmp_
             while (tmp_path / f"{turn}").stat().st_size < 20 + turn and time.monotonic() < deadline:
                 time.sleep(0.001 + turn / 3000)
             writer.kill()
-        told = [int(line) for line in (tmp_path / f"{turn}").read_text().split()]
-        file = newest(opened(memory.paths))
+        sealed_steps = [int(line) for line in (tmp_path / f"{turn}").read_text().split()]
+        file = latest(opened(memory.paths))
         assert file is not None
         sealed, state, rest = file.read()
-        assert sealed.step in (told[-1], told[-1] + 1)
+        assert sealed.step in (sealed_steps[-1], sealed_steps[-1] + 1)
         assert bytes(state) == bytes([sealed.step % 251]) * SIZE
         assert rest == str(sealed.step).encode()
         step = sealed.step

@@ -1,4 +1,4 @@
-"""Steps of several rounds: the mean over all of them, the learning rate that goes with it, and the same bits always."""
+"""Tests for gradient accumulation over several rounds: averaging, learning rate scaling and determinism."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointRequested, CheckpointWritten, StepsCommitted, WorkerCaughtUp
 from reknit.ledger.exactly_once import verify
 from reknit.runtime.errors import UsageError
-from support.worker_group import Crew, alone, until
+from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT = "support.scripts.growing:train"
 X = torch.randn(44, 5, generator=torch.Generator().manual_seed(1))
@@ -27,19 +27,19 @@ DATA = TensorDataset(X, X.sum(1, keepdim=True))
 
 
 class Stream(IterableDataset):  # type: ignore[type-arg]
-    """The same samples without numbers: nobody knows when they end."""
+    """The same samples as an iterable dataset of unknown length."""
 
     def __iter__(self) -> Iterator[Any]:
         return iter(DATA[i] for i in range(len(DATA)))
 
 
-def gradients(data: Any = DATA, **said: Any) -> list[tuple[Any, ...]]:
-    """Index, rounds, samples, loss, a metric and the gradient of each step of a model that stays as it is."""
+def gradients(data: Any = DATA, **options: Any) -> list[tuple[Any, ...]]:
+    """Return the index, rounds, batch size, loss, metrics and gradient of each step, without updating the model."""
     torch.manual_seed(0)
     model, found = nn.Linear(5, 1), []
     with reknit.join() as ring:
         ring.track(model=model)
-        for step in ring.steps(data, micro_batch=3, seed=2, **said):
+        for step in ring.steps(data, micro_batch=3, seed=2, **options):
             for x, y in step:
                 step.backward(F.mse_loss(model(x), y))
                 step.log(mean=x.double().mean())
@@ -48,8 +48,8 @@ def gradients(data: Any = DATA, **said: Any) -> list[tuple[Any, ...]]:
     return found
 
 
-def test_rounds_add_up_to_one_larger_batch() -> None:
-    """44 samples, 6 a round: 8 rounds, the last of 2 samples. With 3 rounds a step the epoch's last step has two."""
+def test_accumulated_rounds_match_larger_batch() -> None:
+    """44 samples at 6 per round give 8 rounds. With 3 rounds per step, the epoch's last step has only two."""
     small, large = gradients(slots=2, accumulate=3), gradients(slots=6)
     assert [one[:4] for one in small] == [(2, 3, 18, False), (5, 3, 18, False), (7, 2, 8, True)]
     for ours, theirs in zip(small, large, strict=True):
@@ -59,12 +59,12 @@ def test_rounds_add_up_to_one_larger_batch() -> None:
         torch.testing.assert_close(ours[6], theirs[6], rtol=1e-5, atol=1e-6)
 
 
-def test_a_step_ends_with_its_epoch_also_where_nobody_knew_that_it_would() -> None:
+def test_step_ends_with_epoch_for_stream_of_unknown_length() -> None:
     ends = [(2, 3, 18, False), (5, 3, 18, False), (7, 2, 8, True), (10, 3, 18, False)]
     assert [one[:4] for one in gradients(Stream(), slots=2, accumulate=3, epochs=2)][:4] == ends
 
 
-def test_a_step_of_one_round_has_the_bits_that_it_has_without_a_schedule() -> None:
+def test_single_round_step_is_identical_with_and_without_schedule() -> None:
     plain, scheduled = gradients(slots=2), gradients(slots=2, accumulate={0: 1, 4: 2})
     assert [one[0] for one in scheduled] == [0, 1, 2, 3, 5, 7]
     for ours, theirs in zip(scheduled[:4], plain, strict=False):
@@ -72,11 +72,11 @@ def test_a_step_of_one_round_has_the_bits_that_it_has_without_a_schedule() -> No
         assert torch.equal(ours[6], theirs[6])
 
 
-def test_a_schedule_begins_anew_with_each_epoch() -> None:
+def test_accumulation_restarts_at_each_epoch() -> None:
     assert [one[:2] for one in gradients(slots=2, accumulate=5, epochs=2)] == [(4, 5), (7, 3), (12, 5), (15, 3)]
 
 
-def test_samples_that_are_not_finite_are_named_by_their_slot_in_the_whole_step() -> None:
+def test_nonfinite_samples_are_reported_by_slot_within_whole_step() -> None:
     bad = X.clone()
     bad[:] = 1.0
     bad[7] = math.nan
@@ -96,7 +96,7 @@ def test_samples_that_are_not_finite_are_named_by_their_slot_in_the_whole_step()
 
 
 @pytest.mark.parametrize(("rule", "factor"), [(None, 1.0), ("sqrt", 2.0), ("linear", 4.0)])
-def test_the_learning_rate_follows_the_batch_and_stays_the_schedulers(rule: Any, factor: float) -> None:
+def test_lr_rule_scales_rate_without_affecting_scheduler(rule: Any, factor: float) -> None:
     model = nn.Linear(5, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     first = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
@@ -118,7 +118,7 @@ def test_the_learning_rate_follows_the_batch_and_stays_the_schedulers(rule: Any,
             assert first.get_last_lr() == [rate / 2]
 
 
-def test_an_optimizer_that_fails_leaves_the_learning_rate_alone() -> None:
+def test_learning_rate_is_restored_when_optimizer_raises() -> None:
     class Fails(torch.optim.SGD):
         def step(self, closure: Any = None) -> None:
             raise RuntimeError("no")
@@ -136,10 +136,10 @@ def test_an_optimizer_that_fails_leaves_the_learning_rate_alone() -> None:
             optimizer.zero_grad()
 
 
-# ------------------------------------------------------------------------------------------------------------- refused
+# Invalid usage
 
 
-def test_a_step_of_several_rounds_cannot_be_gone_through_again() -> None:
+def test_accumulated_step_cannot_be_iterated_twice() -> None:
     def twice() -> None:
         model = nn.Linear(5, 1)
         with reknit.join() as ring:
@@ -148,11 +148,11 @@ def test_a_step_of_several_rounds_cannot_be_gone_through_again() -> None:
                 for x, y in (*step, *step):
                     step.backward(F.mse_loss(model(x), y))
 
-    with pytest.raises(UsageError, match="took 2 rounds, and its micro-batches were asked for again"):
+    with pytest.raises(UsageError, match="accumulated 2 rounds"):
         twice()
 
 
-def test_a_closure_does_not_know_the_batch_yet() -> None:
+def test_lr_rule_rejects_optimizer_closure() -> None:
     def with_closure() -> None:
         model = nn.Linear(5, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
@@ -165,63 +165,63 @@ def test_a_closure_does_not_know_the_batch_yet() -> None:
         with_closure()
 
 
-def test_noise_is_not_to_be_seen_in_a_single_micro_batch() -> None:
+def test_gradient_noise_requires_several_micro_batches() -> None:
     with reknit.join() as ring:
         ring.track(model=nn.Linear(5, 1))
-        with pytest.raises(UsageError, match="there is one"):
+        with pytest.raises(UsageError, match="has only one"):
             ring.steps(DATA, micro_batch=3, slots=1, accumulate=reknit.GradientNoise(largest=4))
 
 
-def test_a_rule_that_there_is_not_is_refused() -> None:
+def test_unknown_lr_rule_is_rejected() -> None:
     with reknit.join() as ring:
         ring.track(model=nn.Linear(5, 1))
-        with pytest.raises(UsageError, match="no lr_rule 'cubic'"):
+        with pytest.raises(UsageError, match="unknown lr_rule 'cubic'"):
             ring.steps(DATA, micro_batch=3, lr_rule="cubic")  # type: ignore[arg-type]
 
 
-# ----------------------------------------------------------------------------------------------- whoever dies and joins
+# Failures and joins
 
 
-def test_a_batch_that_grows_by_noise_is_the_same_whoever_dies_and_joins(endpoint: Endpoint, tmp_path: Path) -> None:
-    """Two deaths in the middle of a step of several rounds, and a worker that gets the state there."""
-    right = alone(SCRIPT, tmp_path)
-    sizes = [rounds for rounds, _, _ in right.values()]
-    assert {1, 2, 4} <= set(sizes), "it has grown"
-    whole = {int(last): rounds for last, (rounds, _, _) in right.items()}
+def test_noise_based_batch_size_is_unaffected_by_deaths_and_joins(endpoint: Endpoint, tmp_path: Path) -> None:
+    """Two workers die in the middle of accumulated steps, and one worker syncs in the middle of one."""
+    expected = alone(SCRIPT, tmp_path)
+    sizes = [rounds for rounds, _, _ in expected.values()]
+    assert {1, 2, 4} <= set(sizes), "the batch size must grow"
+    whole = {int(last): rounds for last, (rounds, _, _) in expected.items()}
     two = next(last for last, rounds in whole.items() if rounds == 2)
     four = next(last for last, rounds in whole.items() if rounds == 4)
-    with Crew(endpoint, tmp_path, SCRIPT) as crew:
-        crew.verifies = True
-        # in the second round of two, and in the third of four
-        crew.start("w0", "w1", "w2", hold={"w1": (two, 0), "w2": (four - 1, 0)})
-        crew.world("w0", "w1", "w2")
-        crew.held("w1")
-        crew.kill("w1")
-        crew.world("w0", "w2")
-        crew.held("w2")
-        crew.start("w3")
-        until(lambda: crew.caught_up("w3"), crew.story)
-        crew.kill("w2")
-        crew.world("w0", "w3")
-        results = crew.finish("w0", "w3")
-        proof = verify([received.event for received in crew.events])
-        inner = [step for e in crew.of(StepsCommitted) for step in e.accumulated]
-        caught_up = [e.step for e in crew.of(WorkerCaughtUp) if e.worker == "w3"]
-    assert results == {"w0": right, "w3": right}
-    assert caught_up == [four - 1], "it went on in the middle of that step"
+    with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+        group.verifies = True
+        # Pause in the second of two rounds, and in the third of four.
+        group.start("w0", "w1", "w2", hold={"w1": (two, 0), "w2": (four - 1, 0)})
+        group.world("w0", "w1", "w2")
+        group.held("w1")
+        group.kill("w1")
+        group.world("w0", "w2")
+        group.held("w2")
+        group.start("w3")
+        until(lambda: group.caught_up("w3"), group.diagnostics)
+        group.kill("w2")
+        group.world("w0", "w3")
+        results = group.finish("w0", "w3")
+        proof = verify([received.event for received in group.events])
+        inner = [step for e in group.of(StepsCommitted) for step in e.accumulated]
+        caught_up = [e.step for e in group.of(WorkerCaughtUp) if e.worker == "w3"]
+    assert results == {"w0": expected, "w3": expected}
+    assert caught_up == [four - 1], "w3 must catch up in the middle of the step"
     assert proof.ok, proof.text()
-    assert sorted(set(inner)) == [step for step in range(75) if str(step) not in right]
+    assert sorted(set(inner)) == [step for step in range(75) if str(step) not in expected]
 
 
-def test_no_checkpoint_is_taken_in_the_middle_of_a_step(endpoint: Endpoint, tmp_path: Path) -> None:
-    right = alone(SCRIPT, tmp_path, accumulate={"0": 5}, epochs=1)
-    with Crew(endpoint, tmp_path, SCRIPT, accumulate={"0": 5}, epochs=1, checkpoints=True) as crew:
-        crew.start("w0", "w1", hold={"w0": (1, 0)})
-        crew.world("w0", "w1")
-        crew.held("w0")
-        crew.publish(CheckpointRequested(checkpoint="c", at_step=1))
-        crew.go("w0")
-        assert crew.finish("w0", "w1") == {"w0": right, "w1": right}
-        written = {e.step for e in crew.of(CheckpointWritten) if e.checkpoint == "c"}
+def test_checkpoint_is_not_taken_mid_accumulation(endpoint: Endpoint, tmp_path: Path) -> None:
+    expected = alone(SCRIPT, tmp_path, accumulate={"0": 5}, epochs=1)
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, accumulate={"0": 5}, epochs=1, checkpoints=True) as group:
+        group.start("w0", "w1", hold={"w0": (1, 0)})
+        group.world("w0", "w1")
+        group.held("w0")
+        group.publish(CheckpointRequested(checkpoint="c", at_step=1))
+        group.go("w0")
+        assert group.finish("w0", "w1") == {"w0": expected, "w1": expected}
+        written = {e.step for e in group.of(CheckpointWritten) if e.checkpoint == "c"}
     assert len(written) == 1
     assert written <= {5, 10, 15}

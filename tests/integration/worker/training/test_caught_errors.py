@@ -1,4 +1,4 @@
-"""Errors that a script catches: what only one worker has leaves out nothing."""
+"""Tests that an exception caught on only one worker does not silently drop a micro-batch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reknit.events import WorkerFailed
 from reknit.launcher.embedded_broker import Broker
 from reknit.worker.training.script_checks import ExceptionTracer
 from support.scripts.catching import train
-from support.worker_group import Crew, alone, until
+from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 
@@ -27,21 +27,21 @@ def endpoint(tmp_path: Path) -> Iterator[Endpoint]:
         broker.stop()
 
 
-def test_an_error_counts_only_if_all_workers_have_it(endpoint: Endpoint, tmp_path: Path) -> None:
-    right = alone(SCRIPT, tmp_path)
-    with Crew(endpoint, tmp_path, SCRIPT) as crew:
-        crew.start("w0", "w1", "w2")
-        crew.world("w0", "w1", "w2")
-        until(lambda: crew.of(WorkerFailed), crew.story)
-        (failed,) = crew.of(WorkerFailed)
+def test_micro_batch_is_skipped_only_if_all_workers_raise(endpoint: Endpoint, tmp_path: Path) -> None:
+    expected = alone(SCRIPT, tmp_path)
+    with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+        group.start("w0", "w1", "w2")
+        group.world("w0", "w1", "w2")
+        until(lambda: group.of(WorkerFailed), group.diagnostics)
+        (failed,) = group.of(WorkerFailed)
         assert failed.worker == "w1"
-        assert "leaves out a micro-batch that w" in failed.error
+        assert "skipped a micro-batch that w" in failed.error
         assert "MemoryError: no memory here" in failed.error
-        crew.world("w0", "w2")
-        assert crew.finish("w0", "w2") == {"w0": right, "w2": right}
+        group.world("w0", "w2")
+        assert group.finish("w0", "w2") == {"w0": expected, "w2": expected}
 
 
-def test_a_script_without_a_source_is_not_traced_for_ever() -> None:
+def test_exception_tracer_restores_trace_function() -> None:
     before = sys.gettrace()
     with ExceptionTracer():
         pass

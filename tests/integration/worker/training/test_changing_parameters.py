@@ -1,4 +1,4 @@
-"""What is trained changes in mid run, buffers are no averages: the same bits alone, in a crew, and after a join."""
+"""Tests for runs whose trainable parameters change, and for buffers that cannot be averaged."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from reknit.worker.training.module_buffers import UndeclaredBufferError
 from support.scripts.changing import CHANGES, train
-from support.worker_group import Crew, alone, until
+from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 
@@ -37,55 +37,53 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
 CASES = ["unfrozen", "buffers", "replaced", "counter"]
 MORE_CASES = ["in turns", "two halves", "pruned", "settings", "teacher"]
 REFUSED = {
-    "replaced": r"model\.(first|second)",  # layers that w3's script has not made
+    "replaced": r"model\.(first|second)",  # w3's script has not created these layers.
     "pruned": r"model\.second",
 }
 
 
 @pytest.mark.parametrize("case", [*CASES, *(pytest.param(case, marks=pytest.mark.slow) for case in MORE_CASES)])
-def test_a_crew_has_the_bits_of_one_worker_also_after_a_death_and_a_join(
-    case: str, endpoint: Endpoint, tmp_path: Path
-) -> None:
-    right = alone(SCRIPT, tmp_path, case=case)
-    with Crew(endpoint, tmp_path, SCRIPT, case=case, pace=0.005) as crew:
-        crew.verifies = case in {"settings", "counter", "teacher"}
-        crew.start("w0", "w1", "w2", hold={"w1": (CHANGES + 1, 0)})
-        crew.world("w0", "w1", "w2")
-        crew.held("w1")
-        crew.kill("w1")
-        crew.start("w3")
-        crew.world("w0", "w2")
+def test_result_matches_single_worker_after_death_and_join(case: str, endpoint: Endpoint, tmp_path: Path) -> None:
+    expected = alone(SCRIPT, tmp_path, case=case)
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, case=case, pace=0.005) as group:
+        group.verifies = case in {"settings", "counter", "teacher"}
+        group.start("w0", "w1", "w2", hold={"w1": (CHANGES + 1, 0)})
+        group.world("w0", "w1", "w2")
+        group.held("w1")
+        group.kill("w1")
+        group.start("w3")
+        group.world("w0", "w2")
         if case in REFUSED:
-            until(lambda: crew.of(WorkerRefused), crew.story)
-            (refused,) = crew.of(WorkerRefused)
+            until(lambda: group.of(WorkerRefused), group.diagnostics)
+            (refused,) = group.of(WorkerRefused)
             assert refused.worker == "w3"
             assert re.search(REFUSED[case], refused.reason)
-            assert crew.finish("w0", "w2") == {"w0": right, "w2": right}
+            assert group.finish("w0", "w2") == {"w0": expected, "w2": expected}
             return
-        until(lambda: crew.caught_up("w3"), crew.story)
-        crew.world("w0", "w2", "w3", planned=True)
-        assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), right)
+        until(lambda: group.caught_up("w3"), group.diagnostics)
+        group.world("w0", "w2", "w3", planned=True)
+        assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
 @pytest.mark.slow
-def test_who_joins_in_the_very_step_before_which_a_group_is_added(endpoint: Endpoint, tmp_path: Path) -> None:
-    """Its script adds the group once more, to an optimizer that has it."""
-    right = alone(SCRIPT, tmp_path, case="unfrozen")
-    with Crew(endpoint, tmp_path, SCRIPT, case="unfrozen", pace=0.005) as crew:
-        crew.start("w0", "w1", hold={"w1": (2 * CHANGES, 0)})
-        crew.world("w0", "w1")
-        crew.held("w1")
-        crew.want("w2", place="changed")
-        crew.start("w2")
-        crew.held("w2", place="changed")
-        crew.go("w2", place="changed")
-        crew.go("w1")
-        until(lambda: crew.caught_up("w2"), crew.story)
-        crew.world("w0", "w1", "w2", planned=True)
-        assert crew.finish("w0", "w1", "w2") == dict.fromkeys(("w0", "w1", "w2"), right)
+def test_worker_can_join_in_step_that_adds_parameter_group(endpoint: Endpoint, tmp_path: Path) -> None:
+    """The joining worker's script adds the group again, to an optimizer that has already received it."""
+    expected = alone(SCRIPT, tmp_path, case="unfrozen")
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, case="unfrozen", pace=0.005) as group:
+        group.start("w0", "w1", hold={"w1": (2 * CHANGES, 0)})
+        group.world("w0", "w1")
+        group.held("w1")
+        group.want("w2", point="changed")
+        group.start("w2")
+        group.held("w2", point="changed")
+        group.go("w2", point="changed")
+        group.go("w1")
+        until(lambda: group.caught_up("w2"), group.diagnostics)
+        group.world("w0", "w1", "w2", planned=True)
+        assert group.finish("w0", "w1", "w2") == dict.fromkeys(("w0", "w1", "w2"), expected)
 
 
-# -------------------------------------------------------------------------------------------------------- in one worker
+# Single worker
 
 
 @pytest.fixture
@@ -102,7 +100,7 @@ def rows() -> TensorDataset:
 
 
 @pytest.mark.usefixtures("one_thread")
-def test_unfrozen_later_is_a_rate_of_zero_before() -> None:
+def test_unfreezing_matches_zero_learning_rate() -> None:
     def run(*, frozen: bool) -> list[torch.Tensor]:
         torch.manual_seed(1)
         body, head = nn.Linear(8, 16), nn.Linear(16, 2)
@@ -134,7 +132,7 @@ class Growing(nn.Module):
 
 
 class Queue(nn.Module):
-    """As momentum contrast keeps its keys: by columns, with a pointer."""
+    """A key queue as in Momentum Contrast: keys are stored in columns at a moving pointer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -148,7 +146,7 @@ class Queue(nn.Module):
 
 
 class Stack(nn.Module):
-    """The newest entries first."""
+    """A buffer that keeps the latest entries first."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -160,7 +158,7 @@ class Stack(nn.Module):
 
 @pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize(("kind", "name"), [(Growing, "bank"), (Queue, "keys"), (Stack, "keys")])
-def test_a_buffer_that_is_no_mean_is_an_error_by_name(kind: type[nn.Module], name: str) -> None:
+def test_buffer_that_cannot_be_averaged_is_named_in_error(kind: type[nn.Module], name: str) -> None:
     def run() -> None:
         odd, model = kind(), nn.Linear(8, 2)
         with reknit.join() as ring:
@@ -223,20 +221,20 @@ def test_buffers_of_torch_layers_need_no_declaration(wrap: Callable[[nn.Module],
     assert not torch.equal(next(layer.buffers()), before)
 
 
-def test_merge_names_what_is_there() -> None:
+def test_merge_rejects_unknown_buffer_and_method() -> None:
     with reknit.join() as ring:
         ring.track(model=nn.BatchNorm1d(3))
         with pytest.raises(UsageError, match=r"a buffer model\.running_man") as caught:
             ring.merge("model.running_man", "sum")
         assert "model.running_mean" in caught.value.hint
-        with pytest.raises(UsageError, match="no way 'median'"):
+        with pytest.raises(UsageError, match="invalid merge method 'median'"):
             ring.merge("model.running_mean", "median")
 
 
 @pytest.mark.usefixtures("one_thread")
-@pytest.mark.parametrize(("momentum", "again", "said"), [(0.0, False, ""), (0.9, False, ""), (0.0, True, "SGD")])
-def test_an_optimizer_that_is_made_in_mid_run_is_named(
-    momentum: float, again: bool, said: str, capfd: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(("momentum", "again", "warning"), [(0.0, False, ""), (0.9, False, ""), (0.0, True, "SGD")])
+def test_optimizer_created_mid_run_triggers_warning(
+    momentum: float, again: bool, warning: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     model = nn.Linear(8, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=momentum)
@@ -248,13 +246,13 @@ def test_an_optimizer_that_is_made_in_mid_run_is_named(
             optimizer.step()
             if again and step.index == 2:
                 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    told = capfd.readouterr().err
-    assert told.count("is not tracked") == bool(said)
-    assert said in told
+    stderr = capfd.readouterr().err
+    assert stderr.count("is not tracked") == bool(warning)
+    assert warning in stderr
 
 
 @pytest.mark.usefixtures("one_thread")
-def test_a_loss_with_weights_of_its_own_is_refused_until_it_is_tracked() -> None:
+def test_untracked_loss_with_parameters_is_rejected() -> None:
     model, center = nn.Linear(8, 2), nn.Linear(2, 2)
     optimizers = [torch.optim.SGD(one.parameters(), lr=0.1) for one in (model, center)]
 
@@ -267,14 +265,14 @@ def test_a_loss_with_weights_of_its_own_is_refused_until_it_is_tracked() -> None
                 for optimizer in optimizers:
                     optimizer.step()
 
-    with pytest.raises(UsageError, match=r"^center\.weight is trained and in no tracked") as caught:
+    with pytest.raises(UsageError, match=r"^center\.weight is trained but belongs to no tracked") as caught:
         run()
     assert "ring.track(center=center" in caught.value.hint
 
 
 @pytest.mark.usefixtures("one_thread")
-def test_the_same_of_a_loss_that_no_variable_holds() -> None:
-    """Its last parameter has no gradient; the others have."""
+def test_untracked_loss_in_attribute_is_rejected() -> None:
+    """The loss module's last parameter has no gradient, but the others do."""
     model, kept = nn.Linear(8, 2), SimpleNamespace(center=nn.Linear(2, 2))
     kept.center.bias.requires_grad_(False)
     kept.optimizer = torch.optim.SGD(kept.center.parameters(), lr=0.1)
@@ -289,6 +287,8 @@ def test_the_same_of_a_loss_that_no_variable_holds() -> None:
                 optimizer.step()
                 kept.optimizer.step()
 
-    with pytest.raises(UsageError, match=r"^parameter 0 of kept\.optimizer is trained and in no tracked") as caught:
+    with pytest.raises(
+        UsageError, match=r"^parameter 0 of kept\.optimizer is trained but belongs to no tracked"
+    ) as caught:
         run()
     assert "ring.track(loss=loss" in caught.value.hint

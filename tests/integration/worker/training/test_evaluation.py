@@ -1,4 +1,4 @@
-"""`ring.evaluate` on real workers: one result for all, whoever measured what and whatever died meanwhile."""
+"""Tests that `ring.evaluate` gives all workers the same result, regardless of work distribution and failures."""
 
 from __future__ import annotations
 
@@ -26,30 +26,30 @@ from reknit.events import (
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from support.scripts.examined import DATA, MICRO, SAMPLES
-from support.worker_group import Crew, alone, until
+from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT = "support.scripts.examined:train"
 BATCHES = -(-SAMPLES // MICRO)
 
 
 @pytest.fixture(scope="module")
-def right(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """What a world of one finds."""
+def reference(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """Return the results of a single worker."""
     return alone(SCRIPT, tmp_path_factory.mktemp("alone"))
 
 
-def measured(crew: Crew, worker: str | None = None) -> list[int]:
-    """Numbers of the micro-batches that were measured, in log order."""
+def measured(group: WorkerGroup, worker: str | None = None) -> list[int]:
+    """Return the indices of the evaluated micro-batches, in event log order."""
     return [
         number
-        for part in crew.of(EvaluationPart)
+        for part in group.of(EvaluationPart)
         if worker in (None, part.worker)
         for scores in part.scores
         for number in scores.numbers
     ]
 
 
-# ------------------------------------------------------------------------------------------------------- a world of one
+# Single worker
 
 
 def ready(ring: reknit.Ring, model: nn.Module | None = None, **more: Any) -> Any:
@@ -57,7 +57,7 @@ def ready(ring: reknit.Ring, model: nn.Module | None = None, **more: Any) -> Any
     return ring.steps(DATA, micro_batch=8, slots=2, **more)
 
 
-def test_means_sums_and_counts() -> None:
+def test_evaluate_supports_means_and_sum_count_pairs() -> None:
     with reknit.join() as ring:
         for step in ready(ring):
             for _ in step:
@@ -78,7 +78,7 @@ def test_means_sums_and_counts() -> None:
     assert math.isnan(found["never"])
 
 
-def test_a_loader_in_place_of_the_dataset() -> None:
+def test_evaluate_accepts_data_loader() -> None:
     half = DataLoader(DATA, batch_size=MICRO, sampler=SubsetRandomSampler(range(10)))
     with reknit.join() as ring:
         for step in ready(ring):
@@ -88,7 +88,7 @@ def test_a_loader_in_place_of_the_dataset() -> None:
     assert [one["x"] for one in found] == [pytest.approx((SAMPLES - 1) / 2), pytest.approx(4.5)]
 
 
-def test_a_metric_of_some_micro_batches_is_averaged_over_those() -> None:
+def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
     def measure(batch: Any) -> dict[str, float]:
         return {"all": 1.0} | ({"some": float(len(batch[0]))} if float(batch[0][0]) < 2 * MICRO else {})
 
@@ -98,22 +98,22 @@ def test_a_metric_of_some_micro_batches_is_averaged_over_those() -> None:
 
 
 class Noisy(nn.Module):
-    """Has buffers and random numbers that forward changes."""
+    """A module whose forward pass changes buffers and draws random numbers."""
 
     def __init__(self) -> None:
         super().__init__()
         self.norm = nn.BatchNorm1d(1)
         self.weight = nn.Parameter(torch.ones(1))
         self.register_buffer("calls", torch.zeros((), dtype=torch.int64))
-        self.again = self.norm  # a module in two places
+        self.again = self.norm  # The same module is registered twice.
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.calls = self.calls + 1
         return nn.functional.dropout(self.norm(x) * self.weight, 0.5) + float(np.random.rand()) + random.random()
 
 
-def test_nothing_is_changed_by_an_evaluation() -> None:
-    """Buffers (also assigned anew), random states, gradients; and no graph is kept."""
+def test_evaluation_has_no_side_effects() -> None:
+    """Buffers (even reassigned ones), RNG states and gradients are unchanged, and no graph is built."""
     model = Noisy()
     with reknit.join() as ring:
         for step in ready(ring, model):
@@ -142,7 +142,7 @@ def test_nothing_is_changed_by_an_evaluation() -> None:
             break
 
 
-def test_where_it_may_be_called_and_with_what() -> None:
+def test_evaluate_rejects_invalid_calls() -> None:
     measure = lambda batch: {"one": 1.0}  # noqa: E731
     with reknit.join() as ring:
         with pytest.raises(UsageError, match=r"before ring\.steps"):
@@ -155,235 +155,240 @@ def test_where_it_may_be_called_and_with_what() -> None:
         for _ in step:
             with pytest.raises(UsageError, match="inside the loop over the micro-batches of step 0"):
                 ring.evaluate(DATA, measure, micro_batch=2)
-        with pytest.raises(UsageError, match="micro_batch is 0"):
+        with pytest.raises(UsageError, match="micro_batch must be at least 1"):
             ring.evaluate(DATA, measure, micro_batch=0)
-        with pytest.raises(UsageError, match=r"given to ring\.evaluate is empty"):
+        with pytest.raises(UsageError, match=r"passed to ring\.evaluate is empty"):
             ring.evaluate([], measure, micro_batch=2)
         for wrong, why in (
             (lambda _: {"acc": torch.ones(2)}, r"'acc' is a tensor of shape \(2,\)"),
             (lambda _: {"acc": (1.0, 2.0, 3.0)}, "'acc' is a tuple of 3"),
             (lambda _: {"acc": ("a", 1)}, "'acc' is a str"),
-            (lambda _: 0.5, "returned a float, not a dict"),
-            (lambda _: {3: 0.5}, "name 3"),
+            (lambda _: 0.5, "returned a float, expected a dict"),
+            (lambda _: {3: 0.5}, "key 3"),
         ):
             with pytest.raises(UsageError, match=why):
                 ring.evaluate(DATA, wrong, micro_batch=2)
 
 
-# ---------------------------------------------------------------------------------------------------------------- crews
+# Several workers
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_the_same_bits_for_any_number_of_workers(count: int, right: Any, endpoint: Endpoint, tmp_path: Path) -> None:
-    names = [f"w{i}" for i in range(count)]
-    with Crew(endpoint, tmp_path, SCRIPT) as crew:
-        crew.start(*names)
-        crew.world(*names)
-        results = crew.finish(*names)
-        names_told = {"", "middle", "tiny\nüß/", "end"}
-        until(lambda: {t.name for t in crew.of(EvaluationFinished)} == names_told, crew.story)
-        told = crew.of(EvaluationFinished)
-        assert set(measured(crew)) == set(range(BATCHES))
-    assert all(result == right for result in results.values())
-    assert len(told) == len({t.evaluation for t in told}), "said once, whoever says it"
-    assert not crew.of(EvaluationDiffers)
-
-
-def test_a_worker_killed_in_the_middle(right: Any, endpoint: Endpoint, tmp_path: Path) -> None:
-    with Crew(endpoint, tmp_path, SCRIPT) as crew:
-        crew.start("w0", "w1", "w2")
-        crew.want("w1", place="middle")
-        crew.world("w0", "w1", "w2")
-        crew.held("w1", place="middle")
-        crew.kill("w1")
-        crew.world("w0", "w2")
-        results = crew.finish("w0", "w2")
-    assert all(result == right for result in results.values())
-
-
-def test_nobody_waits_for_a_worker_that_hangs_in_its_last_micro_batch(
-    right: Any, endpoint: Endpoint, tmp_path: Path
+def test_result_is_identical_for_any_number_of_workers(
+    count: int, reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    """The others measure what it does not, and go on; in the next step they wait, and membership finds it there."""
-    with Crew(endpoint, tmp_path, SCRIPT) as crew:
-        crew.start("w0", "w1")
-        crew.want("w1", place="middle")
-        crew.world("w0", "w1")
-        crew.held("w1", place="middle")
-        until(lambda: (crew.pulses["w0"].phase, crew.pulses["w0"].step) == ("reduce", 4), crew.story)
-        until(lambda: (crew.pulses["w1"].phase, crew.pulses["w1"].step) == ("evaluate", 3), crew.story)
-        crew.go("w1", place="middle")
-        results = crew.finish("w0", "w1")
-    assert all(result == right for result in results.values())
+    names = [f"w{i}" for i in range(count)]
+    with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+        group.start(*names)
+        group.world(*names)
+        results = group.finish(*names)
+        expected_names = {"", "middle", "tiny\nüß/", "end"}
+        until(lambda: {t.name for t in group.of(EvaluationFinished)} == expected_names, group.diagnostics)
+        finished = group.of(EvaluationFinished)
+        assert set(measured(group)) == set(range(BATCHES))
+    assert all(result == reference for result in results.values())
+    assert len(finished) == len({t.evaluation for t in finished}), "each evaluation must be published once"
+    assert not group.of(EvaluationDiffers)
 
 
-def test_a_broker_that_is_away_in_the_middle(right: Any, tmp_path: Path) -> None:
+def test_result_is_identical_when_worker_is_killed_mid_evaluation(
+    reference: Any, endpoint: Endpoint, tmp_path: Path
+) -> None:
+    with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+        group.start("w0", "w1", "w2")
+        group.want("w1", point="middle")
+        group.world("w0", "w1", "w2")
+        group.held("w1", point="middle")
+        group.kill("w1")
+        group.world("w0", "w2")
+        results = group.finish("w0", "w2")
+    assert all(result == reference for result in results.values())
+
+
+def test_evaluation_does_not_wait_for_hanging_worker(reference: Any, endpoint: Endpoint, tmp_path: Path) -> None:
+    """The other workers evaluate the hanging worker's micro-batches, and only wait for it in the next step."""
+    with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+        group.start("w0", "w1")
+        group.want("w1", point="middle")
+        group.world("w0", "w1")
+        group.held("w1", point="middle")
+        until(lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4), group.diagnostics)
+        until(lambda: (group.heartbeats["w1"].phase, group.heartbeats["w1"].step) == ("evaluate", 3), group.diagnostics)
+        group.go("w1", point="middle")
+        results = group.finish("w0", "w1")
+    assert all(result == reference for result in results.values())
+
+
+def test_evaluation_survives_broker_outage(reference: Any, tmp_path: Path) -> None:
     broker = Broker(tmp_path / "store")
     endpoint = broker.start()
     try:
-        with Crew(endpoint, tmp_path, SCRIPT) as crew:
-            crew.start("w0", "w1")
-            crew.want("w0", "w1", place="middle")
-            crew.world("w0", "w1")
-            crew.held("w0", "w1", place="middle")
+        with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+            group.start("w0", "w1")
+            group.want("w0", "w1", point="middle")
+            group.world("w0", "w1")
+            group.held("w0", "w1", point="middle")
             broker.kill()
-            crew.go("w0", "w1", place="middle")
-            until(lambda: not crew.bus.connected, crew.story)
+            group.go("w0", "w1", point="middle")
+            until(lambda: not group.bus.connected, group.diagnostics)
             broker.start()
-            results = crew.finish("w0", "w1")
+            results = group.finish("w0", "w1")
     finally:
         broker.stop()
-    assert all(result == right for result in results.values())
+    assert all(result == reference for result in results.values())
 
 
-def test_a_broker_that_is_away_when_the_first_evaluation_begins(right: Any, tmp_path: Path) -> None:
+def test_first_evaluation_can_start_during_broker_outage(reference: Any, tmp_path: Path) -> None:
     broker = Broker(tmp_path / "store")
     endpoint = broker.start()
     try:
-        with Crew(endpoint, tmp_path, SCRIPT) as crew:
-            crew.start("w0", hold={"w0": (0, 0)})
-            crew.world("w0")
-            crew.held("w0")
+        with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+            group.start("w0", hold={"w0": (0, 0)})
+            group.world("w0")
+            group.held("w0")
             broker.kill()
-            crew.go("w0")
-            until(lambda: not crew.bus.connected, crew.story)
+            group.go("w0")
+            until(lambda: not group.bus.connected, group.diagnostics)
             broker.start()
-            assert crew.finish("w0")["w0"] == right
+            assert group.finish("w0")["w0"] == reference
     finally:
         broker.stop()
 
 
-def test_a_joiner_finds_what_was_measured_and_measures_nothing(right: Any, endpoint: Endpoint, tmp_path: Path) -> None:
-    with Crew(endpoint, tmp_path, SCRIPT) as crew:
-        crew.start("w0")
-        crew.want("w0", place="after middle")
-        crew.world("w0")
-        crew.held("w0", place="after middle")
-        crew.start("w1", hold={"w1": (99, 0)})
-        before = len(crew.of(EvaluationPart))
+def test_joining_worker_reuses_published_results(reference: Any, endpoint: Endpoint, tmp_path: Path) -> None:
+    with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+        group.start("w0")
+        group.want("w0", point="after middle")
+        group.world("w0")
+        group.held("w0", point="after middle")
+        group.start("w1", hold={"w1": (99, 0)})
+        before = len(group.of(EvaluationPart))
         assert before
-        crew.world("w0", "w1")
-        crew.go("w0", place="after middle")
-        results = crew.finish("w0", "w1")
-        first = crew.of(EvaluationPart)[:before]
-    assert results["w0"] == right
+        group.world("w0", "w1")
+        group.go("w0", point="after middle")
+        results = group.finish("w0", "w1")
+        first = group.of(EvaluationPart)[:before]
+    assert results["w0"] == reference
     found = results["w1"]
-    assert found == {k: v for k, v in right.items() if k in found}
+    assert found == {k: v for k, v in reference.items() if k in found}
     assert {part.worker for part in first} == {"w0"}
 
 
-def test_a_spare_and_a_candidate_have_the_same_result(right: Any, endpoint: Endpoint, tmp_path: Path) -> None:
-    with Crew(endpoint, tmp_path, SCRIPT) as crew:
-        crew.start("w0", "w1")
-        crew.world("w0", "w1", w1="spare")
-        results = crew.finish("w0", "w1")
-        assert set(measured(crew, "w1")), "a spare has its share"
-    assert all(result == right for result in results.values())
+def test_spare_takes_part_in_evaluation(reference: Any, endpoint: Endpoint, tmp_path: Path) -> None:
+    with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+        group.start("w0", "w1")
+        group.world("w0", "w1", w1="spare")
+        results = group.finish("w0", "w1")
+        assert set(measured(group, "w1")), "the spare must evaluate some micro-batches"
+    assert all(result == reference for result in results.values())
 
 
-def test_one_that_hangs_after_the_last_step_ends_itself_once_the_others_have_finished(
-    right: Any, endpoint: Endpoint, tmp_path: Path
+def test_worker_hanging_after_last_step_exits_when_others_finish(
+    reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    """Nobody waits for it in the ring any more, and the run would never end."""
-    with Crew(endpoint, tmp_path, SCRIPT, stuck_after=1.0) as crew:
-        crew.start("w0", "w1")
-        crew.want("w1", place="end")
-        crew.world("w0", "w1")
-        crew.held("w1", place="end")
-        assert crew.finish("w0") == {"w0": right}
-        until(lambda: crew.processes["w1"].exitcode is not None, crew.story)
-        assert crew.processes["w1"].exitcode == 1
-        until(lambda: crew.of(WorkerFailed), crew.story)
-        (failed,) = crew.of(WorkerFailed)
+    """The ring no longer waits for the worker, so without a timeout the run would never finish."""
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, stuck_after=1.0) as group:
+        group.start("w0", "w1")
+        group.want("w1", point="end")
+        group.world("w0", "w1")
+        group.held("w1", point="end")
+        assert group.finish("w0") == {"w0": reference}
+        until(lambda: group.processes["w1"].exitcode is not None, group.diagnostics)
+        assert group.processes["w1"].exitcode == 1
+        until(lambda: group.of(WorkerFailed), group.diagnostics)
+        (failed,) = group.of(WorkerFailed)
     assert (failed.worker, failed.step) == ("w1", 8)
-    assert "for more than 1 s, the others have measured it and finished" in failed.error
-    assert "gate.hold" in failed.traceback, "it says where it hangs"
+    assert "has taken more than 1 s" in failed.error
+    assert "gate.hold" in failed.traceback, "the traceback must show where the worker hangs"
 
 
-def test_after_an_early_stop(endpoint: Endpoint, tmp_path: Path) -> None:
-    """The script breaks out of the loop, all at the same step, and evaluates then; the ring falls apart meanwhile."""
+def test_evaluation_works_after_early_stop(endpoint: Endpoint, tmp_path: Path) -> None:
+    """All workers break out of the loop at the same step and evaluate while the ring shuts down."""
     expected = alone(SCRIPT, tmp_path, stop=True)
     assert set(expected) == {"before 2", "middle", "again", "end"}
-    with Crew(endpoint, tmp_path, SCRIPT, stop=True) as crew:
-        crew.start("w0", "w1", "w2")
-        crew.world("w0", "w1", "w2")
-        results = crew.finish("w0", "w1", "w2")
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, stop=True) as group:
+        group.start("w0", "w1", "w2")
+        group.world("w0", "w1", "w2")
+        results = group.finish("w0", "w1", "w2")
     assert all(result == expected for result in results.values())
 
 
-def test_a_second_measurement_that_differs_is_reported_and_not_used(endpoint: Endpoint, tmp_path: Path) -> None:
-    with Crew(endpoint, tmp_path, SCRIPT, lies="w1") as crew:
-        crew.start("w0", "w1")
-        crew.want("w1", place="middle")  # so that w0 measures what w1 then measures as well, and wrongly
-        crew.world("w0", "w1")
-        crew.held("w1", place="middle")
-        until(lambda: (crew.pulses["w0"].phase, crew.pulses["w0"].step) == ("reduce", 4), crew.story)
-        crew.go("w1", place="middle")
-        until(lambda: crew.of(EvaluationDiffers), crew.story)
-        told = crew.of(EvaluationDiffers)[0]
-    assert (told.worker, told.first) == ("w1", "w0")
-    assert told.detail == "lie is 0.0 / 4.0 there, 4.0 / 4.0 here"
-    assert told.evaluation.startswith("after/4/middle/0/")
+def test_differing_duplicate_result_is_reported_and_ignored(endpoint: Endpoint, tmp_path: Path) -> None:
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, lies="w1") as group:
+        group.start("w0", "w1")
+        group.want("w1", point="middle")  # Make w0 evaluate a micro-batch first, before w1 evaluates it incorrectly.
+        group.world("w0", "w1")
+        group.held("w1", point="middle")
+        until(lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4), group.diagnostics)
+        group.go("w1", point="middle")
+        until(lambda: group.of(EvaluationDiffers), group.diagnostics)
+        reported = group.of(EvaluationDiffers)[0]
+    assert (reported.worker, reported.first) == ("w1", "w0")
+    assert reported.detail == "lie was 0.0 / 4.0 the first time and 4.0 / 4.0 the second time"
+    assert reported.evaluation.startswith("after/4/middle/0/")
 
 
-def test_what_was_measured_on_a_lost_line_does_not_count(right: Any, endpoint: Endpoint, tmp_path: Path) -> None:
-    """All workers die; the run begins again from the start: the same places come again, and are measured anew."""
-    with Crew(endpoint, tmp_path, SCRIPT) as crew:
-        crew.start("w0")
-        crew.want("w0", place="after middle")
-        crew.world("w0")
-        crew.held("w0", place="after middle")
-        crew.kill("w0")
-        crew.pause()
-        before = measured(crew)
-        (tmp_path / crew.job / "after middle.w0.wanted").unlink()
-        crew.start("w0")
-        crew.world("w0")
-        assert crew.finish("w0")["w0"] == right
-        assert crew.of(CheckpointRestored)
-        again = measured(crew)[len(before) :]
+def test_results_of_abandoned_lineage_are_not_reused(reference: Any, endpoint: Endpoint, tmp_path: Path) -> None:
+    """All workers die and the run restarts from step 0, so the same evaluations are computed again."""
+    with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+        group.start("w0")
+        group.want("w0", point="after middle")
+        group.world("w0")
+        group.held("w0", point="after middle")
+        group.kill("w0")
+        group.pause()
+        before = measured(group)
+        (tmp_path / group.job / "after middle.w0.wanted").unlink()
+        group.start("w0")
+        group.world("w0")
+        assert group.finish("w0")["w0"] == reference
+        assert group.of(CheckpointRestored)
+        again = measured(group)[len(before) :]
     assert set(before) <= set(again)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(3))
-def test_a_storm_of_kills_joins_and_outages(seed: int, right: Any, tmp_path: Path) -> None:
-    """Random histories while evaluations are under way; the seed says all but the moments."""
+def test_evaluation_survives_random_kills_joins_and_outages(seed: int, reference: Any, tmp_path: Path) -> None:
+    """Inject random faults during evaluations. The seed fixes the faults but not their timing."""
     rng = random.Random(seed)
     broker = Broker(tmp_path / "store")
     endpoint = broker.start()
     try:
-        with Crew(endpoint, tmp_path, SCRIPT, slow=0.08) as crew:
+        with WorkerGroup(endpoint, tmp_path, SCRIPT, slow=0.08) as group:
             here = ["w0", "w1", "w2"][: rng.choice([2, 3])]
-            crew.start(*here)
-            crew.world(*here)
+            group.start(*here)
+            group.world(*here)
             for number in range(3):
-                parts = len(crew.of(EvaluationPart)) + rng.randrange(8)
-                until(lambda parts=parts: len(crew.of(EvaluationPart)) > parts or crew.of(WorkerFinished), crew.story)
+                parts = len(group.of(EvaluationPart)) + rng.randrange(8)
+                until(
+                    lambda parts=parts: len(group.of(EvaluationPart)) > parts or group.of(WorkerFinished),
+                    group.diagnostics,
+                )
                 event = rng.choice(["kill", "join", "outage"])
-                if crew.of(WorkerFinished):
+                if group.of(WorkerFinished):
                     break
                 if event == "kill" and len(here) > 1:
                     victim = here.pop(rng.randrange(len(here)))
-                    crew.kill(victim)
-                    crew.world(*here)
+                    group.kill(victim)
+                    group.world(*here)
                 elif event == "join":
-                    crew.start(f"j{number}")
-                    if not crew.of(WorkerFinished):
-                        crew.world(*here, f"j{number}")
+                    group.start(f"j{number}")
+                    if not group.of(WorkerFinished):
+                        group.world(*here, f"j{number}")
                         until(
-                            lambda n=f"j{number}": crew.pulses[n].current or crew.of(WorkerFinished),
-                            crew.story,
+                            lambda n=f"j{number}": group.heartbeats[n].current or group.of(WorkerFinished),
+                            group.diagnostics,
                         )
-                        if crew.pulses[f"j{number}"].current:
+                        if group.heartbeats[f"j{number}"].current:
                             here.append(f"j{number}")
                 elif event == "outage":
                     broker.kill()
                     broker.start()
-            results = crew.finish(*here)
+            results = group.finish(*here)
     finally:
         broker.stop()
     for result in results.values():
-        assert result == {key: right[key] for key in result}
-    assert any(result == right for result in results.values()) or all(name.startswith("j") for name in here)
+        assert result == {key: reference[key] for key in result}
+    assert any(result == reference for result in results.values()) or all(name.startswith("j") for name in here)

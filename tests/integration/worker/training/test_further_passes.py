@@ -1,4 +1,4 @@
-"""Optimizers that go through a step several times come to what they come to in plain torch."""
+"""Tests that optimizers that iterate over a step several times match plain PyTorch."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from reknit.config.child_process_env import Endpoint
 from reknit.worker.process import script_misuse
 from support.scripts.passes import X, Y, backward, lbfgs, net
 from support.worker.loop_bodies import equal, plain, train
-from support.worker_group import Crew
+from support.worker_group import WorkerGroup
 
 
 @pytest.fixture(autouse=True)
-def nothing_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(script_misuse, "_said", set())
+def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(script_misuse, "_warned", set())
 
 
-def test_lbfgs_comes_to_what_it_comes_to_in_plain_torch() -> None:
+def test_lbfgs_matches_plain_torch() -> None:
     model = net()
     optimizer = torch.optim.LBFGS(model.parameters(), max_iter=6, line_search_fn="strong_wolfe")
     losses = []
@@ -43,19 +43,19 @@ def test_lbfgs_comes_to_what_it_comes_to_in_plain_torch() -> None:
     assert losses[-1] < 0.05
 
 
-def test_further_passes_have_the_same_bits_in_a_crew_whoever_dies(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_lbfgs_result_is_identical_after_worker_death(endpoint: Endpoint, tmp_path: Path) -> None:
     expected = lbfgs(None)
-    with Crew(endpoint, tmp_path, "support.scripts.passes:lbfgs", joins=False) as crew:
-        crew.start("w0", "w1", "w2", hold={"w2": (2, 0)})
-        crew.world("w0", "w1", "w2")
-        crew.held("w2")
-        crew.kill("w2")
-        crew.world("w0", "w1")
-        assert crew.finish("w0", "w1") == {"w0": expected, "w1": expected}
+    with WorkerGroup(endpoint, tmp_path, "support.scripts.passes:lbfgs", joins=False) as group:
+        group.start("w0", "w1", "w2", hold={"w2": (2, 0)})
+        group.world("w0", "w1", "w2")
+        group.held("w2")
+        group.kill("w2")
+        group.world("w0", "w1")
+        assert group.finish("w0", "w1") == {"w0": expected, "w1": expected}
 
 
-def test_the_gradient_of_a_further_pass_is_taken_with_the_weights_of_then() -> None:
-    """As SAM does: a step up, the gradient there, back, and a step with it."""
+def test_second_pass_uses_current_weights() -> None:
+    """As in sharpness-aware minimization: perturb the weights, compute the gradient, restore them, and step."""
 
     def sharp(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         for batch in step:
@@ -79,8 +79,8 @@ def test_the_gradient_of_a_further_pass_is_taken_with_the_weights_of_then() -> N
     train(sharp, micro_batch=24)
 
 
-def test_a_pass_that_only_looks_leaves_the_gradient_in_place() -> None:
-    def looks(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def test_pass_without_backward_keeps_gradient() -> None:
+    def inspect_batches(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         for batch in step:
             backward(step, model, batch)
         loss = step.loss
@@ -90,4 +90,4 @@ def test_a_pass_that_only_looks_leaves_the_gradient_in_place() -> None:
             break
         optimizer.step()
 
-    assert equal(train(looks), train(plain))
+    assert equal(train(inspect_batches), train(plain))

@@ -1,4 +1,4 @@
-"""`reknit.lease` as a script uses it: alone, and as one of several workers over a real broker and a real service."""
+"""Tests for `reknit.lease`, both standalone and with a real broker and shards service."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def service(endpoint: Endpoint) -> Iterator[ServiceProcess]:
 
 @pytest.fixture
 def job(endpoint: Endpoint, service: ServiceProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """This process is worker w0 of a job of its own."""
+    """Make this process worker w0 of a new job, and yield the job's name."""
     name = f"j{uuid.uuid4().hex[:8]}"
     context = WorkerContext(endpoint=endpoint, job=name, run="r", node="n", worker="w0", incarnation=1)
     monkeypatch.setenv(WORKER, to_env(context))
@@ -52,7 +52,7 @@ def anywhere(request: pytest.FixtureRequest) -> str:
 
 
 def work_on(work: Lease, do: Callable[[Shard], object] = lambda _shard: None) -> list[Any]:
-    """Go through a lease; return its items as they came."""
+    """Iterate over a lease and return its items in the order received."""
     seen: list[Any] = []
     for shard in work:
         seen += shard
@@ -60,7 +60,7 @@ def work_on(work: Lease, do: Callable[[Shard], object] = lambda _shard: None) ->
     return seen
 
 
-def test_each_item_once_and_the_results_in_the_order_of_the_source(anywhere: str) -> None:
+def test_each_item_is_leased_once_and_results_keep_source_order(anywhere: str) -> None:
     work = reknit.lease("l", list("abcdefghij"), size=3, epochs=2)
     seen = []
     for shard in work:
@@ -72,7 +72,7 @@ def test_each_item_once_and_the_results_in_the_order_of_the_source(anywhere: str
     assert work.results()[2]["where"].tolist() == [6, 7, 8]
 
 
-def test_the_highest_priority_comes_first_and_the_results_are_in_order_all_the_same(anywhere: str) -> None:
+def test_priority_changes_lease_order_but_not_result_order(anywhere: str) -> None:
     work, seen = reknit.lease("l", [3, 1, 4, 1, 5], priority=sum), []
     for shard in work:
         seen += shard
@@ -81,7 +81,7 @@ def test_the_highest_priority_comes_first_and_the_results_are_in_order_all_the_s
     assert work.results() == [3, 1, 4, 1, 5]
 
 
-def test_what_fails_is_tried_again_last_and_then_named(anywhere: str) -> None:
+def test_failed_shard_is_retried_last_and_then_reported(anywhere: str) -> None:
     seen, work = [], reknit.lease("l", range(4), tries=2)
 
     def do(shard: Shard) -> None:
@@ -90,16 +90,16 @@ def test_what_fails_is_tried_again_last_and_then_named(anywhere: str) -> None:
             shard.fail("odd")
         shard.result = shard[0]
 
-    with pytest.raises(ShardsFailed, match=r"^1 shard of lease 'l' failed too often, .*: shard 1: odd\n"):
+    with pytest.raises(ShardsFailed, match=r"^1 shard of lease 'l' exceeded the retry limit; .*: shard 1: odd\n"):
         work_on(work, do)
     assert seen == [0, 1, 2, 3, 1]
     assert work.results() == [0, None, 2, 3]
 
 
 @pytest.mark.parametrize(
-    ("result", "why"), [(lambda: 0, "which cannot travel"), (b"x" * 2**23, "8.0 MiB, of 4 at most")]
+    ("result", "why"), [(lambda: 0, "which cannot be serialized"), (b"x" * 2**23, "8.0 MiB, but the limit is 4")]
 )
-def test_a_result_that_cannot_be_kept_is_an_error(anywhere: str, result: Any, why: str) -> None:
+def test_unserializable_or_oversized_result_raises(anywhere: str, result: Any, why: str) -> None:
     with pytest.raises(StateError, match=why):
         work_on(reknit.lease("l", [1]), lambda shard: setattr(shard, "result", result))
 
@@ -108,66 +108,68 @@ def test_a_result_that_cannot_be_kept_is_an_error(anywhere: str, result: Any, wh
     ("source", "why"),
     [
         ([], "is empty"),
-        ("corpus.txt", "is one str"),
-        (Path("corpus.txt"), "is one PosixPath"),
-        ({1, 2}, "is a set"),
-        ({"a": 1}, "is a dict"),
-        ((x for x in "ab"), "is a generator"),
-        (torch.utils.data.DataLoader([1, 2]), "is a DataLoader"),  # type: ignore[arg-type]
+        ("corpus.txt", "got a single str"),
+        (Path("corpus.txt"), "got a single PosixPath"),
+        ({1, 2}, "got a set"),
+        ({"a": 1}, "got a dict"),
+        ((x for x in "ab"), "got a generator"),
+        (torch.utils.data.DataLoader([1, 2]), "got a DataLoader"),  # type: ignore[arg-type]
     ],
 )
-def test_what_is_no_source_is_refused_with_a_hint(source: Any, why: str) -> None:
+def test_invalid_source_is_rejected_with_hint(source: Any, why: str) -> None:
     with pytest.raises(UsageError, match=why) as caught:
         reknit.lease("l", source)
     assert caught.value.hint
 
 
-def test_workers_that_order_the_shards_differently_are_told_apart_whatever_the_items_are() -> None:
-    """Else a number would mean other items on each of them."""
+def test_digest_depends_on_shard_order_for_opaque_items() -> None:
+    """Otherwise the same shard index would refer to different items on different workers."""
     items = [object(), object()]
     assert lease_api._digest(items, range(2)) == ""
     assert lease_api._digest(items, [0, 1]) != lease_api._digest(items, [1, 0])
 
 
-def test_results_are_asked_for_too_early() -> None:
+def test_results_raises_before_all_shards_are_done() -> None:
     with pytest.raises(UsageError, match="2 shards of lease 'l' are not done yet"):
         reknit.lease("l", [1, 2]).results()
 
 
-class Other:
-    """Another worker of the job, which says what it likes."""
+class OtherWorker:
+    """A fake second worker that publishes lease events directly."""
 
     def __init__(self, endpoint: Endpoint, job: str) -> None:
         self.bus, self.job = BusThread(endpoint, "w1"), job
         self.bus.start()
         self.granted: list[LeaseGranted] = []
-        self.bus.follow(self._hear, job=job, areas=["lease"])
+        self.bus.follow(self._on_event, job=job, areas=["lease"])
 
-    def _hear(self, received: Any) -> None:
+    def _on_event(self, received: Any) -> None:
         self.granted.append(received.event)
 
-    def takes(self, shards: int, source: str = "") -> None:
-        """Take the first shard, for good."""
+    def take_shard(self, shards: int, source: str = "") -> None:
+        """Lease the first shard and never finish it."""
         me = {"worker": "w1", "incarnation": 1, "run": "r", "lease": "l"}
         self.bus.publish(self.job, WorkerLeasing(node="n", shards=shards, items=shards, source=source, **me))
         self.bus.publish(self.job, ShardsReported(want=1, **me))
-        wait_until(lambda: self.granted, "the other one's shard")
+        wait_until(lambda: self.granted, "the other worker has leased a shard")
 
-    def dies(self) -> None:
+    def die(self) -> None:
         self.bus.publish(self.job, WorkerDying(worker="w1", incarnation=1, node="n", pid=1))
 
 
 @pytest.fixture
-def other(endpoint: Endpoint, job: str) -> Iterator[Other]:
-    other = Other(endpoint, job)
+def other(endpoint: Endpoint, job: str) -> Iterator[OtherWorker]:
+    other = OtherWorker(endpoint, job)
     yield other
     other.bus.close()
 
 
-def test_who_is_done_waits_for_the_others_and_takes_over_what_they_leave(other: Other) -> None:
-    other.takes(5)
+def test_idle_worker_takes_over_shard_of_dead_worker(other: OtherWorker) -> None:
+    other.take_shard(5)
     seen = []
-    timer = threading.Timer(0.0, lambda: (wait_until(lambda: len(seen) == 4, "the rest"), other.dies()))
+    timer = threading.Timer(
+        0.0, lambda: (wait_until(lambda: len(seen) == 4, "the remaining shards are done"), other.die())
+    )
     timer.start()
     for shard in reknit.lease("l", range(5)):
         seen += shard
@@ -175,29 +177,29 @@ def test_who_is_done_waits_for_the_others_and_takes_over_what_they_leave(other: 
     assert seen == [1, 2, 3, 4, 0]
 
 
-def test_a_lease_of_that_name_has_another_source(other: Other) -> None:
-    other.takes(4, source="theirs")
-    with pytest.raises(UsageError, match="other items there than here"):
+def test_lease_with_same_name_and_different_source_is_rejected(other: OtherWorker) -> None:
+    other.take_shard(4, source="theirs")
+    with pytest.raises(UsageError, match="different items"):
         list(reknit.lease("l", ["a", "b", "c", "d"]))
 
 
-def test_a_worker_that_is_asked_to_leave_finishes_its_shard_and_goes(job: str) -> None:
-    """horovod/horovod#3399: a polite leave loses no progress."""
+def test_draining_worker_finishes_its_shard_and_exits(job: str) -> None:
+    """A graceful leave loses no progress (horovod/horovod#3399)."""
     seen = []
 
-    def asked() -> None:
+    def request_drain() -> None:
         session = current_session.current()
         assert session is not None
         session.drain("SIGTERM")
 
     with pytest.raises(Left):
-        work_on(reknit.lease("l", range(100)), lambda shard: (seen.extend(shard), asked()))
+        work_on(reknit.lease("l", range(100)), lambda shard: (seen.extend(shard), request_drain()))
     assert seen == [0]
-    with pytest.raises(Left):  # outside the loop there is nothing to finish
-        asked()
+    with pytest.raises(Left):  # Outside the loop, the worker exits immediately.
+        request_drain()
 
 
-def test_services_that_are_killed_go_on_where_they_were_and_two_do_no_harm(
+def test_lease_survives_service_restarts_and_duplicate_service(
     job: str, service: ServiceProcess, endpoint: Endpoint
 ) -> None:
     def kill(shard: Shard) -> None:
@@ -210,21 +212,21 @@ def test_services_that_are_killed_go_on_where_they_were_and_two_do_no_harm(
 
 
 @pytest.mark.parametrize("kind", [lambda ids: ids, torch.Tensor.numpy, list, lambda ids: ids.numpy().astype(str)])
-def test_arrays_in_another_order_are_another_source(kind: Callable[[Any], Any]) -> None:
+def test_reordered_array_has_different_digest(kind: Callable[[Any], Any]) -> None:
     ids = torch.arange(20)
     first, same, other = (lease_api._digest(kind(one), range(20)) for one in (ids, ids.clone(), ids.flip(0)))
     assert first == same != other
 
 
-def test_a_result_that_comes_after_the_next_shard_is_refused() -> None:
+def test_result_set_after_next_shard_is_rejected() -> None:
     first, _ = list(reknit.lease("ahead", [1, 2]))
-    with pytest.raises(UsageError, match="its result comes too late"):
+    with pytest.raises(UsageError, match="cannot set the result"):
         first.result = 1
-    with pytest.raises(UsageError, match="its failure comes too late"):
+    with pytest.raises(UsageError, match="cannot set the failure"):
         first.fail("no")
 
 
-def test_a_column_of_one_row_is_a_result() -> None:
+def test_single_element_strided_tensor_is_valid_result() -> None:
     work = reknit.lease("column", [1])
     for shard in work:
         shard.result = torch.tensor([[1.0, 2.0]])[:, 1]

@@ -1,4 +1,4 @@
-"""Scripts that leave their loop before its last step: together, or not all."""
+"""Tests for scripts that break out of the training loop early, on all workers or on only some."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFinished, WorkerLeaving
 from reknit.launcher.embedded_broker import Broker
 from support.scripts.leavers import train
-from support.worker_group import Crew, Gate, until
+from support.worker_group import Gate, WorkerGroup, until
 
 SCRIPT = "support.scripts.leavers:train"
 JOINED = 250
-"""By then a newcomer has long joined: steps take at least 5 ms."""
+"""A step by which a new worker has certainly joined, since each step takes at least 5 ms."""
 
 
 @pytest.fixture(autouse=True)
@@ -37,48 +37,49 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_all_leave_at_the_same_step(endpoint: Endpoint, tmp_path: Path, size: int) -> None:
+def test_all_workers_break_at_same_step(endpoint: Endpoint, tmp_path: Path, size: int) -> None:
     names = [f"w{number}" for number in range(size)]
     leaves = dict.fromkeys(("w0", "w1", "w2", "solo"), 7)
-    step, calm, _ = train(Gate(tmp_path, "solo"), leaves=leaves)
-    with Crew(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves) as crew:
-        crew.start(*names)
-        crew.world(*names)
-        assert crew.finish(*names) == {name: [7, calm, name == "w0"] for name in names}
-        until(lambda: len(crew.of(WorkerFinished)) == size, crew.story)
-        assert {event.step for event in crew.of(WorkerFinished)} == {8}
-        assert len(crew.worlds) == 1, "no ring was broken"
+    step, baseline, _ = train(Gate(tmp_path, "solo"), leaves=leaves)
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves) as group:
+        group.start(*names)
+        group.world(*names)
+        assert group.finish(*names) == {name: [7, baseline, name == "w0"] for name in names}
+        until(lambda: len(group.of(WorkerFinished)) == size, group.diagnostics)
+        assert {event.step for event in group.of(WorkerFinished)} == {8}
+        assert len(group.worlds) == 1, "the ring must not break"
     assert step == 7
 
 
-def test_a_newcomer_ends_where_the_others_leave_and_not_alone(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_joining_worker_stops_when_other_workers_break(endpoint: Endpoint, tmp_path: Path) -> None:
     leaves = {"w0": JOINED, "w1": JOINED}
-    with Crew(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=200) as crew:
-        crew.start("w0", "w1")
-        crew.world("w0", "w1")
-        until(lambda: crew.pulses.get("w0") is not None and crew.pulses["w0"].step > 3, crew.story)
-        crew.join("w2", "w0", "w1")
-        results = crew.finish("w0", "w1", "w2")
-        calm = results["w0"][1]
-        # whether it has come out of the loop itself when it hears that the others have is its luck
-        assert results.pop("w2") in ([-1, calm, False], [JOINED, calm, False])
-        assert results == {"w0": [JOINED, calm, True], "w1": [JOINED, calm, False]}
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=200) as group:
+        group.start("w0", "w1")
+        group.world("w0", "w1")
+        until(lambda: group.heartbeats.get("w0") is not None and group.heartbeats["w0"].step > 3, group.diagnostics)
+        group.join("w2", "w0", "w1")
+        results = group.finish("w0", "w1", "w2")
+        baseline = results["w0"][1]
+        # The joining worker may or may not have left its loop when it learns that the others have.
+        assert results.pop("w2") in ([-1, baseline, False], [JOINED, baseline, False])
+        assert results == {"w0": [JOINED, baseline, True], "w1": [JOINED, baseline, False]}
 
 
-def test_a_newcomer_that_leaves_alone_ends_nobody_elses_training(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_joining_worker_that_breaks_alone_does_not_stop_others(endpoint: Endpoint, tmp_path: Path) -> None:
     leaves = {"w2": JOINED}
-    with Crew(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=60) as crew:
-        crew.start("w0", "w1")
-        crew.world("w0", "w1")
-        until(lambda: crew.pulses.get("w0") is not None and crew.pulses["w0"].step > 3, crew.story)
-        crew.start("w2")
-        until(lambda: crew.caught_up("w2"), crew.story)
-        crew.world("w0", "w2", "w1", planned=True)  # between two that go on: there it passes on what they send
-        until(lambda: any(e.worker == "w2" and e.idle for e in crew.of(WorkerLeaving)), crew.story)
-        crew.world("w0", "w1", planned=True)
-        results = crew.finish("w0", "w1", "w2")
-        calm = results["w0"][1]
-        assert results["w0"] == [299, calm, True]
-        assert results["w1"] == [299, calm, False]
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=60) as group:
+        group.start("w0", "w1")
+        group.world("w0", "w1")
+        until(lambda: group.heartbeats.get("w0") is not None and group.heartbeats["w0"].step > 3, group.diagnostics)
+        group.start("w2")
+        until(lambda: group.caught_up("w2"), group.diagnostics)
+        # Place w2 between two workers that continue, so that it has to forward their data.
+        group.world("w0", "w2", "w1", planned=True)
+        until(lambda: any(e.worker == "w2" and e.idle for e in group.of(WorkerLeaving)), group.diagnostics)
+        group.world("w0", "w1", planned=True)
+        results = group.finish("w0", "w1", "w2")
+        baseline = results["w0"][1]
+        assert results["w0"] == [299, baseline, True]
+        assert results["w1"] == [299, baseline, False]
         assert (results["w2"][0], results["w2"][2]) == (JOINED, False)
-        assert {event.worker for event in crew.of(WorkerFinished)} == {"w0", "w1"}
+        assert {event.worker for event in group.of(WorkerFinished)} == {"w0", "w1"}

@@ -1,4 +1,4 @@
-"""Metrics of a step, and where NaN and Inf come from: the same on every worker, whoever computed what."""
+"""Tests that step metrics and reports of NaN and Inf are identical on every worker."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from reknit.events import StepNotFinite
 from reknit.runtime.errors import UsageError
 from reknit.sampling.sample_order import SampleSchedule
 from support.cases import SEED
-from support.worker_group import Crew, alone, until
+from support.worker_group import WorkerGroup, alone, until
 
 DATA = TensorDataset(torch.arange(12.0).unsqueeze(1))
 
@@ -28,8 +28,8 @@ def steps(ring: reknit.Ring, micro_batch: int = 2, slots: int = 3, **more: Any) 
     return ring.steps(DATA, micro_batch=micro_batch, slots=slots, **more)
 
 
-def test_means_over_the_global_batch_weighted_by_samples() -> None:
-    """11 samples, 3 slots of 4 (the tail has one of 3): each sample counts once."""
+def test_metrics_are_sample_weighted_means_over_global_batch() -> None:
+    """Each of the 11 samples counts once, although the last step is smaller."""
     data = TensorDataset(torch.arange(11.0).unsqueeze(1) ** 2)
     seen: list[float] = []
     with reknit.join() as ring:
@@ -43,7 +43,7 @@ def test_means_over_the_global_batch_weighted_by_samples() -> None:
     assert seen[0] * 8 + seen[1] * 3 == pytest.approx(float(sum(x for (x,) in data)))
 
 
-def test_a_metric_that_only_some_micro_batches_gave_is_averaged_over_those() -> None:
+def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
     with reknit.join() as ring:
         for step in steps(ring, micro_batch=4):
             for number, (x,) in enumerate(step):
@@ -62,7 +62,7 @@ def test_metrics_are_kept_in_fp64_and_may_be_nan() -> None:
             assert step.metrics["tiny"] == 1.0 + 2.0**-50
             assert math.isnan(step.metrics["nan"])
             assert step.metrics["inf"] == math.inf
-            assert step.nonfinite == (), "a metric is no gradient"
+            assert step.nonfinite == (), "nonfinite metrics must not be reported as nonfinite gradients"
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_metrics_are_kept_in_fp64_and_may_be_nan() -> None:
         (1j, "'acc' is a complex"),
     ],
 )
-def test_what_is_no_number_is_refused_by_name(value: Any, why: str) -> None:
+def test_non_scalar_metric_is_rejected_with_its_name(value: Any, why: str) -> None:
     with reknit.join() as ring:
         step = next(steps(ring))
         next(iter(step))
@@ -84,7 +84,7 @@ def test_what_is_no_number_is_refused_by_name(value: Any, why: str) -> None:
             step.log(acc=value)
 
 
-def test_log_and_backward_belong_into_the_loop() -> None:
+def test_log_and_backward_are_rejected_outside_micro_batch_loop() -> None:
     with reknit.join() as ring:
         run = steps(ring)
         step = next(run)
@@ -96,11 +96,11 @@ def test_log_and_backward_belong_into_the_loop() -> None:
             with pytest.raises(UsageError, match="'a' was logged twice"):
                 step.log(a=1.0)
         assert step.metrics == {"a": 1.0}
-        with pytest.raises(UsageError, match=r"step\.metrics now"):
+        with pytest.raises(UsageError, match=r"step\.metrics after the loop"):
             step.log(a=1.0)
 
 
-def test_parameters_that_change_inside_the_loop_are_noticed() -> None:
+def test_parameter_update_inside_micro_batch_loop_is_rejected() -> None:
     """optimizer.step() in the inner loop would train each worker on its own micro-batches."""
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -117,34 +117,34 @@ def test_parameters_that_change_inside_the_loop_are_noticed() -> None:
         train()
 
 
-# ------------------------------------------------------------------------------------------------------ not finite
+# Nonfinite values
 
 
 def expected_bad() -> dict[str, list[list[Any]]]:
-    course = SampleSchedule(60, 4, 6, 2, SEED)
-    bad = set(course.slot_samples(1, 2)[:2].tolist()) | {int(course.slot_samples(4, s)[0]) for s in range(6)}
+    schedule = SampleSchedule(60, 4, 6, 2, SEED)
+    bad = set(schedule.slot_samples(1, 2)[:2].tolist()) | {int(schedule.slot_samples(4, s)[0]) for s in range(6)}
     found: dict[str, list[list[Any]]] = {}
-    for step in range(course.steps):
+    for step in range(schedule.steps):
         for slot in range(6):
-            ids = course.slot_samples(step, slot).tolist()
+            ids = schedule.slot_samples(step, slot).tolist()
             if bad & set(ids):
                 found.setdefault(str(step), []).append([slot, ids])
     return found
 
 
-def test_bad_samples_are_named_in_a_world_of_one(tmp_path: Path) -> None:
+def test_nonfinite_samples_are_reported_for_single_worker(tmp_path: Path) -> None:
     assert alone("support.cases:train", tmp_path, case="bad")["nonfinite"] == expected_bad()
 
 
-def test_bad_samples_are_named_on_every_worker_and_on_the_log(endpoint: Endpoint, tmp_path: Path) -> None:
-    with Crew(endpoint, tmp_path, "support.cases:train", case="bad") as crew:
-        crew.start("w0", "w1", "w2")
-        crew.world("w0", "w1", "w2", w2="spare")
-        results = crew.finish("w0", "w1", "w2")
-        until(lambda: crew.of(StepNotFinite), crew.story)
-        told = crew.of(StepNotFinite)
+def test_nonfinite_samples_are_reported_on_all_workers_and_in_event_log(endpoint: Endpoint, tmp_path: Path) -> None:
+    with WorkerGroup(endpoint, tmp_path, "support.cases:train", case="bad") as group:
+        group.start("w0", "w1", "w2")
+        group.world("w0", "w1", "w2", w2="spare")
+        results = group.finish("w0", "w1", "w2")
+        until(lambda: group.of(StepNotFinite), group.diagnostics)
+        events = group.of(StepNotFinite)
     assert [r["nonfinite"] for r in results.values()] == [expected_bad()] * 3
-    first = told[0]
+    first = events[0]
     assert [[s.slot, list(s.samples)] for s in first.slots] == expected_bad()[str(first.step)]
     assert {s.worker for s in first.slots} <= {"w0", "w1"}
     assert first.step == min(map(int, expected_bad()))
@@ -153,8 +153,8 @@ def test_bad_samples_are_named_on_every_worker_and_on_the_log(endpoint: Endpoint
 @pytest.mark.parametrize(
     ("where", "value"), [("grad", math.inf), ("grad", math.nan), ("loss", math.nan), ("sum", 3e38)]
 )
-def test_gradient_and_loss_are_told_apart(where: str, value: float) -> None:
-    """A gradient alone; a loss alone; a sum that overflows although each slot is finite, which is nobody's fault."""
+def test_nonfinite_gradient_or_loss_is_attributed_to_its_slot(where: str, value: float) -> None:
+    """A nonfinite gradient or loss is attributed to a slot, but an overflowing sum of finite slots is not."""
     model = nn.Linear(1, 1)
     named = {}
     ids = {step: tuple(SampleSchedule(12, 2, 3, 1, 0).slot_samples(step, 1).tolist()) for step in (0, 1)}
@@ -181,7 +181,7 @@ def test_gradient_and_loss_are_told_apart(where: str, value: float) -> None:
         assert named[0] == (((1, ids[0]),) if where == "loss" else ())
 
 
-def test_a_mask_of_infinities_is_no_fault() -> None:
+def test_infinite_mask_buffer_is_not_reported() -> None:
     model = nn.Linear(1, 1)
     model.register_buffer("mask", torch.full((4, 4), -math.inf).triu(1))
     with reknit.join() as ring:

@@ -16,7 +16,7 @@ from reknit.worker.training.registration import numeric_contract
 
 @pytest.fixture(autouse=True)
 def one_thread() -> Iterator[None]:
-    """As in a worker."""
+    """Use one intra-op thread, as a worker does."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
@@ -35,12 +35,12 @@ def test_contract_records_the_instruction_set() -> None:
     )
     theirs = json.loads(done.stdout)
     mine = numeric_contract()
-    assert mine["cpu_capability"] != "DEFAULT", "this machine has nothing to leave out"
+    assert mine["cpu_capability"] != "DEFAULT", "this CPU has no optional instruction set to disable"
     different = {name for name in mine.keys() | theirs.keys() if mine.get(name) != theirs.get(name)}
     assert different == {"cpu_capability", "env.ATEN_CPU_CAPABILITY", "env.ONEDNN_MAX_CPU_ISA"}
 
 
-def test_the_contract_names_what_changes_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contract_records_settings_that_affect_results(monkeypatch: pytest.MonkeyPatch) -> None:
     model = torch.nn.Conv2d(3, 4, 3)
     plain = numeric_contract(model.parameters())
     assert plain["torch"] == torch.__version__
@@ -73,7 +73,7 @@ def test_the_contract_names_what_changes_bits(monkeypatch: pytest.MonkeyPatch) -
     assert changed() == {"memory_format"}
     model.to(memory_format=torch.contiguous_format)
     assert changed() == set()
-    torch.set_float32_matmul_precision("medium")  # last: torch keeps more of it than it gives back
+    torch.set_float32_matmul_precision("medium")  # Test this last, because PyTorch does not fully undo the setting.
     try:
         assert "matmul_precision" in changed()
     finally:

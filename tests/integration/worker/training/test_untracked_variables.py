@@ -27,7 +27,7 @@ from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.untracked_state import ChangeDetector, check_optimizers, untracked_modules
 from support.scripts.own_state import STEPS, train
 from support.scripts.passes import ROWS, net
-from support.worker_group import Crew, alone, until
+from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 
@@ -43,48 +43,48 @@ def endpoint(tmp_path: Path) -> Iterator[Endpoint]:
 
 @pytest.fixture(autouse=True)
 def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(script_misuse, "_said", set())
+    monkeypatch.setattr(script_misuse, "_warned", set())
 
 
 def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Path) -> None:
     expected = alone(SCRIPT, tmp_path)
     assert expected[0] == STEPS
-    with Crew(endpoint, tmp_path, SCRIPT, pace=0.01) as crew:
-        crew.start("w0", "w1", "w2", hold={"w1": (13, 0)})
-        crew.world("w0", "w1", "w2")
-        crew.held("w1")
-        crew.kill("w1")
-        crew.start("w3")
-        crew.world("w0", "w2")
-        until(lambda: crew.caught_up("w3"), crew.story)
-        crew.world("w0", "w2", "w3", planned=True)
-        assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, pace=0.01) as group:
+        group.start("w0", "w1", "w2", hold={"w1": (13, 0)})
+        group.world("w0", "w1", "w2")
+        group.held("w1")
+        group.kill("w1")
+        group.start("w3")
+        group.world("w0", "w2")
+        until(lambda: group.caught_up("w3"), group.diagnostics)
+        group.world("w0", "w2", "w3", planned=True)
+        assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
 def test_worker_that_keeps_diverging_is_evicted_with_the_name_of_the_variable(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    with Crew(endpoint, tmp_path, f"{SCRIPT}_with_untracked_decay", pace=0.01) as crew:
-        crew.verifies = True
-        crew.start("w0", "w1", hold={"w1": (5, 0)})
-        crew.world("w0", "w1")
-        crew.held("w1")
-        crew.go("w1")
-        crew.join("w2", "w0", "w1")
+    with WorkerGroup(endpoint, tmp_path, f"{SCRIPT}_with_untracked_decay", pace=0.01) as group:
+        group.verifies = True
+        group.start("w0", "w1", hold={"w1": (5, 0)})
+        group.world("w0", "w1")
+        group.held("w1")
+        group.go("w1")
+        group.join("w2", "w0", "w1")
         generation = 2
 
         def evicted() -> list[WorkerRefused]:
             """Rebuild the ring after each break, as the membership service does."""
             nonlocal generation
-            if any(event.generation == generation for event in crew.of(RingBroken)):
+            if any(event.generation == generation for event in group.of(RingBroken)):
                 generation += 1
-                crew.world("w0", "w1", "w2")
-            return crew.of(WorkerRefused)
+                group.world("w0", "w1", "w2")
+            return group.of(WorkerRefused)
 
-        until(evicted, crew.story)
-        assert {event.worker for event in crew.of(WorkerDiverged)} == {"w2"}
-        assert crew.of(WorkerRefused)[0].worker == "w2"
-        assert "forgotten_decay" in crew.of(WorkerRefused)[0].reason
+        until(evicted, group.diagnostics)
+        assert {event.worker for event in group.of(WorkerDiverged)} == {"w2"}
+        assert group.of(WorkerRefused)[0].worker == "w2"
+        assert "forgotten_decay" in group.of(WorkerRefused)[0].reason
 
 
 def transfer(source: Tracked, target: Tracked) -> None:

@@ -1,1 +1,1 @@
-"""Twins of what a cluster runs: broker, membership service, agent and worker. Use `clock`, `chance` and `network`."""
+"""Simulated versions of the broker, the membership service, the agent and the worker."""

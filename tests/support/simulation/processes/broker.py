@@ -1,8 +1,8 @@
-"""Twin of the broker: one log with compare-and-set and ids that are stored once, live delivery, heartbeats, notices.
+"""A simulated broker with an event log, compare-and-set, deduplication, heartbeats and disconnect advisories.
 
-What a real one does and this one keeps: what is appended is on disk before anybody hears of it; who was away reads what
-it missed; a heartbeat is never stored; a process that ends has its connections closed by its kernel, a host that
-vanishes is found out by the broker's own pings. What is simplified: one job; the log is never lost.
+As in the real broker, events are stored before they are delivered, reconnecting clients receive the events that they
+missed, and heartbeats are never stored. A process exit closes the connection immediately, while a lost host is detected
+by pings. Unlike the real broker, it serves only one job and never loses its log.
 """
 
 from __future__ import annotations
@@ -14,25 +14,26 @@ from support.simulation.clock import Clock
 from support.simulation.network import Network
 
 from .broker_connection import Link, Post
-from .log_entry import Answer, Entry
+from .log_entry import Entry, Reply
 
-WALL = 1_700_000_000.0  # the broker's clock at the beginning, seconds since the epoch
-HOST = -1  # the broker's place in the network
-STORED = 0.0004  # seconds until an append is on disk
-SWEEP = 1.0  # seconds between two looks at who does not answer pings
-UNANSWERED = 2.0  # seconds without an answer until a connection is closed (`ping_interval` 1 s, two outstanding)
-RESET = 0.004  # seconds until the end of a process is told: its kernel closes the connection
+WALL = 1_700_000_000.0  # Initial value of the broker's wall clock, in seconds since the epoch.
+HOST = -1  # Host number of the broker in the simulated network.
+STORED = 0.0004  # Seconds until an appended event is on disk.
+SWEEP = 1.0  # Seconds between checks for clients that do not reply to pings.
+# Seconds without a reply before a connection is closed (`ping_interval` of 1 s, two pings outstanding).
+UNANSWERED = 2.0
+RESET = 0.004  # Seconds until the broker sees the TCP reset from an exited process.
 
 
 class Broker:
-    """The log, and everybody who is connected."""
+    """A simulated broker that holds the event log and the client connections."""
 
     def __init__(self, clock: Clock, network: Network) -> None:
         self.clock = clock
         self.network = network
-        self.log: list[Entry] = []  # all entries; the one with sequence n stands at n - 1
-        self.up = True  # False during an outage
-        self.watchers: list[Callable[[Entry], None]] = []  # the simulation's own eyes: called as an entry is appended
+        self.log: list[Entry] = []  # The entry with sequence number n is at index n - 1.
+        self.up = True  # False during an outage.
+        self.watchers: list[Callable[[Entry], None]] = []  # Simulation hooks that are called for each appended entry.
         self._of_kind: dict[str, list[Entry]] = {}
         self._ids: set[tuple[str, str]] = set()
         self._links: dict[int, Link] = {}
@@ -43,16 +44,16 @@ class Broker:
 
     @property
     def wall(self) -> float:
-        """Its clock, seconds since the epoch."""
+        """The broker's wall clock in seconds since the epoch."""
         return WALL + self.clock.now
 
-    # --------------------------------------------------------------------------------------------------------- log
+    # Event log
 
-    def append(self, event: Event, id_: str, expect_last: int | None) -> Answer:
-        """Store an event unless compare-and-set refuses it; one whose id is there already is stored once."""
+    def append(self, event: Event, id_: str, expect_last: int | None) -> Reply:
+        """Append an event unless compare-and-set fails. An event with a known ID is not stored again."""
         kind = kind_of(event)
         if (kind, id_) in self._ids:
-            return "stored"  # a resend: whoever sent it first got through
+            return "stored"  # This is a retry of an append that already succeeded.
         before = self._of_kind.setdefault(kind, [])
         if expect_last is not None and expect_last != (before[-1].seq if before else 0):
             return "stale"
@@ -64,20 +65,20 @@ class Broker:
             watch(entry)
         if self.up:
             for link in (*self._services.values(), *self._subscribers.get(kind, {}).values()):
-                link.hear(entry)
+                link.send_entry(entry)
         return "stored"
 
     def after(self, seq: int, kinds: Collection[str] | None) -> list[Entry]:
-        """Return the entries after a sequence, of these kinds or of all, in order."""
+        """Return the entries after `seq` in order, filtered by `kinds` unless that is None."""
         if kinds is None:
             return self.log[seq:]
         found = [entry for kind in kinds for entry in self._of_kind.get(kind, ()) if entry.seq > seq]
         return sorted(found, key=lambda entry: entry.seq)
 
-    # ------------------------------------------------------------------------------------------------- connections
+    # Connections
 
     def admit(self, link: Link) -> int:
-        """Take a connection in; returns its client id."""
+        """Accept a connection and return its client ID."""
         self._clients += 1
         self._links[self._clients] = link
         if link.kinds is None:
@@ -88,7 +89,7 @@ class Broker:
         return self._clients
 
     def dismiss(self, client_id: int) -> None:
-        """Forget a connection."""
+        """Remove a connection and its subscriptions."""
         link = self._links.pop(client_id, None)
         if link is None:
             return
@@ -97,7 +98,7 @@ class Broker:
             self._subscribers.get(kind, {}).pop(client_id, None)
 
     def reset(self, link: Link) -> None:
-        """The kernel of the other end closed this connection."""
+        """Handle a TCP reset from a client whose process has exited."""
         self.clock.after(RESET, self._closed, link.client_id)
 
     def _closed(self, client_id: int) -> None:
@@ -105,13 +106,13 @@ class Broker:
         if link is None or not self.up:
             return
         if not self.network.is_open(link.host, HOST):
-            return  # the reset never arrives; the pings will tell
+            return  # The reset is lost, so the connection stays open until the pings time out.
         self._end(client_id, link)
 
     def _end(self, client_id: int, link: Link) -> None:
         self.dismiss(client_id)
         for service in self._services.values():
-            service.notice(client_id, link.name)
+            service.notify_disconnect(client_id, link.name)
         link.lost()
 
     def _sweep(self) -> None:
@@ -127,23 +128,23 @@ class Broker:
             elif now - link.silent_since >= UNANSWERED:
                 self._end(client_id, link)
 
-    # ---------------------------------------------------------------------------------------------------- messages
+    # Messages
 
     def receive(self, link: Link, session: int, post: Post) -> None:
-        """An append arrives."""
+        """Handle an append request and send the reply."""
         if not self.up or session != link.session:
             return
-        link.answer(session, post, self.append(post.event, post.id, post.expect_last), STORED)
+        link.reply(session, post, self.append(post.event, post.id, post.expect_last), STORED)
 
-    def relay(self, pulse: WorkerHeartbeat | NodeHeartbeat, when: float) -> None:
-        """A heartbeat that arrives at `when` goes on to the services."""
+    def relay(self, heartbeat: WorkerHeartbeat | NodeHeartbeat, when: float) -> None:
+        """Forward to the services a heartbeat that reaches the broker at time `when`."""
         for service in self._services.values():
-            service.hear_pulse(pulse, when)
+            service.forward_heartbeat(heartbeat, when)
 
-    # ------------------------------------------------------------------------------------------------------- faults
+    # Faults
 
     def fail(self) -> None:
-        """The broker's process dies: all connections end at once, and it tells nobody of it."""
+        """Crash the broker. All connections close, and no disconnect advisories are sent."""
         self.up = False
         links = list(self._links.items())
         for client_id, link in links:
@@ -151,5 +152,5 @@ class Broker:
             link.lost()
 
     def recover(self) -> None:
-        """It is back on the same store."""
+        """Restart the broker with its event log intact."""
         self.up = True

@@ -1,8 +1,8 @@
-"""A process's connection to the broker: an outbox that survives reconnects, deliveries in order, heartbeats.
+"""A simulated broker connection with ordered delivery, heartbeats and an outbox that survives reconnects.
 
-Owner: `Link(…, on_entry=…, kinds=…)`, then `open()`; `post(event, id)` is stored once, now or after the broker is back;
-`pulse(…)` is gone if there is no connection. `runs` says whether the process executes; what arrives for one that is
-stopped waits in its socket until `resume()`.
+Create a `Link` and call `open()`. `post(event, id)` stores an event exactly once, waiting for the broker if necessary.
+`send_heartbeat(...)` drops the heartbeat if there is no connection. The `runs` callback reports whether the owning
+process is executing. Messages for a suspended process are buffered until `resume()`.
 """
 
 from __future__ import annotations
@@ -16,84 +16,85 @@ from reknit.events import Event, NodeHeartbeat, WorkerHeartbeat
 from support.simulation.clock import Clock
 from support.simulation.network import NEAR, RETRANSMIT, Network
 
-from .log_entry import Answer, Entry
+from .log_entry import Entry, Reply
 
-_AGAIN = (0.1, 0.5)  # seconds between two tries to connect
-_STALLED = 0.2  # seconds after which a stalled stream looks whether its path is whole; doubled up to the last
-_STALLED_MOST = 1.6
+_RECONNECT_DELAY = (0.1, 0.5)  # Range of seconds between connection attempts.
+_STALLED = 0.2  # Initial retry delay of a stalled stream in seconds. It doubles up to _STALLED_MAX.
+_STALLED_MAX = 1.6
 
 
 class Server(Protocol):
-    """What a connection asks of the broker."""
+    """The broker interface that a connection uses."""
 
     up: bool
     clock: Clock
     network: Network
 
     def admit(self, link: Link) -> int:
-        """Take a connection in; returns its client id."""
+        """Accept a connection and return its client ID."""
 
     def reset(self, link: Link) -> None:
-        """The kernel of the other end closed this connection."""
+        """Handle a TCP reset from a client whose process has exited."""
 
-    def append(self, event: Event, id_: str, expect_last: int | None) -> Answer:
-        """Store an event unless compare-and-set refuses it."""
+    def append(self, event: Event, id_: str, expect_last: int | None) -> Reply:
+        """Append an event unless compare-and-set fails."""
 
     def receive(self, link: Link, session: int, post: Post) -> None:
-        """Something posted arrives."""
+        """Handle an append request."""
 
-    def relay(self, pulse: WorkerHeartbeat | NodeHeartbeat, when: float) -> None:
-        """A heartbeat arrives."""
+    def relay(self, heartbeat: WorkerHeartbeat | NodeHeartbeat, when: float) -> None:
+        """Forward a heartbeat to the services."""
 
     def after(self, seq: int, kinds: Collection[str] | None) -> list[Entry]:
-        """Return the entries after a sequence, of these kinds or of all, in order."""
+        """Return the entries after `seq` in order, filtered by `kinds` unless that is None."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class Post:
-    """An append that is not acknowledged yet."""
+    """An append request that has not been acknowledged yet."""
 
     event: Event
     id: str
     expect_last: int | None = None
-    done: Callable[[Answer], None] | None = None
+    done: Callable[[Reply], None] | None = None
 
 
 class Link:
-    """One connection, through all its sessions."""
+    """A simulated client connection to the broker that reconnects automatically."""
 
     def __init__(
         self,
         broker: Server,
-        chance: random.Random,
+        rng: random.Random,
         *,
         host: int,
         name: str,
         runs: Callable[[], bool],
         kinds: Collection[str] | None = (),
         on_entry: Callable[[Entry], None] | None = None,
-        on_pulse: Callable[[WorkerHeartbeat | NodeHeartbeat], None] | None = None,
-        on_notice: Callable[[int, str], None] | None = None,
+        on_heartbeat: Callable[[WorkerHeartbeat | NodeHeartbeat], None] | None = None,
+        on_disconnect: Callable[[int, str], None] | None = None,
     ) -> None:
         self._broker = broker
         self._clock = broker.clock
         self._network = broker.network
-        self._random = chance
-        self.host = host  # where the process is
-        self.name = name  # what the connection is called
+        self._random = rng
+        self.host = host  # Host number of the owning process.
+        self.name = name  # Connection name, as reported in disconnect advisories.
         self.runs = runs
-        self.kinds = kinds  # kinds of events that are delivered; None: all, and heartbeats and notices too
+        # Subscribed event kinds. None subscribes to all events, heartbeats and disconnect advisories.
+        self.kinds = kinds
         self._on_entry = on_entry
-        self._on_pulse = on_pulse
-        self._on_notice = on_notice
-        self.client_id = 0  # of the present session, 0 while there is none
-        self.session = 0  # counts sessions; what belongs to an earlier one is void
-        self.seen = 0  # newest sequence that was handed to the owner, or passed over as not of its kinds
-        self.silent_since: float | None = None  # since when the broker gets no answer to its pings
+        self._on_heartbeat = on_heartbeat
+        self._on_disconnect = on_disconnect
+        self.client_id = 0  # Client ID of the current session, or 0 while disconnected.
+        self.session = 0  # Session counter. Messages from earlier sessions are dropped.
+        self.seen = 0  # Highest sequence number that was delivered to the owner or skipped.
+        self.silent_since: float | None = None  # Time since which the broker's pings have had no reply.
         self._ended = False
         self._vanished = False
-        self._there_at = -1.0  # when it was opened as if it had always been there
-        self._sent = 0  # newest sequence on its way to us
+        self._preconnected_at = -1.0  # Time at which the connection was opened with `at_once`.
+        self._sent = 0  # Highest sequence number that the broker has sent to this client.
         self._in_at = 0.0
         self._out_at = 0.0
         self._outbox: list[Post] = []
@@ -101,24 +102,24 @@ class Link:
         self._held: list[Post | WorkerHeartbeat | NodeHeartbeat] = []
         self._behind = False
         self._stall = 0.0
-        self._waiting = 0  # session in which the path is looked at
+        self._waiting = 0  # Session for which a retry of the stalled stream is scheduled.
 
-    # ------------------------------------------------------------------------------------------------ its beginning
+    # Lifecycle
 
     def open(self, *, at_once: bool = False) -> None:
-        """Connect, now or as soon as that is possible; `at_once`: as if it had been connected before the beginning."""
+        """Connect as soon as the broker is reachable. With `at_once`, skip the connection delay."""
         if self._ended or self.client_id:
             return
         broker, network = self._broker, self._network
         if at_once:
-            self._there_at = self._clock.now
+            self._preconnected_at = self._clock.now
             self._opened()
             return
         if self.runs() and broker.up and network.is_open(self.host, _HOST):
             delay = network.segment(self.host, _HOST) + network.segment(_HOST, self.host)
             self._clock.after(delay, self._opened)
         else:
-            self._clock.after(self._random.uniform(*_AGAIN), self.open)
+            self._clock.after(self._random.uniform(*_RECONNECT_DELAY), self.open)
 
     def _opened(self) -> None:
         if self._ended or self.client_id:
@@ -137,14 +138,14 @@ class Link:
             self._send(post)
 
     def lost(self) -> None:
-        """The connection ended; another is made."""
+        """Handle a closed connection by scheduling a reconnect."""
         self.client_id = 0
         self.session += 1
         if not self._ended:
-            self._clock.after(_AGAIN[0] * (1 + self._random.random()), self.open)
+            self._clock.after(_RECONNECT_DELAY[0] * (1 + self._random.random()), self.open)
 
     def end(self, *, reset: bool) -> None:
-        """The process is gone; `reset`: its kernel says so, else (the host is gone) nobody does."""
+        """Close the connection permanently. With `reset`, the broker receives a TCP reset."""
         self._ended, self._vanished = True, not reset
         self._outbox.clear()
         self._inbox.clear()
@@ -152,20 +153,20 @@ class Link:
             self._broker.reset(self)
 
     def resume(self) -> None:
-        """The process runs again and finds what has arrived since."""
+        """Deliver the messages that arrived while the process was suspended."""
         inbox, self._inbox = self._inbox, []
         for call, args in inbox:
             self._deliver(call, *args)
 
-    # ------------------------------------------------------------------------------------------------------ outwards
+    # Sending
 
     def post(
-        self, event: Event, id_: str, *, expect_last: int | None = None, done: Callable[[Answer], None] | None = None
+        self, event: Event, id_: str, *, expect_last: int | None = None, done: Callable[[Reply], None] | None = None
     ) -> Post:
-        """Append an event, in order with the others; sent again with its id until it is acknowledged."""
+        """Append an event in order, and resend it with the same ID until the broker acknowledges it."""
         post = Post(event, id_, expect_last, done)
-        if self._clock.now == self._there_at:
-            self._broker.append(event, id_, expect_last)  # it was said before the beginning
+        if self._clock.now == self._preconnected_at:
+            self._broker.append(event, id_, expect_last)  # Events of the initial state are stored without delay.
             return post
         self._outbox.append(post)
         if self.client_id:
@@ -173,32 +174,32 @@ class Link:
         return post
 
     def withdraw(self, post: Post) -> bool:
-        """Give up an append; False if it was acknowledged already. It may have got through all the same."""
+        """Stop retrying an append, which may still be stored. Return False if it was already acknowledged."""
         if post not in self._outbox:
             return False
         self._outbox.remove(post)
         return True
 
-    def pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
-        """Send a heartbeat, if there is a connection."""
+    def send_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
+        """Send a heartbeat, or drop it if there is no connection."""
         if not self.client_id:
             return
         if self._held or not self._network.is_open(self.host, _HOST):
-            self._hold(pulse)
+            self._hold(heartbeat)
             return
-        self._beat(pulse)
+        self._transmit_heartbeat(heartbeat)
 
-    def _beat(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
+    def _transmit_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
         self._out_at = when = max(self._out_at, self._clock.now + self._network.segment(self.host, _HOST))
         if when - self._clock.now < RETRANSMIT:
-            self._broker.relay(pulse, when)
+            self._broker.relay(heartbeat, when)
         else:
-            self._clock.at(when, self._beat_again, pulse)
+            self._clock.at(when, self._retransmit_heartbeat, heartbeat)
 
-    def _beat_again(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
-        """A heartbeat that was lost arrives, if its host was still there to send it again."""
+    def _retransmit_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
+        """Deliver a retransmitted heartbeat, unless the sender's host was lost in the meantime."""
         if not self._vanished:
-            self._broker.relay(pulse, self._clock.now)
+            self._broker.relay(heartbeat, self._clock.now)
 
     def _send(self, post: Post) -> None:
         if self._held or not self._network.is_open(self.host, _HOST):
@@ -207,21 +208,21 @@ class Link:
         self._out_at = max(self._out_at, self._clock.now + self._network.segment(self.host, _HOST))
         self._clock.at(self._out_at, self._broker.receive, self, self.session, post)
 
-    def answer(self, session: int, post: Post, answer: Answer, stored: float) -> None:
-        """The broker acknowledges an append, once it is on disk `stored` seconds from now."""
+    def reply(self, session: int, post: Post, reply: Reply, stored: float) -> None:
+        """Schedule the broker's reply to an append that reaches the disk in `stored` seconds."""
         self._in_at = max(self._in_at, self._clock.now + stored + self._network.segment(_HOST, self.host))
-        self._clock.at(self._in_at, self._answered, session, post, answer)
+        self._clock.at(self._in_at, self._on_reply, session, post, reply)
 
-    def _answered(self, session: int, post: Post, answer: Answer) -> None:
+    def _on_reply(self, session: int, post: Post, reply: Reply) -> None:
         if session == self.session and post in self._outbox:
             self._outbox.remove(post)
             if post.done is not None:
-                self._deliver(post.done, answer)
+                self._deliver(post.done, reply)
 
-    # ------------------------------------------------------------------------------------------------------- inwards
+    # Receiving
 
-    def hear(self, entry: Entry) -> None:
-        """The broker has a new entry for us."""
+    def send_entry(self, entry: Entry) -> None:
+        """Schedule the delivery of a new log entry to this client."""
         if self._behind or not self._network.is_open(self.host, _HOST):
             self._behind = True
             self._wait()
@@ -240,30 +241,30 @@ class Link:
             self._on_entry(entry)
 
     def _catch_up(self) -> None:
-        """Have everything that was missed sent, in order."""
+        """Request all log entries that this client missed, in order."""
         for entry in self._broker.after(self._sent, self.kinds):
-            self.hear(entry)
+            self.send_entry(entry)
 
-    def hear_pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat, when: float) -> None:
-        """A heartbeat that is at the broker at `when` comes on to us."""
-        if self._on_pulse is None or not self._network.is_open(_HOST, self.host):
+    def forward_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat, when: float) -> None:
+        """Schedule the delivery of a heartbeat that reaches the broker at time `when`."""
+        if self._on_heartbeat is None or not self._network.is_open(_HOST, self.host):
             return
-        # Always as long: those of one sender stay in order.
-        self._clock.at(when + NEAR[1], self._pulsed, self.session, pulse)
+        # A constant delay keeps the heartbeats of each sender in order.
+        self._clock.at(when + NEAR[1], self._deliver_heartbeat, self.session, heartbeat)
 
-    def _pulsed(self, session: int, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
-        if session == self.session and self._broker.up and self._on_pulse is not None:
-            self._deliver(self._on_pulse, pulse)
+    def _deliver_heartbeat(self, session: int, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
+        if session == self.session and self._broker.up and self._on_heartbeat is not None:
+            self._deliver(self._on_heartbeat, heartbeat)
 
-    def notice(self, client_id: int, name: str) -> None:
-        """The broker tells that a connection ended."""
-        if self._on_notice is not None and self._network.is_open(_HOST, self.host):
+    def notify_disconnect(self, client_id: int, name: str) -> None:
+        """Schedule the delivery of a disconnect advisory about another client."""
+        if self._on_disconnect is not None and self._network.is_open(_HOST, self.host):
             delay = self._network.segment(_HOST, self.host)
-            self._clock.after(delay, self._noticed, self.session, client_id, name)
+            self._clock.after(delay, self._deliver_disconnect, self.session, client_id, name)
 
-    def _noticed(self, session: int, client_id: int, name: str) -> None:
-        if session == self.session and self._on_notice is not None:
-            self._deliver(self._on_notice, client_id, name)
+    def _deliver_disconnect(self, session: int, client_id: int, name: str) -> None:
+        if session == self.session and self._on_disconnect is not None:
+            self._deliver(self._on_disconnect, client_id, name)
 
     def _deliver(self, call: Callable[..., object], *args: Any) -> None:
         if self._ended:
@@ -273,19 +274,19 @@ class Link:
         else:
             self._inbox.append((call, args))
 
-    # ------------------------------------------------------------------------------------------------- stalled paths
+    # Stalled streams
 
-    def _hold(self, what: Post | WorkerHeartbeat | NodeHeartbeat) -> None:
-        self._held.append(what)
+    def _hold(self, message: Post | WorkerHeartbeat | NodeHeartbeat) -> None:
+        self._held.append(message)
         self._wait()
 
     def _wait(self) -> None:
         if self._waiting != self.session:
             self._waiting = self.session
-            self._stall = min(max(_STALLED, 2 * self._stall), _STALLED_MOST)
-            self._clock.after(self._stall, self._look, self.session)
+            self._stall = min(max(_STALLED, 2 * self._stall), _STALLED_MAX)
+            self._clock.after(self._stall, self._retry_stalled, self.session)
 
-    def _look(self, session: int) -> None:
+    def _retry_stalled(self, session: int) -> None:
         if session != self.session or not self.client_id:
             return
         self._waiting = 0
@@ -293,11 +294,11 @@ class Link:
             self._wait()
             return
         held, self._held = self._held, []
-        for what in held:
-            if isinstance(what, Post):
-                self._send(what)
+        for message in held:
+            if isinstance(message, Post):
+                self._send(message)
             else:
-                self._beat(what)
+                self._transmit_heartbeat(message)
         self._stall = 0.0
         if self._behind:
             self._behind = False

@@ -1,4 +1,4 @@
-"""What the broker's log holds, and what an append is answered."""
+"""Types for the entries of the simulated event log and for the replies to append requests."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Literal
 
 from reknit.events import Event
 
-Answer = Literal["stored", "stale"]
+Reply = Literal["stored", "stale"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Entry:
-    """One event of the log; `at`: when it was stored, by the broker's clock, seconds since the epoch."""
+    """An event in the log. `at` is the broker's wall-clock time of storage, in seconds since the epoch."""
 
     seq: int
     event: Event

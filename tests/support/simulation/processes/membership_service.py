@@ -1,8 +1,8 @@
-"""Twin of a membership service: the real reducer, run over the log as `service_runner.Runner` runs it.
+"""A simulated membership service that drives the production reducer like `service_runner.Runner`.
 
-What the runner does and this one does too: read the log first, with nothing asked for; then ticks ten times a second
-and one early if the reducer asks; publications one after the other, each given up after a while; one dial at a time for
-each question. What is simplified: a decision takes no time.
+The service first replays the event log and discards the reducer's outputs. It then delivers periodic ticks and
+requested wake-ups, publishes events one at a time with a deadline, and deduplicates concurrent TCP probes. Unlike in
+the real service, a decision takes no time.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from typing import Any, Literal, TypeAlias
 
 from reknit.events import NodeHeartbeat, WorkerHeartbeat, kind_of
 from reknit.service_runner.reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
-from reknit.services.membership.decide import DIAL_TIMEOUT, DIALS, Dial, decide
-from reknit.services.membership.state import View
+from reknit.services.membership.decide import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe, decide
+from reknit.services.membership.state import MembershipState
 
 from .broker import Broker
 from .broker_connection import Link, Post
-from .log_entry import Answer, Entry
+from .log_entry import Entry, Reply
 
 JOB = "job"
 TICK = 0.125
 PUBLISH_DEADLINE = 5.0
 
 Reach: TypeAlias = Literal["open", "refused", "silent"]
-Reducer: TypeAlias = Callable[[View, ReducerInput], Decision[View]]
+Reducer: TypeAlias = Callable[[MembershipState, ReducerInput], Decision[MembershipState]]
 
 
-class Hub:
-    """One membership service."""
+class SimulatedService:
+    """One simulated instance of the membership service."""
 
     def __init__(
         self,
         broker: Broker,
-        chance: random.Random,
+        rng: random.Random,
         *,
         number: int,
         reach: Callable[[str, float], Reach],
@@ -43,178 +43,178 @@ class Hub:
     ) -> None:
         self._broker = broker
         self._clock = broker.clock
-        self._random = chance
+        self._random = rng
         self._number = number
         self._reach = reach
         self._reducer = reducer
-        self._life = 0
-        self.running = False  # it executes (neither killed nor stopped)
-        self.name = ""  # its name as a proposer; a restarted one has another
-        self.view = View(JOB, "")  # what it knows
-        self.worlds: list[int] = []  # generations that it has heard, in order
+        self._incarnation = 0
+        self.running = False  # False while the process is dead or suspended.
+        self.name = ""  # Proposer name, which changes on each restart.
+        self.view = MembershipState(JOB, "")  # Reducer state.
+        self.worlds: list[int] = []  # Generations received, in order.
 
     @property
     def host(self) -> int:
-        """Its place in the network."""
+        """The host number of this instance in the simulated network."""
         return -2 - self._number
 
-    # --------------------------------------------------------------------------------------------------- its process
+    # Process lifecycle
 
     def start(self) -> None:
-        """A new process: it reads the log, then serves."""
-        self._life += 1
-        life = self._life
+        """Start a new service process, which replays the event log and then handles live inputs."""
+        self._incarnation += 1
+        incarnation = self._incarnation
         self.running = True
-        self.name = f"membership-{self._number}-{life}"
-        self.view = View(JOB, self.name)
+        self.name = f"membership-{self._number}-{incarnation}"
+        self.view = MembershipState(JOB, self.name)
         self.worlds = []
         self._alarm: float | None = None
         self._outbox: deque[tuple[Publication, str, float]] = deque()
-        self._under_way: set[tuple[str, str]] = set()
+        self._in_flight: set[tuple[str, str]] = set()
         self._publishing: tuple[Publication, Post] | None = None
         self._pending: set[Any] = set()
-        self._dials = 0
+        self._probes = 0
         self._link = Link(
             self._broker,
             self._random,
             host=self.host,
             name=self.name,
-            runs=lambda: self.running and self._life == life,
+            runs=lambda: self.running and self._incarnation == incarnation,
             kinds=None,
             on_entry=self._on_entry,
-            on_pulse=self._on_pulse,
-            on_notice=self._on_notice,
+            on_heartbeat=self._on_heartbeat,
+            on_disconnect=self._on_disconnect,
         )
         for entry in self._broker.log if self._broker.up else ():
             self._read(entry)
         self._link.seen = len(self._broker.log) if self._broker.up else 0
         self._link.open()
-        self._clock.after(TICK, self._tick, life)
+        self._clock.after(TICK, self._tick, incarnation)
 
     def kill(self) -> None:
-        """The process dies."""
+        """Kill the service process."""
         self.running = False
-        self._life += 1
+        self._incarnation += 1
         self._link.end(reset=True)
 
     def stop(self) -> None:
-        """The process is stopped (SIGSTOP, a long pause)."""
+        """Suspend the service process, as with SIGSTOP."""
         self.running = False
 
     def resume(self) -> None:
-        """It runs again, with what it knew, and finds what has arrived since."""
+        """Resume the suspended service and deliver its buffered messages."""
         self.running = True
         self._link.resume()
 
-    # --------------------------------------------------------------------------------------------------------- inputs
+    # Inputs
 
     def _read(self, entry: Entry) -> None:
-        self._absorb(
+        self._apply(
             ReducerInput(JOB, entry.event, self._clock.now, seq=entry.seq, live=False, id=entry.id, at=entry.at)
         )
 
     def _on_entry(self, entry: Entry) -> None:
-        self._tell(
+        self._deliver_input(
             ReducerInput(
                 JOB, entry.event, self._clock.now, seq=entry.seq, trace=f"{entry.seq}", id=entry.id, at=entry.at
             )
         )
 
-    def _on_pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
-        self._tell(ReducerInput(JOB, pulse, self._clock.now, at=self._broker.wall))
+    def _on_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
+        self._deliver_input(ReducerInput(JOB, heartbeat, self._clock.now, at=self._broker.wall))
 
-    def _on_notice(self, client_id: int, name: str) -> None:
-        self._tell(ReducerInput(JOB, Disconnected(client_id, name), self._clock.now, at=self._broker.wall))
+    def _on_disconnect(self, client_id: int, name: str) -> None:
+        self._deliver_input(ReducerInput(JOB, Disconnected(client_id, name), self._clock.now, at=self._broker.wall))
 
-    def _tick(self, life: int) -> None:
-        if life != self._life:
+    def _tick(self, incarnation: int) -> None:
+        if incarnation != self._incarnation:
             return
-        self._clock.after(TICK, self._tick, life)
+        self._clock.after(TICK, self._tick, incarnation)
         if self.running:
-            self._tell(ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall))
+            self._deliver_input(ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall))
 
-    def _ring_alarm(self, life: int, when: float) -> None:
-        if life == self._life and self._alarm == when:
+    def _on_alarm(self, incarnation: int, when: float) -> None:
+        if incarnation == self._incarnation and self._alarm == when:
             self._alarm = None
             if self.running:
-                self._tell(ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall))
+                self._deliver_input(ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall))
 
-    def _absorb(self, told: ReducerInput) -> Decision[View]:
-        before = self.view.record.generation
-        decision = self._reducer(self.view, told)
+    def _apply(self, message: ReducerInput) -> Decision[MembershipState]:
+        before = self.view.log_state.generation
+        decision = self._reducer(self.view, message)
         self.view = decision.state
-        if self.view.record.generation != before:
-            self.worlds.append(self.view.record.generation)
+        if self.view.log_state.generation != before:
+            self.worlds.append(self.view.log_state.generation)
         return decision
 
-    def _tell(self, told: ReducerInput) -> None:
-        decision = self._absorb(told)
+    def _deliver_input(self, message: ReducerInput) -> None:
+        decision = self._apply(message)
         if decision.wake is not None:
             when = self._clock.now + decision.wake
             if self._alarm is None or when < self._alarm:
                 self._alarm = when
-                self._clock.at(when, self._ring_alarm, self._life, when)
+                self._clock.at(when, self._on_alarm, self._incarnation, when)
         for out in decision.out:
             key = (kind_of(out.event), out.id)
-            if key not in self._under_way:
-                self._under_way.add(key)
+            if key not in self._in_flight:
+                self._in_flight.add(key)
                 until = float("inf") if out.within is None else self._clock.now + out.within
                 self._outbox.append((out, key[0], until))
         self._publish()
         for action in decision.do:
             if action not in self._pending:
                 self._pending.add(action)
-                self._try(self._life, action, 0)
+                self._probe(self._incarnation, action, 0)
 
-    # -------------------------------------------------------------------------------------------------------- outputs
+    # Outputs
 
     def _publish(self) -> None:
         if self._publishing is not None or not self._outbox:
             return
         out, kind, until = self._outbox.popleft()
-        life = self._life
+        incarnation = self._incarnation
         deadline = min(PUBLISH_DEADLINE, until - self._clock.now)
         if deadline <= 0.0:
             self._published(out, kind)
             return
 
-        def done(_answer: Answer) -> None:
-            if life == self._life:
+        def done(_answer: Reply) -> None:
+            if incarnation == self._incarnation:
                 self._published(out, kind)
 
         post = self._link.post(out.event, out.id, expect_last=out.expect_last, done=done)
         self._publishing = (out, post)
-        self._clock.after(deadline, self._give_up, life, out, kind, post)
+        self._clock.after(deadline, self._on_deadline, incarnation, out, kind, post)
 
-    def _give_up(self, life: int, out: Publication, kind: str, post: Post) -> None:
-        if life == self._life and self._link.withdraw(post):
+    def _on_deadline(self, incarnation: int, out: Publication, kind: str, post: Post) -> None:
+        if incarnation == self._incarnation and self._link.withdraw(post):
             self._published(out, kind)
 
     def _published(self, out: Publication, kind: str) -> None:
-        self._under_way.discard((kind, out.id))
+        self._in_flight.discard((kind, out.id))
         self._publishing = None
         self._publish()
 
-    # --------------------------------------------------------------------------------------------------------- dials
+    # TCP probes
 
-    def _try(self, life: int, dial: Dial, number: int) -> None:
-        """Dial, and again for a moment while somebody listens: a dying process may still do."""
-        if life != self._life:
+    def _probe(self, incarnation: int, probe: TcpProbe, number: int) -> None:
+        """Probe a worker's address, and retry briefly on success because a dying process may still be listening."""
+        if incarnation != self._incarnation:
             return
-        reach = self._reach(dial.address, self._random.random())
+        reach = self._reach(probe.address, self._random.random())
         if reach == "open":
-            if number + 1 < len(DIALS):
-                self._clock.after(DIALS[number + 1], self._try, life, dial, number + 1)
+            if number + 1 < len(PROBE_DELAYS):
+                self._clock.after(PROBE_DELAYS[number + 1], self._probe, incarnation, probe, number + 1)
             else:
-                self._pending.discard(dial)
+                self._pending.discard(probe)
             return
         refused = reach == "refused"
-        error = "Connection refused" if refused else f"no answer within {DIAL_TIMEOUT:g} s"
-        self._dials += 1
-        out = dial.failed(JOB, self.name, error, refused=refused, unique=f"{self.name}/{self._dials}")
-        self._clock.after(0.004 if refused else DIAL_TIMEOUT, self._found, life, dial, out)
+        error = "Connection refused" if refused else f"no answer within {PROBE_TIMEOUT:g} s"
+        self._probes += 1
+        out = probe.failed(JOB, self.name, error, refused=refused, unique=f"{self.name}/{self._probes}")
+        self._clock.after(0.004 if refused else PROBE_TIMEOUT, self._on_probe_failed, incarnation, probe, out)
 
-    def _found(self, life: int, dial: Dial, out: Publication) -> None:
-        if life == self._life:
-            self._pending.discard(dial)
+    def _on_probe_failed(self, incarnation: int, probe: TcpProbe, out: Publication) -> None:
+        if incarnation == self._incarnation:
+            self._pending.discard(probe)
             self._link.post(out.event, out.id)

@@ -1,7 +1,7 @@
-"""Twin of a node: its agent with the real gossip core, and its workers' processes.
+"""A simulated node whose agent runs the production gossip protocol and supervises one worker.
 
-It boots, beats, gossips, crashes, freezes and boots again under the same name. What is simplified: the agent's and the
-worker's heartbeat leave at the same moment; a worker that dies is started again after a second, always.
+A node can boot, crash, freeze and reboot under the same name. As simplifications, the agent and the worker send their
+heartbeats together, and a dead worker is always restarted after one second.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Literal, Protocol, TypeAlias
 
 from reknit.config.address import Address
 from reknit.events import AgentJoined, NodeHeartbeat, WorkerDying, WorkerExited, WorkerStarted, heartbeats
-from reknit.gossip.config import Preset, Self
-from reknit.gossip.dissemination import Happening
+from reknit.gossip.config import LocalNode, Preset
+from reknit.gossip.dissemination import GossipEvent
 from reknit.gossip.members import Roster
 from reknit.gossip.messages import Packet
 from reknit.gossip.protocol import Gossip
@@ -25,64 +25,64 @@ from .broker_connection import Link
 from .training import Training
 from .worker import Worker
 
-BEAT = heartbeats.INTERVAL
-START = (0.2, 1.0)  # seconds from the agent's start until a worker registers
-RESTART = 1.0  # seconds until the agent starts a worker again that died
-SOCKET = 256  # packets that wait in the socket of a process that is stopped; more are lost
-SEEDS = 3  # addresses that a new node knocks at
+HEARTBEAT_INTERVAL = heartbeats.INTERVAL
+START = (0.2, 1.0)  # Range of seconds from the start of the agent until its worker registers.
+RESTART = 1.0  # Seconds until the agent restarts a dead worker.
+SOCKET = 256  # Number of packets buffered for a suspended process. Further packets are dropped.
+SEEDS = 3  # Number of seed addresses that a booting node contacts.
 PORT = 7946
 
 Crash: TypeAlias = Literal["power", "killed"]
-"""power: the host is gone and nothing says so; killed: all its processes are, and its kernel closes their sockets."""
+"""How a node crashes: "power" loses the host silently, and "killed" kills its processes and resets their sockets."""
 
 
-class Surroundings(Protocol):
-    """What a node needs of the cluster that it is in."""
+class ClusterInterface(Protocol):
+    """The cluster interface that a simulated node uses."""
 
     clock: Clock
     broker: Broker
     training: Training
     run_id: str
     preset: Preset
-    tells_rtt: bool
+    reports_rtt: bool
 
-    def doors(self, node: Node) -> list[Address]:
-        """Addresses at which a node that boots knocks."""
+    def seed_addresses(self, node: Node) -> list[Address]:
+        """Return the gossip addresses for a booting node to contact."""
 
-    def carry(self, node: Node, out: Sequence[tuple[Address, Packet]]) -> None:
-        """Send packets of a node's gossip on their way."""
+    def send_packets(self, node: Node, out: Sequence[tuple[Address, Packet]]) -> None:
+        """Send a node's gossip packets through the simulated network."""
 
     def moved(self, node: Node, address: Address) -> None:
-        """A node's gossip listens at another address from now on."""
+        """Change the address at which a node receives gossip packets."""
 
-    def on_happened(self, node: Node, happened: Sequence[Happening]) -> None:
-        """A node's gossip tells something."""
+    def on_gossip_events(self, node: Node, events: Sequence[GossipEvent]) -> None:
+        """Record a node's gossip events."""
 
 
 class Node:
-    """One host with an agent and its workers."""
+    """A simulated host with an agent and one worker."""
 
-    def __init__(self, cluster: Surroundings, index: int, chance: random.Random) -> None:
+    def __init__(self, cluster: ClusterInterface, index: int, rng: random.Random) -> None:
         self._cluster = cluster
         self.clock = cluster.clock
         self.broker = cluster.broker
         self.training = cluster.training
         self.run = cluster.run_id
-        self._random = chance
-        self.index = index  # number, also its place in the network
+        self._random = rng
+        self.index = index  # Also the host number in the simulated network.
         self.host = index
-        self.name = f"n{index}"  # its name in the job
-        # of its gossip; another port each time it boots, as a free one is
+        self.name = f"n{index}"  # Node name in the job.
+        # Gossip address. The port changes on each boot, like an ephemeral port.
         self.address: Address = (f"10.{index >> 16 & 255}.{index >> 8 & 255}.{index & 255}", PORT)
-        self.boots = 0  # how often it was started: what belongs to an earlier life is void
-        self.up = False  # its processes exist
-        self.frozen = False  # they are stopped
-        self.powered = False  # the host is there, so that its kernel answers
-        self.skew = 0.0  # seconds by which its wall clock is wrong
-        self.muted = False  # its gossip gets nowhere
-        self.starved: tuple[float, float] | None = None  # seconds by which it reads late, at least and at most
-        self.troubles: set[str] = set()  # what keeps it from being healthy now
-        self.well_since = -math.inf  # since when there is none
+        self.boots = 0  # Boot counter. Callbacks scheduled before the latest boot are ignored.
+        self.up = False  # Whether the node's processes exist.
+        self.frozen = False  # Whether the node's processes are suspended.
+        self.powered = False  # Whether the host is on, so that its kernel replies to connection attempts.
+        self.skew = 0.0  # Error of the wall clock in seconds.
+        self.muted = False  # Whether the node's gossip packets are dropped.
+        self.starved: tuple[float, float] | None = None  # Range of the packet processing delay in seconds.
+        self.active_faults: set[str] = set()  # Faults that currently affect the node.
+        self.healthy_since = -math.inf  # Time at which the last fault ended.
         self.gossip: Gossip | None = None
         self.worker: Worker | None = None
         self._link: Link | None = None
@@ -93,36 +93,36 @@ class Node:
 
     @property
     def running(self) -> bool:
-        """Its processes execute."""
+        """Whether the node's processes exist and are not suspended."""
         return self.up and not self.frozen
 
     def wall_ms(self) -> int:
-        """Its wall clock, milliseconds since the epoch."""
+        """Return the node's wall-clock time in milliseconds since the epoch."""
         return round((self.broker.wall + self.skew) * 1000)
 
-    # ------------------------------------------------------------------------------------------------------- its life
+    # Lifecycle
 
     def boot(self, roster: Roster | None = None) -> None:
-        """Start the agent and its worker; with a roster they are there already, connected, and know its members."""
-        there = roster is not None
+        """Start the agent and its worker. With a roster, both start out connected and know the other nodes."""
+        preconnected = roster is not None
         self.boots += 1
         if self.boots > 1:
             self._cluster.moved(self, (self.address[0], PORT + (self.boots - 1) % 10_000))
         self.up, self.frozen, self.powered = True, False, True
-        life = self.boots
+        boot_id = self.boots
         self._link = Link(
             self.broker,
             self._random,
             host=self.host,
             name=f"agent/{self.name}",
-            runs=lambda: self.running and self.boots == life,
+            runs=lambda: self.running and self.boots == boot_id,
         )
-        self._link.open(at_once=there)
+        self._link.open(at_once=preconnected)
         self._joined()
-        self._gossip_begins(roster)
-        self._start_worker(at_once=there)
-        first = BEAT * self._random.random()
-        self.clock.after(first, self._beat, life)
+        self._start_gossip(roster)
+        self._start_worker(at_once=preconnected)
+        first = HEARTBEAT_INTERVAL * self._random.random()
+        self.clock.after(first, self._send_heartbeats, boot_id)
 
     def _joined(self) -> None:
         assert self._link is not None
@@ -148,11 +148,11 @@ class Node:
             self.clock.after(self._random.uniform(*START), self._up, worker)
 
     def _up(self, worker: Worker) -> None:
-        if worker.lives:
+        if worker.alive:
             worker.start()
 
     def crash(self, how: Crash) -> None:
-        """Host or processes are gone."""
+        """Simulate a power loss or the death of all processes on the node."""
         self.up = self.frozen = False
         self.powered = how == "killed"
         self._socket.clear()
@@ -160,16 +160,16 @@ class Node:
             if link is not None:
                 link.end(reset=how == "killed")
         if self.worker is not None:
-            self.worker.lives = False
+            self.worker.alive = False
 
     def kill_worker(self) -> None:
-        """Its worker's process is killed; the agent says so and starts it again."""
+        """Kill the worker process. The agent reports the death and restarts the worker."""
         worker = self.worker
-        if worker is None or not worker.lives or self._link is None:
+        if worker is None or not worker.alive or self._link is None:
             return
         worker.end(reset=True)
-        life = {"worker": worker.name, "incarnation": worker.incarnation, "node": self.name}
-        self._link.post(WorkerDying(**life, pid=worker.pid), f"dying/{worker.name}/{worker.incarnation}")  # type: ignore[arg-type]
+        fields = {"worker": worker.name, "incarnation": worker.incarnation, "node": self.name}
+        self._link.post(WorkerDying(**fields, pid=worker.pid), f"dying/{worker.name}/{worker.incarnation}")  # type: ignore[arg-type]
         self.clock.after(0.03, self._reaped, self.boots, worker)
 
     def _reaped(self, boots: int, worker: Worker) -> None:
@@ -179,18 +179,18 @@ class Node:
             worker=worker.name, incarnation=worker.incarnation, node=self.name, pid=worker.pid, code=-9
         )
         self._link.post(exited, f"exited/{worker.name}/{worker.incarnation}")
-        self.clock.after(RESTART, self._start_again, boots)
+        self.clock.after(RESTART, self._restart_worker, boots)
 
-    def _start_again(self, boots: int) -> None:
+    def _restart_worker(self, boots: int) -> None:
         if boots == self.boots and self.up:
             self._start_worker()
 
     def freeze(self) -> None:
-        """All its processes are stopped."""
+        """Suspend all processes on the node."""
         self.frozen = True
 
     def thaw(self) -> None:
-        """They run again, and find what has arrived since."""
+        """Resume the node's processes and deliver their buffered messages."""
         if not self.frozen:
             return
         self.frozen = False
@@ -202,38 +202,43 @@ class Node:
         for packet, source in packets:
             self._take(packet, source)
 
-    # ---------------------------------------------------------------------------------------------------- heartbeats
+    # Heartbeats
 
-    def _beat(self, life: int) -> None:
-        if life != self.boots or not self.up:
+    def _send_heartbeats(self, boot_id: int) -> None:
+        if boot_id != self.boots or not self.up:
             return
-        self.clock.after(BEAT, self._beat, life)
+        self.clock.after(HEARTBEAT_INTERVAL, self._send_heartbeats, boot_id)
         if not self.running:
             return
         self.report()
         if self.worker is not None:
-            self.worker.beat()
+            self.worker.send_heartbeat()
 
     def report(self) -> None:
-        """Send the agent's heartbeat, with what its gossip says."""
+        """Send the agent's heartbeat, including its gossip reachability report."""
         gossip = self.gossip
         if self._link is None or gossip is None:
             return
-        told = gossip.report()
-        self._link.pulse(NodeHeartbeat(node=self.name, **(told if self._cluster.tells_rtt else told | {"rtt": {}})))
+        report_fields = gossip.report()
+        self._link.send_heartbeat(
+            NodeHeartbeat(
+                node=self.name, **(report_fields if self._cluster.reports_rtt else report_fields | {"rtt": {}})
+            )
+        )
 
-    # -------------------------------------------------------------------------------------------------------- gossip
+    # Gossip
 
-    def _gossip_begins(self, roster: Roster | None) -> None:
-        me = Self(self.name, self.boots, self.address)  # as the log orders the arrivals of a name
+    def _start_gossip(self, roster: Roster | None) -> None:
+        # The boot counter stands in for the sequence number of the join event.
+        me = LocalNode(self.name, self.boots, self.address)
         seed = self._random.getrandbits(48)
-        seeds = () if roster is not None else self._cluster.doors(self)
+        seeds = () if roster is not None else self._cluster.seed_addresses(self)
         self.gossip = Gossip(me, preset=self._cluster.preset, seed=seed, now=self.clock.now, seeds=seeds, roster=roster)
         self._timer = math.inf
-        self._after()
+        self._flush_gossip()
 
     def receive(self, packet: Packet, source: Address) -> None:
-        """A packet arrives at its socket."""
+        """Handle a gossip packet that arrives at the node's socket."""
         if not self.up or self.gossip is None:
             return
         if self.frozen:
@@ -257,8 +262,8 @@ class Node:
             gossip.on_packet(self.clock.now, packet, source)
             self._drive_timer()
 
-    def _on_timer(self, life: int, when: float) -> None:
-        if life != self.boots or when != self._timer or not self.up:
+    def _on_timer(self, boot_id: int, when: float) -> None:
+        if boot_id != self.boots or when != self._timer or not self.up:
             return
         self._timer = math.inf
         if not self.frozen:
@@ -269,20 +274,20 @@ class Node:
         if gossip is not None:
             if gossip.due() <= self.clock.now:
                 gossip.on_timer(self.clock.now)
-            self._after()
+            self._flush_gossip()
 
-    def _after(self) -> None:
-        """Send what the core has to send, look at what has happened, wind the timer."""
+    def _flush_gossip(self) -> None:
+        """Send pending gossip packets, report gossip events, and schedule the next timer."""
         gossip = self.gossip
         assert gossip is not None
         out = gossip.transmit()
         if out:
-            self._cluster.carry(self, out)
-        happened = gossip.happened()
-        if happened:
-            if any(h.what == "report" for h in happened) and self.running:
+            self._cluster.send_packets(self, out)
+        events = gossip.take_events()
+        if events:
+            if any(h.what == "report" for h in events) and self.running:
                 self.report()
-            self._cluster.on_happened(self, happened)
+            self._cluster.on_gossip_events(self, events)
         due = gossip.due()
         if due < self._timer:
             self._timer = due

@@ -1,8 +1,7 @@
-"""Whether the ring of the newest world steps, and who really has the run's state: what workers would know by training.
+"""A model of training progress and of which workers actually have the training state.
 
-One ring for all: as soon as a member cannot take part (its host is gone, it is stopped, it is cut off) everybody waits
-in the ring; as soon as a new world without such a member is there, they step again. Whoever learns beside the ring can
-do so while somebody who has the state is in a world that runs.
+Training halts as soon as any member is down, suspended or partitioned, and resumes when a membership change removes
+that member. A joining worker can sync only while a running membership contains a worker with the state.
 """
 
 from __future__ import annotations
@@ -14,50 +13,52 @@ from support.simulation.clock import Clock
 
 from .log_entry import Entry
 
-STEP = 0.2  # seconds of a step
+STEP = 0.2  # Duration of a step in seconds.
 
-Life = tuple[str, int]
+WorkerKey = tuple[str, int]
 
 
 class Training:
-    """The ring as all workers together see it."""
+    """The training progress of the simulated ring, shared by all workers."""
 
-    def __init__(self, clock: Clock, takes_part: Callable[[Life], bool]) -> None:
+    def __init__(self, clock: Clock, takes_part: Callable[[WorkerKey], bool]) -> None:
         self._clock = clock
         self._takes_part = takes_part
-        self.world: WorldChanged | None = None  # the newest, None before the first
-        self.holders: set[Life] = set()  # lives that have the state
-        self.halted: float | None = 0.0  # since when no step ends, None while they do
-        self.heard: dict[int, float] = {}  # generation -> when the last worker heard of that world
-        self._members: frozenset[Life] = frozenset()
-        self._stepped = 0.0  # seconds of steps before the present stretch
+        self.world: WorldChanged | None = None  # The latest membership, or None before the first one.
+        self.holders: set[WorkerKey] = set()  # Incarnations that have the training state.
+        self.halted: float | None = 0.0  # Time at which training halted, or None while it is running.
+        self.received_at: dict[
+            int, float
+        ] = {}  # Maps each generation to the time at which the last worker received it.
+        self._members: frozenset[WorkerKey] = frozenset()
+        self._stepped = 0.0  # Seconds of training before the most recent halt.
         self._since = 0.0
 
     @property
     def step(self) -> int:
-        """Steps committed."""
+        """The number of committed steps."""
         seconds = self._stepped + (0.0 if self.halted is not None else self._clock.now - self._since)
         return int(seconds / STEP)
 
     @property
-    def teaches(self) -> bool:
-        """True if somebody in a world that runs has the state."""
+    def has_state_source(self) -> bool:
+        """Whether a running membership contains a healthy worker with the training state."""
         running = self.world is not None and self.world.status == "running"
-        return running and any(self._takes_part(life) for life in self.holders & self._members)
+        return running and any(self._takes_part(worker_key) for worker_key in self.holders & self._members)
 
     def on_world(self, entry: Entry) -> None:
-        """A world was appended."""
+        """Update the model if the appended log entry is a membership change."""
         if not isinstance(entry.event, WorldChanged):
             return
         before, self.world = self._members, entry.event
         self._members = frozenset((m.worker, m.incarnation) for m in entry.event.members)
-        self.holders -= before - self._members  # who was left out has to learn what it misses
+        self.holders -= before - self._members  # An evicted worker has to sync again.
         if entry.event.status == "running" and not self.holders & self._members:
-            self.holders |= self._members  # nobody has it: all begin together
-        self.look()
+            self.holders |= self._members  # No member has the state, so all members start together.
+        self.refresh()
 
-    def look(self) -> None:
-        """Somebody fell, came back, or the world changed: do they step?"""
+    def refresh(self) -> None:
+        """Halt or resume training after a fault, a recovery or a membership change."""
         running = self.world is not None and self.world.status == "running"
         steps = running and all(map(self._takes_part, self._members))
         now = self._clock.now
@@ -68,7 +69,7 @@ class Training:
             self.halted = now
 
     def committed(self, first: int) -> StepsCommitted | None:
-        """What the owner of slot 0 publishes of the steps since; None if there are none."""
+        """Return the event that commits the steps from `first` onward, or None if there are no new steps."""
         if self.step <= first or self.world is None:
             return None
         return StepsCommitted(

@@ -1,6 +1,6 @@
-"""Twin of a worker: registers, hears worlds, beats, learns what it misses, comes back when it was left out.
+"""A simulated worker that registers, follows membership changes, syncs state and rejoins after an eviction.
 
-Its agent (`node`) starts it, calls `beat` four times a second, and says how it ended.
+The worker's node starts it, calls `send_heartbeat` four times per second, and reports its exit.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from .training import STEP, Training
 
 TERMS = Terms(slots=1, micro_batch=1, samples=1 << 40, epochs=1, seed=0)
 KINDS = ("world.changed",)
-LEARN = (0.2, 0.6)  # seconds that a newcomer learns
-_ASK_AGAIN = 0.2
+SYNC_SECONDS = (0.2, 0.6)  # Range of seconds that a joining worker takes to sync state.
+_SYNC_RETRY = 0.2
 
-Phase = Literal["starting", "compute", "reduce", "mend", "wait", "learn", "user", "evaluate", "finish"]
+Phase = Literal["starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"]
 
 
 class Host(Protocol):
-    """What a worker needs of its node."""
+    """The node interface that a simulated worker uses."""
 
     name: str
     host: int
@@ -36,59 +36,59 @@ class Host(Protocol):
 
     @property
     def running(self) -> bool:
-        """Its processes execute."""
+        """Whether the node's processes exist and are not suspended."""
 
 
 class Worker:
-    """One process of the user's script."""
+    """A simulated process of the user's training script."""
 
-    def __init__(self, node: Host, name: str, incarnation: int, address: str, chance: random.Random) -> None:
+    def __init__(self, node: Host, name: str, incarnation: int, address: str, rng: random.Random) -> None:
         self._node = node
         self._training: Training = node.training
         self._clock = node.clock
-        self._random = chance
-        self.name = name  # its id
-        self.incarnation = incarnation  # which life
-        self.address = address  # where its ring listener is
-        self.pid = 0  # its process's number on its node
-        self.lives = True  # the process exists
+        self._random = rng
+        self.name = name  # Worker ID.
+        self.incarnation = incarnation
+        self.address = address  # Address of the ring listener.
+        self.pid = 0
+        self.alive = True  # Whether the process exists.
         self.registered = False
-        self.worlds: list[int] = []  # generations that it has heard, in order
+        self.worlds: list[int] = []  # Generations received, in order.
         self._world: WorldChanged | None = None
-        self._inside = False
-        self._times = 0
+        self._is_member = False
+        self._registrations = 0
         self.link = Link(
             node.broker,
-            chance,
+            rng,
             host=node.host,
             name=name,
-            runs=lambda: self.lives and node.running,
+            runs=lambda: self.alive and node.running,
             kinds=KINDS,
             on_entry=self._on_entry,
         )
 
     @property
-    def life(self) -> tuple[str, int]:
-        """Id and incarnation."""
+    def worker_key(self) -> tuple[str, int]:
+        """The worker ID and the incarnation number."""
         return self.name, self.incarnation
 
     def start(self, *, at_once: bool = False) -> None:
-        """The process is up: model built, address bound; `at_once`: and connected already."""
+        """Connect to the broker and register. With `at_once`, skip the connection delay."""
         self.link.open(at_once=at_once)
         self.register()
 
     def end(self, *, reset: bool) -> None:
-        """The process is gone."""
-        self.lives = False
+        """Terminate the worker process. With `reset`, the broker receives a TCP reset."""
+        self.alive = False
         self.link.end(reset=reset)
 
     def register(self) -> None:
-        """Ask to be let in, with what state there is."""
-        if not self.lives:
+        """Request admission, reporting the last step for which the worker has state."""
+        if not self.alive:
             return
         self.registered = True
-        self._times += 1
-        held = self._training.step - 1 if self._times > 1 else -1
+        self._registrations += 1
+        held = self._training.step - 1 if self._registrations > 1 else -1
         event = WorkerRegistered(
             worker=self.name,
             incarnation=self.incarnation,
@@ -100,35 +100,35 @@ class Worker:
             has_state_of=held,
             client_id=self.link.client_id,
         )
-        self.link.post(event, f"registered/{self.name}/{self.incarnation}/{self._times}")
-        self._clock.after(self._random.uniform(*LEARN), self._learn, self._times)
+        self.link.post(event, f"registered/{self.name}/{self.incarnation}/{self._registrations}")
+        self._clock.after(self._random.uniform(*SYNC_SECONDS), self._sync, self._registrations)
 
-    # ---------------------------------------------------------------------------------------------------- its worlds
+    # Membership changes
 
     def _on_entry(self, entry: Entry) -> None:
         event = entry.event
         if isinstance(event, WorldChanged):
             self.worlds.append(event.generation)
-            self._training.heard[event.generation] = self._clock.now
+            self._training.received_at[event.generation] = self._clock.now
             self._world = event
-            inside = any(m.worker == self.name and m.incarnation == self.incarnation for m in event.members)
-            left_out = (self._inside and not inside) or (not inside and self.name in event.removed)
-            self._inside = inside
-            if left_out and event.status != "finished":
-                self._clock.after(0.1 + 0.2 * self._random.random(), self._come_back, event.generation)
+            is_member = any(m.worker == self.name and m.incarnation == self.incarnation for m in event.members)
+            evicted = (self._is_member and not is_member) or (not is_member and self.name in event.removed)
+            self._is_member = is_member
+            if evicted and event.status != "finished":
+                self._clock.after(0.1 + 0.2 * self._random.random(), self._rejoin, event.generation)
 
-    def _come_back(self, generation: int) -> None:
-        if self.lives and not self._inside and self._world is not None and self._world.generation >= generation:
+    def _rejoin(self, generation: int) -> None:
+        if self.alive and not self._is_member and self._world is not None and self._world.generation >= generation:
             self.register()
 
-    def _learn(self, times: int) -> None:
-        """Have the state, if somebody can teach it; else look again."""
-        if not self.lives or times != self._times or self.life in self._training.holders:
+    def _sync(self, registration: int) -> None:
+        """Finish syncing if a state source is available, and otherwise retry later."""
+        if not self.alive or registration != self._registrations or self.worker_key in self._training.holders:
             return
-        if not self._node.running or not self._training.teaches:
-            self._clock.after(_ASK_AGAIN, self._learn, times)
+        if not self._node.running or not self._training.has_state_source:
+            self._clock.after(_SYNC_RETRY, self._sync, registration)
             return
-        self._training.holders.add(self.life)
+        self._training.holders.add(self.worker_key)
         world = self._training.world
         event = WorkerCaughtUp(
             worker=self.name,
@@ -136,11 +136,11 @@ class Worker:
             generation=world.generation if world is not None else 0,
             step=self._training.step,
         )
-        self.link.post(event, f"caught_up/{self.name}/{self.incarnation}/{self._times}")
+        self.link.post(event, f"caught_up/{self.name}/{self.incarnation}/{self._registrations}")
 
     def lost_peer(self, peer: str, side: Literal["previous", "next"]) -> None:
-        """A ring link was reset by the other end's kernel."""
-        if not self.lives or not self._node.running or self._world is None or not self._inside:
+        """Report that the connection to a ring neighbor was reset."""
+        if not self.alive or not self._node.running or self._world is None or not self._is_member:
             return
         generation = self._world.generation
         event = RingBroken(
@@ -154,15 +154,15 @@ class Worker:
         )
         self.link.post(event, f"broken/{self.name}/{self.incarnation}/{generation}/{peer}")
 
-    # ---------------------------------------------------------------------------------------------------- heartbeats
+    # Heartbeats
 
-    def beat(self) -> None:
-        """Send a heartbeat."""
-        if not self.lives or not self.link.client_id:
+    def send_heartbeat(self) -> None:
+        """Send a worker heartbeat if the worker is alive and connected."""
+        if not self.alive or not self.link.client_id:
             return
         phase, in_phase = self._phase()
         step = self._training.step
-        pulse = WorkerHeartbeat(
+        heartbeat = WorkerHeartbeat(
             worker=self.name,
             incarnation=self.incarnation,
             generation=self._world.generation if self._world is not None else 0,
@@ -171,14 +171,14 @@ class Worker:
             phase=phase,
             in_phase=in_phase,
             step_seconds=STEP,
-            current=self.life in self._training.holders,
+            current=self.worker_key in self._training.holders,
         )
-        self.link.pulse(pulse)
+        self.link.send_heartbeat(heartbeat)
 
     def _phase(self) -> tuple[Phase, float]:
         if not self.registered:
             return "starting", 0.0
-        if not self._inside or self._world is None or self._world.status != "running":
-            return ("wait" if self.life in self._training.holders else "learn"), 0.0
+        if not self._is_member or self._world is None or self._world.status != "running":
+            return ("wait" if self.worker_key in self._training.holders else "sync"), 0.0
         halted = self._training.halted
         return ("compute", 0.0) if halted is None else ("reduce", self._clock.now - halted)

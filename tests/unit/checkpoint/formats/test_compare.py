@@ -1,4 +1,4 @@
-"""In what two states differ."""
+"""Tests for comparing two training states."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from reknit.checkpoint.formats.compare import comparable, compare
 
 
-def test_what_differs_and_by_how_much() -> None:
+def test_compare_reports_differences_and_their_size() -> None:
     a = {
         "model": {
             "w": torch.tensor([3.0, 4.0, 0.0]),
@@ -33,14 +33,14 @@ def test_what_differs_and_by_how_much() -> None:
     assert compare(a, a) == ([], 5)
 
 
-def test_not_a_number() -> None:
+def test_compare_treats_matching_nans_as_equal() -> None:
     nan = torch.tensor([math.nan, 1.0])
     assert compare({"w": nan}, {"w": nan.clone()})[0] == []
     [found] = compare({"w": nan}, {"w": torch.tensor([2.0, 1.5])})[0]
     assert (found.changed, math.isnan(found.largest)) == (2, True)
 
 
-def test_a_checkpoint_and_a_file_share_the_weights() -> None:
+def test_checkpoint_and_weights_file_are_compared_by_weights() -> None:
     w = torch.ones(1)
     state = {"net": {"_orig_mod.w": w}, "optimizer": {"lr": 1}, "reknit": {"models": ["net"]}}
     assert comparable(state, {"": {"w": w}}) == ({"w": w}, {"w": w})

@@ -1,4 +1,4 @@
-"""What others read of a checkpoint: each file by the reader that people use for it."""
+"""Tests that exported checkpoints can be loaded by the standard reader of each format."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from support.checkpoints import save
 
 
 class Net(nn.Module):
-    """Tied weights, batch norm, a buffer that is not saved, a value of its own."""
+    """A model with tied weights, batch normalization and a non-persistent buffer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ def same(a: Any, b: Any) -> bool:
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
 
 
-def test_a_state_goes_on_in_plain_pytorch(tmp_path: Path) -> None:
+def test_loaded_state_resumes_in_plain_pytorch(tmp_path: Path) -> None:
     net, optimizer = trained()
     path = save(tmp_path, 3, tracked=Tracked(model=net, optimizer=optimizer))
     state = reknit.load(path)
@@ -79,7 +79,7 @@ def test_a_state_goes_on_in_plain_pytorch(tmp_path: Path) -> None:
     assert same(state["model"], net.state_dict())
     file = tmp_path / "model.pt"
     torch.save(state["model"], file)
-    assert file.stat().st_size < 6000, "not all that lies in memory beside it"
+    assert file.stat().st_size < 6000, "the tensors must not be views of the whole checkpoint buffer"
     written = write(path, tmp_path / "all.pt", what="all")
     assert written.left_out == ()
     for source in (state, torch.load(tmp_path / "all.pt", weights_only=True)):
@@ -93,7 +93,7 @@ def test_a_state_goes_on_in_plain_pytorch(tmp_path: Path) -> None:
         assert same(again.state_dict(), whole.state_dict())
 
 
-def test_weights_are_read_by_torch_and_safetensors(tmp_path: Path) -> None:
+def test_exported_weights_load_with_torch_and_safetensors(tmp_path: Path) -> None:
     net, optimizer = trained()
     path = save(tmp_path, 3, tracked=Tracked(net=net, optimizer=optimizer))
     for name in ("model.pt", "model.safetensors"):
@@ -103,12 +103,12 @@ def test_weights_are_read_by_torch_and_safetensors(tmp_path: Path) -> None:
         weights = load_file(file) if name.endswith("safetensors") else torch.load(file, weights_only=True)
         assert same(weights, net.state_dict())
         Net().load_state_dict(weights)
-        with pytest.raises(UsageError, match="is there already"):
+        with pytest.raises(UsageError, match="already exists"):
             write(path, file)
     assert sorted(one.name for one in (tmp_path / "new").iterdir()) == ["model.pt", "model.safetensors"]
 
 
-def test_dcp_reads_its_folder(tmp_path: Path) -> None:
+def test_dcp_export_loads_with_dcp(tmp_path: Path) -> None:
     net, optimizer = trained()
     path = save(tmp_path, 3, tracked=Tracked(model=net, optimizer=optimizer))
     write(path, tmp_path / "weights", "dcp")
@@ -122,7 +122,7 @@ def test_dcp_reads_its_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("compiled", [False, True])
-def test_from_pretrained_reads_its_folder(tmp_path: Path, compiled: bool) -> None:
+def test_hf_export_loads_with_from_pretrained(tmp_path: Path, compiled: bool) -> None:
     transformers = pytest.importorskip("transformers")
     torch.manual_seed(0)
     config = transformers.GPT2Config(vocab_size=11, n_embd=8, n_layer=1, n_head=2, n_positions=8)
@@ -130,34 +130,35 @@ def test_from_pretrained_reads_its_folder(tmp_path: Path, compiled: bool) -> Non
     tracked = Tracked(model=torch.compile(model) if compiled else model)
     written = write(save(tmp_path, 3, tracked=tracked), tmp_path / "mine")
     assert written.form == "hf"
-    again, told = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "mine", output_loading_info=True)
-    assert not any(told.values()), told
+    again, loading_info = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "mine", output_loading_info=True)
+    assert not any(loading_info.values()), loading_info
     assert same(again.state_dict(), model.state_dict())
     tokens = torch.tensor([[1, 2, 3]])
     assert torch.equal(again(tokens).logits, model(tokens).logits)
 
 
 @pytest.mark.slow
-def test_other_families_of_models(tmp_path: Path) -> None:
+def test_hf_export_supports_other_model_families(tmp_path: Path) -> None:
     import transformers
 
     sizes = {"vocab_size": 99, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2}
     heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
     for config in (
-        transformers.MixtralConfig(**sizes, **heads, num_local_experts=2),  # other names in its files than in memory
+        # Uses different parameter names on disk than in memory.
+        transformers.MixtralConfig(**sizes, **heads, num_local_experts=2),
         transformers.Qwen2Config(**sizes, **heads, tie_word_embeddings=True),
         transformers.LlamaConfig(**sizes, **heads, dtype="bfloat16"),
     ):
         model = transformers.AutoModelForCausalLM.from_config(config)
-        folder = tmp_path / config.model_type
-        write(save(tmp_path, 3, f"a-{config.model_type}", tracked=Tracked(model=model)), folder)
-        again, told = transformers.AutoModelForCausalLM.from_pretrained(folder, output_loading_info=True)
-        assert not any(told.values()), told
+        directory = tmp_path / config.model_type
+        write(save(tmp_path, 3, f"a-{config.model_type}", tracked=Tracked(model=model)), directory)
+        again, loading_info = transformers.AutoModelForCausalLM.from_pretrained(directory, output_loading_info=True)
+        assert not any(loading_info.values()), loading_info
         assert same(again.state_dict(), model.state_dict())
         assert again.dtype == model.dtype
 
 
-def test_adapters_are_no_folder_of_a_model(tmp_path: Path) -> None:
+def test_hf_export_rejects_peft_model(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     peft = pytest.importorskip("peft")
     config = transformers.GPT2Config(vocab_size=11, n_embd=8, n_layer=1, n_head=2, n_positions=8)
@@ -169,42 +170,42 @@ def test_adapters_are_no_folder_of_a_model(tmp_path: Path) -> None:
     write(path, tmp_path / "mine.safetensors")
 
 
-def test_an_average_has_the_names_of_the_model(tmp_path: Path) -> None:
+def test_averaged_model_is_exported_with_original_names(tmp_path: Path) -> None:
     net, _ = trained()
     average = AveragedModel(net)
     path = save(tmp_path, 3, tracked=Tracked(net=net, average=average))
     write(path, tmp_path / "a.pt", what="average")
     Net().load_state_dict(torch.load(tmp_path / "a.pt", weights_only=True))
-    assert write(path, tmp_path / "b.pt").what == "net", "the average is not the model"
+    assert write(path, tmp_path / "b.pt").what == "net", "the averaged model must not be exported by default"
 
 
-def test_a_model_that_was_wrapped_has_its_own_names(tmp_path: Path) -> None:
+def test_wrapper_prefixes_are_removed(tmp_path: Path) -> None:
     net, _ = trained()
     wrapped: Any = nn.parallel.DistributedDataParallel.__new__(nn.parallel.DistributedDataParallel)
-    nn.Module.__init__(wrapped)  # its own wants a process group
+    nn.Module.__init__(wrapped)  # DistributedDataParallel.__init__ would require a process group.
     wrapped.module = net
     for model in (wrapped, torch.compile(net), nn.DataParallel(net)):
         path = save(tmp_path, 3, f"a-{id(model)}", tracked=Tracked(model=model))
         assert same(reknit.load(path)["model"], net.state_dict())
 
 
-def test_what_is_asked_for_is_not_there(tmp_path: Path) -> None:
+def test_invalid_export_requests_are_rejected(tmp_path: Path) -> None:
     path = save(tmp_path, 3, tracked=Tracked(left=nn.Linear(2, 2), right=nn.Linear(2, 2)))
     with pytest.raises(UsageError, match="several models") as error:
         write(path, tmp_path / "x.pt")
     assert "left|right" in error.value.hint
     with pytest.raises(UsageError, match="no model 'up'"):
         write(path, tmp_path / "x.pt", what="up")
-    with pytest.raises(UsageError, match="not written"):
+    with pytest.raises(UsageError, match="unsupported export format"):
         write(path, tmp_path / "x.onnx")
     with pytest.raises(UsageError, match="weights of one model"):
         write(path, tmp_path / "x.safetensors", what="all")
-    with pytest.raises(UsageError, match="no configuration"):
+    with pytest.raises(UsageError, match="no Hugging Face configuration"):
         write(path, tmp_path / "x", what="left")
     assert [one.name for one in tmp_path.iterdir()] == ["job"]
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = 1
 
 
@@ -217,12 +218,12 @@ VALUES = {
     "default": collections.defaultdict(list, a=[1]),
     "path": pathlib.Path("x"),
     "date": datetime.date(2020, 1, 1),
-    "enum": Colour.RED,
+    "enum": Color.RED,
     "queue": collections.deque([1]),
 }
 
 
-class Holds:
+class Stateful:
     def __init__(self, value: Any) -> None:
         self.value = value
 
@@ -233,15 +234,15 @@ class Holds:
         self.value = state
 
 
-def test_what_torch_would_not_read_is_left_out_by_name(tmp_path: Path) -> None:
-    tracked = Tracked(model=nn.Linear(2, 2), **{name: Holds({"v": value}) for name, value in VALUES.items()})
+def test_values_unsupported_by_weights_only_are_omitted_and_listed(tmp_path: Path) -> None:
+    tracked = Tracked(model=nn.Linear(2, 2), **{name: Stateful({"v": value}) for name, value in VALUES.items()})
     written = write(save(tmp_path, 3, tracked=tracked), tmp_path / "all.pt", what="all")
     state = torch.load(tmp_path / "all.pt", weights_only=True)
     assert set(state) == {"model", "plain", "ordered", "counter", "reknit"}
     assert {one.partition(":")[0] for one in written.left_out} == set(VALUES) - set(state)
 
 
-def test_a_damaged_checkpoint_is_passed_over_or_named(tmp_path: Path) -> None:
+def test_corrupt_checkpoint_is_skipped_or_reported(tmp_path: Path) -> None:
     net, optimizer = trained()
     tracked = Tracked(model=net, optimizer=optimizer)
     save(tmp_path, 1, tracked=tracked)
@@ -252,15 +253,22 @@ def test_a_damaged_checkpoint_is_passed_over_or_named(tmp_path: Path) -> None:
     chunk.write_bytes(data)
     with pytest.raises(CheckpointError, match=r"chunk-00000.* is damaged"):
         reknit.load(path)
-    for folder in (tmp_path, tmp_path / "job"):
+    for directory in (tmp_path, tmp_path / "job"):
         with pytest.warns(UserWarning, match=r"newer checkpoint was skipped: .*damaged"):
-            assert reknit.load(folder)["reknit"]["step"] == 1
+            assert reknit.load(directory)["reknit"]["step"] == 1
 
 
-def test_a_folder_that_was_renamed_says_what_it_holds(tmp_path: Path) -> None:
+def test_renamed_job_directory_is_reported(tmp_path: Path) -> None:
     net, optimizer = trained()
     path = save(tmp_path, 1, tracked=Tracked(model=net, optimizer=optimizer))
     backup = path.parent.rename(tmp_path / "backup")
-    with pytest.raises(UsageError, match="of a job with another name"):
+    with pytest.raises(UsageError, match="of a job whose name differs"):
         reknit.load(backup)
     assert reknit.load(backup / path.name)["reknit"]["step"] == 1
+
+
+def test_job_directory_is_found_when_it_contains_the_launchers_run_record(tmp_path: Path) -> None:
+    net, optimizer = trained()
+    directory = save(tmp_path, 1, tracked=Tracked(model=net, optimizer=optimizer)).parent
+    (directory / "run.json").write_text("{}")
+    assert reknit.load(directory)["reknit"]["step"] == 1

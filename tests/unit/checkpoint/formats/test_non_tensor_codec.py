@@ -1,4 +1,4 @@
-"""The codec of everything that is no tensor: what goes in comes out, of the same types, whatever it is."""
+"""Tests that non-tensor state round-trips with the same values and types."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, WireError
 
 
-def travel(value: Any) -> Any:
+def round_trip(value: Any) -> Any:
     tensors: list[torch.Tensor] = []
 
     def take(tensor: torch.Tensor, path: str) -> int:
@@ -37,7 +37,7 @@ def bits(number: float) -> bytes:
 
 
 def same(a: Any, b: Any) -> bool:
-    """Equal in value and in type, all the way down; floats by their bits."""
+    """Return whether two values are recursively equal in type and value. Floats are compared bitwise."""
     if type(a) is not type(b):
         return False
     if isinstance(a, float):
@@ -106,8 +106,8 @@ def containers(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 
 @settings(max_examples=400, deadline=None)
 @given(st.recursive(plain, containers, max_leaves=20))
-def test_any_value_comes_back_as_it_was(value: Any) -> None:
-    assert same(travel(value), value)
+def test_arbitrary_value_round_trips(value: Any) -> None:
+    assert same(round_trip(value), value)
 
 
 @pytest.mark.parametrize(
@@ -129,26 +129,26 @@ def test_any_value_comes_back_as_it_was(value: Any) -> None:
     ids=lambda a: f"{a.dtype.str}-{a.shape}",
 )
 def test_arrays_keep_dtype_shape_and_bits(array: np.ndarray[Any, Any]) -> None:
-    assert same(travel({"a": array})["a"], array)
+    assert same(round_trip({"a": array})["a"], array)
 
 
-def test_numpy_generator_state_travels() -> None:
+def test_numpy_generator_state_round_trips() -> None:
     generator = np.random.default_rng(3)
     generator.random(5)
-    state = travel({"g": generator.bit_generator.state, "legacy": np.random.RandomState(1).get_state(legacy=True)})
+    state = round_trip({"g": generator.bit_generator.state, "legacy": np.random.RandomState(1).get_state(legacy=True)})
     other = np.random.default_rng(0)
     other.bit_generator.state = state["g"]
     assert other.random() == generator.random()
     np.random.RandomState(2).set_state(state["legacy"])
 
 
-def test_negative_zero_and_nan_payloads_keep_their_bits() -> None:
-    odd = struct.unpack("<d", bytes.fromhex("efbeadde0000f87f"))[0]
-    for number in (-0.0, math.inf, -math.inf, odd, 5e-324):
-        assert bits(travel([number])[0]) == bits(number)
+def test_special_floats_round_trip_bitwise() -> None:
+    unusual = struct.unpack("<d", bytes.fromhex("efbeadde0000f87f"))[0]
+    for number in (-0.0, math.inf, -math.inf, unusual, 5e-324):
+        assert bits(round_trip([number])[0]) == bits(number)
 
 
-def test_sets_are_coded_alike_whatever_their_order() -> None:
+def test_set_encoding_is_independent_of_insertion_order() -> None:
     words = [f"word-{i}" for i in range(50)]
     forward, backward = set(words), set()
     backward.update(words[25:])
@@ -157,9 +157,9 @@ def test_sets_are_coded_alike_whatever_their_order() -> None:
     assert encoder.encode(forward, "x") == encoder.encode(backward, "x")
 
 
-def test_versions_in_a_module_state_dict_are_kept() -> None:
+def test_state_dict_metadata_is_preserved() -> None:
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(2))
-    state = travel({"net": model.state_dict()})["net"]
+    state = round_trip({"net": model.state_dict()})["net"]
     assert type(state) is collections.OrderedDict
     assert state._metadata == model.state_dict()._metadata
 
@@ -168,7 +168,7 @@ class Shade(enum.Enum):
     DARK = "dark"
 
 
-class Colour(enum.IntEnum):
+class Color(enum.IntEnum):
     RED = 1
 
 
@@ -183,17 +183,17 @@ Pair = collections.namedtuple("Pair", "a b")
     "value",
     [
         Shade.DARK,
-        Colour.RED,
-        datetime.datetime(2024, 2, 29, 1, 2, 3, 4, fold=1),  # noqa: DTZ001 - one without a zone travels too
+        Color.RED,
+        datetime.datetime(2024, 2, 29, 1, 2, 3, 4, fold=1),  # noqa: DTZ001 - naive datetimes are supported too
         datetime.datetime(2024, 2, 29, tzinfo=datetime.UTC),
         datetime.date(2024, 2, 29),
         datetime.timedelta(days=-1, microseconds=7),
         pathlib.Path("a/b"),
     ],
 )
-def test_dates_paths_and_members_of_enumerations_travel(value: Any) -> None:
-    assert travel({"x": [value]}) == {"x": [value]}
-    assert type(travel(value)) is type(value)
+def test_dates_paths_and_enum_members_round_trip(value: Any) -> None:
+    assert round_trip({"x": [value]}) == {"x": [value]}
+    assert type(round_trip(value)) is type(value)
 
 
 @pytest.mark.parametrize(
@@ -213,7 +213,7 @@ def test_dates_paths_and_members_of_enumerations_travel(value: Any) -> None:
         (torch.empty(2, device="meta"), "meta"),
     ],
 )
-def test_what_cannot_travel_is_named_by_path_and_type(value: Any, kind: str) -> None:
+def test_unsupported_value_error_names_path_and_type(value: Any, kind: str) -> None:
     def take(tensor: torch.Tensor, path: str) -> int:
         from reknit.checkpoint.formats.non_tensor_codec import check_tensor
 
@@ -226,27 +226,27 @@ def test_what_cannot_travel_is_named_by_path_and_type(value: Any, kind: str) -> 
     assert kind in str(caught.value)
 
 
-def test_a_value_that_contains_itself_is_refused() -> None:
+def test_circular_reference_is_rejected() -> None:
     loop: list[Any] = [1]
     loop.append({"again": loop})
     with pytest.raises(StateError, match=r"x\.1\.again contains itself"):
-        travel(loop)
+        round_trip(loop)
 
 
-def test_a_value_met_twice_is_no_loop() -> None:
+def test_shared_reference_is_not_treated_as_circular() -> None:
     shared = [1, 2]
-    assert travel([shared, shared]) == [[1, 2], [1, 2]]
+    assert round_trip([shared, shared]) == [[1, 2], [1, 2]]
 
 
-def test_nesting_too_deep_is_refused_before_the_wire_gives_up() -> None:
+def test_excessive_nesting_is_rejected() -> None:
     value: Any = 0
     for _ in range(59):
         value = [value]
-    assert travel(value) == value
+    assert round_trip(value) == value
     for _ in range(5):
         value = [value]
     with pytest.raises(StateError, match="deep"):
-        travel(value)
+        round_trip(value)
 
 
 @pytest.mark.parametrize(
@@ -265,6 +265,6 @@ def test_nesting_too_deep_is_refused_before_the_wire_gives_up() -> None:
         ["x", "a", "b"],
     ],
 )
-def test_damaged_skeletons_are_a_named_error(coded: Any) -> None:
+def test_corrupt_encoding_raises_typed_error(coded: Any) -> None:
     with pytest.raises((WireError, StateError)):
         decode(coded, lambda number: [torch.zeros(8, dtype=torch.uint8)][number])

@@ -1,4 +1,4 @@
-"""Which weights of a file are which of a model."""
+"""Tests for matching the tensor names in a weights file to the parameters of a model."""
 
 from __future__ import annotations
 
@@ -21,46 +21,48 @@ TIED = {"embed.weight": 1, "head.weight": 1}
         (OURS, ["module._orig_mod.0.weight", "module._orig_mod.0.bias"]),
         ({"module.0.weight": 1}, ["0._orig_mod.weight"]),
         ({"_orig_mod.0.weight": 1}, ["0.weight"]),
-        ({"module.weight": 1}, ["module.weight"]),  # a part of the model's own is called so
+        ({"module.weight": 1}, ["module.weight"]),  # The model has a submodule that is really named "module".
         (TIED, ["embed.weight", "head.weight"]),
     ],
 )
-def test_each_has_its_place(ours: dict[str, int], theirs: list[str]) -> None:
+def test_names_match_across_wrapper_prefixes(ours: dict[str, int], theirs: list[str]) -> None:
     found = match(theirs, ours)
     assert found.whole
     assert dict(found.taken) == dict(zip(ours, theirs, strict=True))
 
 
-def test_one_name_of_a_tied_weight_is_enough() -> None:
+def test_tied_weight_needs_only_one_name() -> None:
     assert dict(match(["embed.weight"], TIED).taken) == {"embed.weight": "embed.weight", "head.weight": "embed.weight"}
 
 
-def test_an_average_counts_what_is_no_weight() -> None:
+def test_averaged_model_counter_is_ignored() -> None:
     found = match(["n_averaged", "module.0.weight"], {"0.weight": 1})
     assert (found.whole, dict(found.taken)) == (True, {"0.weight": "module.0.weight"})
 
 
-def test_what_is_missing_and_what_is_too_much_is_told() -> None:
+def test_missing_and_unexpected_names_are_reported() -> None:
     found = match(["module.0.weight", "module.1.weight"], OURS)
     assert (found.missing, found.unexpected) == (("0.bias",), ("module.1.weight",))
-    # a file of a compiled model in which a part stands twice says two things of it
+    # If a weight appears both with and without the compile prefix, the duplicate is unexpected.
     assert match(["0.weight", "_orig_mod.0.weight"], {"0.weight": 1}).unexpected == ("_orig_mod.0.weight",)
 
 
-def test_names_of_the_model_alone() -> None:
+def test_plain_strips_only_unambiguous_prefixes() -> None:
     assert plain(["n_averaged", "module.a"]) == {"module.a": "a"}
-    assert plain(["module.a", "module.b"]) == {"module.a": "module.a", "module.b": "module.b"}, "its own, perhaps"
+    assert plain(["module.a", "module.b"]) == {"module.a": "module.a", "module.b": "module.b"}, (
+        "the prefix may be the name of a real submodule"
+    )
     assert plain(["_orig_mod.a"]) == {"_orig_mod.a": "a"}
 
 
-def test_which_group_of_a_file_is_meant() -> None:
+def test_choose_selects_matching_group() -> None:
     fits, other = Match({"a": "a"}), Match({}, ("a",), ("b",))
     assert choose({"": fits}, "net", alone=True) == ""
     assert choose({"": other, "model": fits, "ema": fits}, "net", alone=True) == "model"
     assert choose({"net": fits, "model": fits}, "net", alone=True) == "net"
     assert choose({"app.model": fits, "app.ema": fits}, "net", alone=True) == "app.model"
     assert choose({"left": fits, "right": fits}, "right", alone=False) == "right"
-    assert choose({"": fits}, "right", alone=False) is None, "twins would begin alike"
+    assert choose({"": fits}, "right", alone=False) is None, "two models must not be initialized from the same weights"
     assert choose({"a": other}, "a", alone=True) is None
     with pytest.raises(LookupError) as error:
         choose({"old": fits, "new": fits}, "net", alone=True)

@@ -1,4 +1,4 @@
-"""What a run says of its checkpoints: each failure once, and at the end what is there to go on from."""
+"""Tests for the launcher's checkpoint warnings: one per failure, and a summary of what can be resumed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from reknit.events import (
 )
 from reknit.launcher.outcome import unsaved
 from reknit.launcher.progress import line_of
-from reknit.status.reducer import see
+from reknit.status.reducer import apply_event
 from reknit.status.status import Status
 
 FULL = "w0 cannot write to /ck: No space left on device"
@@ -26,11 +26,11 @@ FULL = "w0 cannot write to /ck: No space left on device"
 def status(*events: Event) -> Status:
     found = Status("j")
     for event in (JobSubmitted(run="r", script="t.py"), *events):
-        found = see(found, event, 0.0)
+        found = apply_event(found, event, 0.0)
     return found
 
 
-def asked(checkpoint: str) -> CheckpointRequested:
+def requested(checkpoint: str) -> CheckpointRequested:
     return CheckpointRequested(checkpoint=checkpoint)
 
 
@@ -48,7 +48,7 @@ def written(checkpoint: str) -> CheckpointWritten:
     )
 
 
-def over(step: int, outcome: str = "completed") -> JobFinished:
+def finished(step: int, outcome: str = "completed") -> JobFinished:
     return JobFinished(run="r", outcome=outcome, step=step)  # type: ignore[arg-type]
 
 
@@ -57,82 +57,82 @@ def restored(step: int) -> CheckpointRestored:
 
 
 @pytest.mark.parametrize(
-    ("events", "outcome", "said"),
+    ("events", "outcome", "expected"),
     [
         ((), "completed", ""),
-        ((over(50),), "completed", ""),
-        ((asked("a"), committed("a", 20), over(50)), "completed", ""),
+        ((finished(50),), "completed", ""),
+        ((requested("a"), committed("a", 20), finished(50)), "completed", ""),
         (
-            (asked("a"), failed("a", "w0: other"), asked("b"), failed("b"), over(50)),
+            (requested("a"), failed("a", "w0: other"), requested("b"), failed("b"), finished(50)),
             "completed",
-            f"no checkpoint was written: 2 failed, the last: {FULL}",
+            f"no checkpoint was written: 2 failed; last error: {FULL}",
         ),
         (
-            (asked("a"), committed("a", 20), asked("b"), failed("b"), over(50)),
+            (requested("a"), committed("a", 20), requested("b"), failed("b"), finished(50)),
             "completed",
-            f"the newest checkpoint is of step 20, a later one failed: {FULL}",
+            f"the latest checkpoint is at step 20; a later checkpoint failed: {FULL}",
         ),
         (
-            (committed("a", 20), failed("b"), failed("c"), over(50)),
+            (committed("a", 20), failed("b"), failed("c"), finished(50)),
             "stopped",
-            f"the newest checkpoint is of step 20, 2 later ones failed: {FULL}",
+            f"the latest checkpoint is at step 20; 2 later checkpoints failed: {FULL}",
         ),
-        ((failed("a"), committed("b", 40), over(50)), "completed", ""),
+        ((failed("a"), committed("b", 40), finished(50)), "completed", ""),
         (
-            (asked("a"), over(50)),
+            (requested("a"), finished(50)),
             "completed",
-            "no checkpoint was written: the first one was not complete when the run ended",
+            "no checkpoint was written: the first checkpoint was still incomplete when the run stopped",
         ),
         (
-            (over(50, "stopped"),),
+            (finished(50, "stopped"),),
             "stopped",
-            "no checkpoint was written: nothing can go on from the 50 steps of this run",
+            "no checkpoint was written: the 50 steps of this run cannot be resumed",
         ),
-        ((over(0, "stopped"),), "stopped", ""),
-        ((over(50),), "drained", ""),
+        ((finished(0, "stopped"),), "stopped", ""),
+        ((finished(50),), "drained", ""),
         (
-            (restored(40), over(50, "stopped")),
+            (restored(40), finished(50, "stopped")),
             "stopped",
-            "no checkpoint was written: --resume latest goes on from step 40 again",
+            "no checkpoint was written: --resume latest will resume from step 40 again",
         ),
-        ((restored(40), over(40, "stopped")), "stopped", ""),
+        ((restored(40), finished(40, "stopped")), "stopped", ""),
         (
             (
-                asked("a"),
+                requested("a"),
                 CheckpointFailed(checkpoint="a", reason="", superseded=True),
-                asked("b"),
+                requested("b"),
                 committed("b", 50),
-                over(50),
+                finished(50),
             ),
             "stopped",
             "",
         ),
     ],
 )
-def test_the_end_says_what_there_is_to_go_on_from(events: tuple[Event, ...], outcome: str, said: str) -> None:
-    assert unsaved(status(*events), outcome) == said
+def test_final_warning_describes_resumable_state(events: tuple[Event, ...], outcome: str, expected: str) -> None:
+    assert unsaved(status(*events), outcome) == expected
 
 
-def test_a_failure_counts_once_however_many_writers_say_it() -> None:
-    found = status(asked("a"), failed("a"), failed("a", "w1 cannot write to /ck: No space left on device"))
+def test_failure_reported_by_several_writers_counts_once() -> None:
+    found = status(requested("a"), failed("a"), failed("a", "w1 cannot write to /ck: No space left on device"))
     assert (found.saving.failures, found.saving.failed, found.saving.in_flight) == (1, FULL, "")
 
 
-def test_a_writer_that_is_late_does_not_take_a_committed_checkpoint_back() -> None:
-    found = status(asked("a"), committed("a", 20), failed("a"))
+def test_late_failure_does_not_revert_committed_checkpoint() -> None:
+    found = status(requested("a"), committed("a", 20), failed("a"))
     assert (found.saving.failures, found.saving.failed, found.saving.step) == (0, "", 20)
 
 
-def test_what_failed_before_leaves_the_one_in_flight_alone() -> None:
-    found = status(asked("a"), failed("a"), asked("b"), written("b"))
-    assert see(found, failed("a"), 1.0) == found
+def test_earlier_failure_does_not_affect_pending_checkpoint() -> None:
+    found = status(requested("a"), failed("a"), requested("b"), written("b"))
+    assert apply_event(found, failed("a"), 1.0) == found
     assert (found.saving.in_flight, found.saving.begun) == ("b", True)
-    assert not see(found, failed("b"), 1.0).saving.begun
-    assert not see(found, committed("b", 20), 1.0).saving.begun
-    assert not status(asked("a"), written("c")).saving.begun
+    assert not apply_event(found, failed("b"), 1.0).saving.begun
+    assert not apply_event(found, committed("b", 20), 1.0).saving.begun
+    assert not status(requested("a"), written("c")).saving.begun
 
 
-def test_a_failure_is_a_line_and_its_alert_is_not_another() -> None:
+def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:
     assert line_of(failed("a")) == (f"checkpoint failed: {FULL}", "yellow")
     for state in ("raised", "cleared"):
         alert = Alert(alert="checkpoint-failed", subject="j", state=state, severity="warning", reason=FULL)  # type: ignore[arg-type]

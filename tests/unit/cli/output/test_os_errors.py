@@ -1,4 +1,4 @@
-"""What the system refuses is one sentence with the next thing to do."""
+"""Tests that operating system resource errors are explained with a hint."""
 
 from __future__ import annotations
 
@@ -7,31 +7,31 @@ import os
 
 import pytest
 
-from reknit.launcher.os_errors import refused
+from reknit.launcher.os_errors import explain_os_error
 
 
 @pytest.mark.parametrize(
-    ("number", "todo"),
+    ("number", "hint"),
     [
-        (errno.ENOSPC, "make room"),
+        (errno.ENOSPC, "free space"),
         (errno.EMFILE, "ulimit -n"),
         (errno.EAGAIN, "ulimit -u"),
         (errno.EROFS, "REKNIT_HOME"),
     ],
 )
-def test_limits_are_named(number: int, todo: str) -> None:
-    found = refused(OSError(number, os.strerror(number), "/x"))
+def test_resource_errors_have_hint(number: int, hint: str) -> None:
+    found = explain_os_error(OSError(number, os.strerror(number), "/x"))
     assert found is not None
-    assert todo in found.hint
+    assert hint in found.hint
     assert f"/x: {os.strerror(number)}" in str(found)
 
 
-def test_a_thread_that_cannot_be_started_is_a_limit_too() -> None:
-    found = refused(RuntimeError("can't start new thread"))
+def test_thread_start_failure_suggests_ulimit() -> None:
+    found = explain_os_error(RuntimeError("can't start new thread"))
     assert found is not None
     assert "ulimit -u" in found.hint
 
 
-def test_other_errors_are_ours() -> None:
-    assert refused(OSError(errno.ENOENT, "no such file")) is None
-    assert refused(RuntimeError("a bug")) is None
+def test_other_errors_are_not_explained() -> None:
+    assert explain_os_error(OSError(errno.ENOENT, "no such file")) is None
+    assert explain_os_error(RuntimeError("a bug")) is None

@@ -1,4 +1,4 @@
-"""What a run tells: progress, the end, the root cause first."""
+"""Tests for the launcher's output: progress lines, event lines and the final summary with the root cause."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.launcher.outcome import Ending, Failures, lines
-from reknit.launcher.progress import line_of, live_line, mark, underway
+from reknit.launcher.outcome import Ending, Failures, final_summary
+from reknit.launcher.progress import line_of, live_line, progress_bar, progress_key, underway
 from reknit.sampling.micro_batch_assignment import split
-from reknit.status.reducer import hear, see
+from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import Status
-from reknit.status.worker_counts import TO_GET_ONE
+from reknit.status.worker_counts import ADD_WORKERS_HINT
 
 TERMS = Terms(slots=4, micro_batch=8, samples=320, epochs=2, seed=0)
 
@@ -53,7 +53,7 @@ def exited(
         pid=1,
         code=code,
         signal="SIGKILL" if code == -9 else "",
-        stderr_tail="last words",
+        stderr_tail="last stderr line",
         log=f"/logs/{worker}.log",
         expected=expected,
         out_of_memory=oom,
@@ -63,11 +63,11 @@ def exited(
 def failures(*events: Event) -> Failures:
     found = Failures()
     for event in events:
-        found.tell(event)
+        found.observe(event)
     return found
 
 
-def test_the_first_failure_is_the_root_the_ring_errors_of_others_are_not() -> None:
+def test_root_cause_is_first_failure_not_resulting_ring_errors() -> None:
     broken = RingBroken(worker="w1", incarnation=1, generation=1, step=7, peer="w3", side="next")
     found = failures(
         submitted(),
@@ -83,14 +83,14 @@ def test_the_first_failure_is_the_root_the_ring_errors_of_others_are_not() -> No
     assert [f.worker for f in found.follow_ups] == ["w1", "w2"]
 
 
-def test_what_the_end_of_the_run_names_counts_more_than_the_order() -> None:
+def test_root_worker_of_job_finished_overrides_event_order() -> None:
     end = JobFinished(run="r", outcome="failed", root_worker="w2")
     found = failures(submitted(), failed("w1"), failed("w2"), end)
     assert found.root is not None
     assert found.root.worker == "w2"
 
 
-def test_an_exit_that_was_to_be_and_a_former_run_are_no_failures() -> None:
+def test_expected_exits_and_previous_runs_are_not_failures() -> None:
     found = failures(
         submitted("old"),
         failed("w1"),
@@ -110,66 +110,65 @@ def test_an_exit_that_was_to_be_and_a_former_run_are_no_failures() -> None:
         (exited("w", 2), "exit code 2"),
         (
             WorkerRefused(worker="w", incarnation=1, reason="torch 2.9 here, 2.13 there"),
-            "refused: torch 2.9 here, 2.13 there",
+            "rejected: torch 2.9 here, 2.13 there",
         ),
     ],
 )
-def test_how_a_worker_ended_in_words(event: Event, what: str) -> None:
+def test_failure_description(event: Event, what: str) -> None:
     root = failures(submitted(), event).root
     assert root is not None
     assert root.what == what
 
 
-def test_the_summary_of_a_failure_begins_with_its_root() -> None:
+def test_failure_summary_starts_with_root_cause() -> None:
     found = failures(submitted(), failed("w3"), exited("w3"), *(exited("w1", -9, incarnation=i) for i in range(3)))
-    told = [text for text, _ in lines(Ending("failed", "budget spent", 12.34, Status("j"), found))]
-    assert told == [
+    printed = [text for text, _ in final_summary(Ending("failed", "restart limit reached", 12.34, Status("j"), found))]
+    assert printed == [
         "root cause: worker w3 on n in step 7: ValueError: boom",
         "  Traceback",
         "  ValueError: boom",
         "  log: /logs/w3.log",
         "  then: worker w1 on n: killed by signal 9 (SIGKILL) (3 times)",
-        "failed: j: budget spent",
-        "  12.3 s",
+        "failed: j (12.3 s): restart limit reached",
     ]
 
 
-def test_the_same_failure_of_all_workers_is_counted_once() -> None:
+def test_identical_failures_are_grouped() -> None:
     again = [msgspec.structs.replace(failed(w), incarnation=i) for w, i in (("w3", 2), ("w1", 1), ("w3", 3))]
     found = failures(submitted(), failed("w3"), exited("w3"), *again, exited("w2", -9))
-    told = [text for text, _ in lines(Ending("failed", "again and again", 1.0, Status("j"), found))]
-    assert told[4:6] == [
-        "  4 times in all: w3 (3), w1 (1)",
+    printed = [text for text, _ in final_summary(Ending("failed", "repeated failure", 1.0, Status("j"), found))]
+    assert printed[4:6] == [
+        "  occurred 4 times: w3 (3), w1 (1)",
         "  then: worker w2 on n: killed by signal 9 (SIGKILL)",
     ]
 
 
-def test_the_summary_of_a_failure_without_a_cause_does_not_invent_one() -> None:
-    told = [text for text, _ in lines(Ending("failed", "the agent ended", 1.0, Status("j"), Failures()))]
-    assert told == ["failed: j: the agent ended", "  1.0 s"]
+def test_failure_summary_omits_root_cause_when_unknown() -> None:
+    printed = [text for text, _ in final_summary(Ending("failed", "the agent exited", 1.0, Status("j"), Failures()))]
+    assert printed == ["failed: j (1.0 s): the agent exited"]
 
 
-def test_the_summary_says_when_no_step_was_trained_in_the_ring() -> None:
+def test_summary_warns_when_no_step_was_trained_in_ring() -> None:
     end = JobFinished(run="r", outcome="completed", reason="all scripts ended")
-    told = [text for text, _ in lines(Ending("completed", end.reason, 1.0, status(end), Failures()))]
-    assert told[0] == "completed: j: the script ended, but no step was trained in the ring"
-    assert "each worker ran the whole script by itself" in told[1]
+    printed = [text for text, _ in final_summary(Ending("completed", end.reason, 1.0, status(end), Failures()))]
+    assert printed[0] == "completed: j (1.0 s): the script exited, but no step was trained in the ring"
+    assert "each worker ran the whole script independently" in printed[1]
     trained = status(registered("w1"), world("w1"), end)
-    told = [text for text, _ in lines(Ending("completed", end.reason, 1.0, trained, Failures()))]
-    assert told[0] == "completed: j"
+    printed = [text for text, _ in final_summary(Ending("completed", end.reason, 1.0, trained, Failures()))]
+    assert printed[0] == "completed: j (1.0 s)"
 
 
 def status(*events: Event) -> Status:
     found = Status("j")
     for event in (submitted(), *events):
-        found = see(found, event, 0.0)
+        found = apply_event(found, event, 0.0)
     return found
 
 
 def world(*names: str, status: str = "running", awaiting: str = "", removed: tuple[str, ...] = ()) -> WorldChanged:
     members = tuple(Member(worker=n, incarnation=1, node="n", pid=1, address="a:1") for n in names)
     return WorldChanged(
-        generation=3, run="r", status=status, members=members, reason="because", awaiting=awaiting, removed=removed
+        generation=3, run="r", status=status, members=members, reason="test reason", awaiting=awaiting, removed=removed
     )
 
 
@@ -181,7 +180,7 @@ def registered(worker: str) -> WorkerRegistered:
     return WorkerRegistered(worker=worker, incarnation=1, node="n", run="r", pid=1, address="a:1", terms=TERMS)
 
 
-def test_the_live_line() -> None:
+def test_live_line_shows_job_state() -> None:
     assert live_line(status()) == "starting"
     started = WorkerStarted(worker="w1", incarnation=1, node="n", pid=1)
     assert live_line(status(started)) == "starting: 1 worker, 0 ready"
@@ -189,48 +188,52 @@ def test_the_live_line() -> None:
     assert live_line(status(started, *away)) == "starting: 1 worker, 0 ready"
     assert live_line(status(world(status="paused", awaiting="1 more node"))) == "waiting for 1 more node"
     running = status(registered("w1"), registered("w2"), world("w1", "w2"))
-    assert live_line(running) == "step 0/20  2 workers  generation 3"
+    assert live_line(running) == "step 0/20  2 workers"
     spare = msgspec.structs.replace(world("w1", "w2"), members=(*world("w1").members, *spares("w2")))
     assert (
-        live_line(see(running, msgspec.structs.replace(spare, generation=4), 1.0))
-        == "step 0/20  1 worker and 1 spare  generation 4"
+        live_line(apply_event(running, msgspec.structs.replace(spare, generation=4), 1.0))
+        == "step 0/20  1 worker and 1 spare"
     )
-    assert live_line(see(running, registered("w3"), 1.0)) == "step 0/20  2 workers, 1 learning  generation 3"
+    assert live_line(apply_event(running, registered("w3"), 1.0)) == "step 0/20  2 workers, 1 syncing"
     early = WorkerHeartbeat(worker="w1", incarnation=1, generation=3, step=0, committed=0, epoch=0)
-    ten = see(hear(running, early, 1.0), steps(14), 1.0)
-    assert live_line(ten) == "step 15/20  epoch 2/2  2 workers  generation 3", "it has yet to restore"
+    ten = apply_event(apply_heartbeat(running, early, 1.0), steps(14), 1.0)
+    assert live_line(ten) == "the heartbeat of a worker that has not restored yet must be ignored", (
+        "it has yet to restore"
+    )
     left = msgspec.structs.replace(world("w1", removed=("w2",)), generation=4)
-    gone = see(dataclasses.replace(running, wanted=2), left, 1.0)
-    assert live_line(gone).endswith("  1 worker  generation 4  degraded: w2 is missing")
-    pulse = WorkerHeartbeat(
+    gone = apply_event(dataclasses.replace(running, wanted=2), left, 1.0)
+    assert live_line(gone).endswith("  1 worker  degraded: w2 is missing")
+    heartbeat = WorkerHeartbeat(
         worker="w1", incarnation=1, generation=3, step=12, committed=12, epoch=1, loss=0.25, rate=1234.5, current=True
     )
-    assert live_line(hear(running, pulse, 1.0)) == (
-        "step 12/20  epoch 2/2  loss 0.25  1,234 samples/s  2 workers  generation 3"
+    assert live_line(apply_heartbeat(running, heartbeat, 1.0)) == (
+        "step 12/20  epoch 2/2  loss 0.25  1,234 samples/s  2 workers"
     )
 
 
-def test_nothing_is_said_to_run_of_which_nobody_is_heard() -> None:
-    """The world is that of a launcher that was killed; the same command was given again."""
+def test_job_is_not_shown_as_running_before_workers_report_progress() -> None:
+    """The membership is left over from a launcher that was killed, and the same command was run again."""
     before = status(registered("w1"), registered("w2"), world("w1", "w2"), steps(4))
     assert not underway(before)
-    assert live_line(before, moves=False) == "starting; 5 of 20 steps were committed before"
-    anew = WorkerStarted(worker="w1", incarnation=2, node="n", pid=7)
-    pulse = WorkerHeartbeat(worker="w1", incarnation=2, generation=0, step=0, committed=0)
-    coming = hear(see(before, anew, 1.0), pulse, 1.0)
-    assert not underway(coming), "that is the next life of a member"
-    assert live_line(coming, moves=False) == "starting: 1 worker, 0 ready; 5 of 20 steps were committed before"
+    assert live_line(before, started=False) == "starting; 5 of 20 steps already committed"
+    restarted = WorkerStarted(worker="w1", incarnation=2, node="n", pid=7)
+    heartbeat = WorkerHeartbeat(worker="w1", incarnation=2, generation=0, step=0, committed=0)
+    restarting = apply_heartbeat(apply_event(before, restarted, 1.0), heartbeat, 1.0)
+    assert not underway(restarting), "the heartbeat is from a new incarnation"
+    assert live_line(restarting, started=False) == "starting: 1 worker, 0 ready; 5 of 20 steps already committed"
     paused = msgspec.structs.replace(world(status="paused", awaiting="a worker", removed=("w1", "w2")), generation=4)
-    said = "starting: 1 worker, 0 ready; 5 of 20 steps were committed before"
-    assert live_line(see(coming, paused, 2.0), moves=False) == said
-    nobody = live_line(see(before, paused, 2.0), moves=False)
-    assert nobody == f"step 5/20  0 workers  generation 4  paused: waiting for a worker ({TO_GET_ONE})"
-    assert mark(before, moves=False) != mark(coming, moves=False) != mark(coming)
-    heard = hear(before, msgspec.structs.replace(pulse, incarnation=1, generation=3), 1.0)
-    assert not underway(heard), "it may find no checkpoint"
+    expected = "starting: 1 worker, 0 ready; 5 of 20 steps already committed"
+    assert live_line(apply_event(restarting, paused, 2.0), started=False) == expected
+    paused_line = live_line(apply_event(before, paused, 2.0), started=False)
+    assert paused_line == f"step 5/20  0 workers  paused: waiting for a worker ({ADD_WORKERS_HINT})"
+    assert progress_key(before, started=False) != progress_key(restarting, started=False) != progress_key(restarting)
+    with_heartbeat = apply_heartbeat(before, msgspec.structs.replace(heartbeat, incarnation=1, generation=3), 1.0)
+    assert not underway(with_heartbeat), "the worker may not find a checkpoint to restore"
     restored = CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=3)
-    assert underway(see(heard, restored, 2.0))
-    assert underway(hear(before, msgspec.structs.replace(pulse, incarnation=1, generation=3, committed=5), 1.0))
+    assert underway(apply_event(with_heartbeat, restored, 2.0))
+    assert underway(
+        apply_heartbeat(before, msgspec.structs.replace(heartbeat, incarnation=1, generation=3, committed=5), 1.0)
+    )
 
 
 def steps(last: int) -> StepsCommitted:
@@ -241,15 +244,15 @@ def steps(last: int) -> StepsCommitted:
 @pytest.mark.parametrize(
     ("event", "line"),
     [
-        (world("w1"), "world 3: 1 worker: because"),
+        (world("w1"), "test reason; training with 1 worker"),
         (
             msgspec.structs.replace(world("w1", "w2"), members=(*world("w1", "w2").members, *spares("w3", "w4"))),
-            "world 3: 2 workers and 2 spares: because",
+            "test reason; training with 2 workers and 2 spares",
         ),
-        (world(status="paused", awaiting="2 more"), "world 3: waiting for 2 more"),
+        (world(status="paused", awaiting="2 more"), "waiting for 2 more"),
         (
             world(status="paused", awaiting="2 more", removed=("w1",)),
-            "world 3: paused: because; waiting for 2 more",
+            "test reason; paused, waiting for 2 more",
         ),
         (world("w1", status="finished"), None),
         (
@@ -258,7 +261,7 @@ def steps(last: int) -> StepsCommitted:
             ),
             "critical: stuck: no step (look)",
         ),
-        (Alert(alert="stuck", subject="w1", state="cleared", severity="critical", reason="x"), "over: stuck (w1)"),
+        (Alert(alert="stuck", subject="w1", state="cleared", severity="critical", reason="x"), "resolved: stuck (w1)"),
         (Alert(alert="job-failed", subject="j", state="raised", severity="critical", reason="x"), None),
         (Alert(alert="note", subject="j", state="raised", severity="info", reason="x"), None),
         (CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=1), None),
@@ -272,16 +275,32 @@ def steps(last: int) -> StepsCommitted:
         ),
         (
             CheckpointRestored(run="r", checkpoint="q-1", step=40, worker="w1", generation=1),
-            "restored from checkpoint q-1 (step 40, of run q)",
+            "restored from checkpoint q-1 (step 40, from run q)",
         ),
     ],
 )
-def test_lines_of_events(event: Event, line: str | None) -> None:
-    told = line_of(event)
-    assert (told[0] if told else None) == line
+def test_event_lines(event: Event, line: str | None) -> None:
+    printed = line_of(event)
+    assert (printed[0] if printed else None) == line
 
 
-def test_steps_that_are_lost_for_want_of_a_checkpoint_are_told() -> None:
+def test_steps_lost_without_checkpoint_are_reported() -> None:
     event = CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=1)
-    said = "no checkpoint was written, beginning at step 0, without the 57 steps of before"
-    assert line_of(event, committed=57) == (said, "yellow")
+    expected = "no checkpoint was written; starting at step 0 and discarding 57 earlier steps"
+    assert line_of(event, committed=57) == (expected, "yellow")
+
+
+@pytest.mark.parametrize(
+    ("width", "expected"),
+    [
+        (120, f"{'#' * 18}{'-' * 12} step 12/20  epoch 2/2  loss 0.25  1,234 samples/s  2 workers  1:20 left"),
+        (79, "######---- step 12/20  loss 0.25  1,234 samples/s  2 workers  1:20 left"),
+        (60, "step 12/20  loss 0.25  1,234 samples/s  2 workers  1:20 left"),
+    ],
+)
+def test_progress_bar_adapts_to_the_terminal_width(width: int, expected: str) -> None:
+    heartbeat = WorkerHeartbeat(
+        worker="w1", incarnation=1, generation=3, step=12, committed=12, loss=0.25, rate=1234.5, step_seconds=10.0
+    )
+    running = apply_heartbeat(status(registered("w1"), registered("w2"), world("w1", "w2")), heartbeat, 1.0)
+    assert progress_bar(running, width, unicode=False) == expected

@@ -1,4 +1,4 @@
-"""The table of evidence and the rule over it."""
+"""Tests for the kinds of failure evidence and for the rule that combines them into proof of death."""
 
 from __future__ import annotations
 
@@ -10,45 +10,49 @@ import pytest
 from reknit.events import Evidence
 from reknit.services.membership.failure_detector import KINDS, is_proof, observe
 
-ONE_KIND = [s for s, k in KINDS.items() if not k.certain]
+INCONCLUSIVE = [s for s, k in KINDS.items() if not k.certain]
 CERTAIN = [s for s, k in KINDS.items() if k.certain]
 
 
-def test_nothing_is_no_proof() -> None:
+def test_empty_evidence_is_not_proof() -> None:
     assert not is_proof([])
 
 
 @pytest.mark.parametrize("source", CERTAIN)
-def test_one_certain_observation_is_proof(source: str) -> None:
+def test_one_conclusive_observation_is_proof(source: str) -> None:
     assert is_proof([observe(source, "w", "o", "d")])  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("source", ONE_KIND)
-def test_one_kind_is_no_proof_however_often_it_is_seen(source: str) -> None:
+@pytest.mark.parametrize("source", INCONCLUSIVE)
+def test_repeated_inconclusive_evidence_is_not_proof(source: str) -> None:
     seen = [observe(source, "w", observer, "d") for observer in "abc"]  # type: ignore[arg-type]
     assert not is_proof(seen)
 
 
-@pytest.mark.parametrize(("one", "two"), list(itertools.combinations(ONE_KIND, 2)))
-def test_two_kinds_are_proof_if_they_came_through_different_channels(one: str, two: str) -> None:
+@pytest.mark.parametrize(("one", "two"), list(itertools.combinations(INCONCLUSIVE, 2)))
+def test_two_kinds_are_proof_only_from_different_channels(one: str, two: str) -> None:
     both = [observe(s, "w", "o", "d") for s in (one, two)]  # type: ignore[arg-type]
     assert is_proof(both) == (KINDS[one].channel != KINDS[two].channel)  # type: ignore[index]
 
 
-def test_a_cut_connection_and_the_silence_that_follows_are_one_fact() -> None:
+def test_disconnect_and_missed_heartbeats_are_not_independent() -> None:
     assert not is_proof([observe("disconnect", "w", "broker", ""), observe("heartbeat", "w", "membership", "")])
 
 
-def test_a_kind_that_is_not_in_the_table_counts_for_nothing() -> None:
-    strange = Evidence(about="w", source="asked", observer="o")
-    assert not is_proof([strange, observe("ring", "w", "o", "")])
+def test_unknown_evidence_kind_is_ignored() -> None:
+    unknown = Evidence(about="w", source="asked", observer="o")
+    assert not is_proof([unknown, observe("ring", "w", "o", "")])
 
 
-def test_a_stuck_worker_may_be_certain_although_its_kind_is_not() -> None:
+def test_observation_can_override_certainty_of_its_kind() -> None:
     assert is_proof([observe("progress", "w", "membership", "", certain=True)])
 
 
-def test_the_documentation_has_a_row_for_each_kind() -> None:
-    page = (Path(__file__).parents[4] / "docs" / "membership.md").read_text()
+def test_documentation_lists_every_kind_of_evidence() -> None:
+    page = (Path(__file__).parents[4] / "docs/design/membership.md").read_text()
+    conclusive = page.partition("evidence is conclusive")[2].partition("The remaining evidence")[0]
     for source, kind in KINDS.items():
-        assert f"| {source} | {kind.channel} | {'certain' if kind.certain else 'one kind'} |" in page
+        if kind.certain:
+            assert f"`{source}`" in conclusive
+        else:
+            assert f"| `{source}` | {kind.channel} |" in page

@@ -1,131 +1,131 @@
-"""Workers that are frozen, silent or stuck: when that is a death, and when it is not."""
+"""Tests for when a frozen, unresponsive or hung worker is evicted."""
 
 from __future__ import annotations
 
 import pytest
 
 from reknit.events import WorkerStuck
-from support.membership.fake_cluster import Town
+from support.membership.fake_cluster import FakeCluster
 
 
-def ring_of(*workers: str, **spec: object) -> Town:
-    town = Town(**{"min_nodes": 1, "max_nodes": len(workers), **spec})
-    town.begin(*workers)
-    town.committed(3)
-    town.run(2.0)
-    return town
+def ring_of(*workers: str, **spec: object) -> FakeCluster:
+    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": len(workers), **spec})
+    cluster.start_run(*workers)
+    cluster.committed(3)
+    cluster.run(2.0)
+    return cluster
 
 
-def gone(town: Town, worker: str) -> float:
-    return town.until(lambda: worker not in town.members, 10.0)
+def gone(cluster: FakeCluster, worker: str) -> float:
+    return cluster.until(lambda: worker not in cluster.members, 10.0)
 
 
-def stuck(town: Town, worker: str, state: str) -> None:
-    body = town.bodies[worker]
-    town.say(WorkerStuck(worker=worker, incarnation=body.incarnation, node=body.node, state=state, seconds=0.5))
+def stuck(cluster: FakeCluster, worker: str, state: str) -> None:
+    proc = cluster.workers[worker]
+    cluster.publish(WorkerStuck(worker=worker, incarnation=proc.incarnation, node=proc.node, state=state, seconds=0.5))
 
 
-def test_a_frozen_worker_is_out_well_under_three_seconds() -> None:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.bodies["b-0"].beats = False
-    town.later(0.6, lambda: stuck(town, "b-0", "T stopped"))
-    assert 0.6 < gone(town, "b-0") < 2.0
-    assert {e.source for e in town.world.evidence} == {"heartbeat", "frozen"}
-    assert "no heartbeat for" in town.world.reason
-    assert "its process is T stopped" in town.world.reason
+def test_frozen_worker_is_evicted_within_two_seconds() -> None:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.workers["b-0"].sends_heartbeats = False
+    cluster.later(0.6, lambda: stuck(cluster, "b-0", "T stopped"))
+    assert 0.6 < gone(cluster, "b-0") < 2.0
+    assert {e.source for e in cluster.world.evidence} == {"heartbeat", "frozen"}
+    assert "no heartbeat for" in cluster.world.reason
+    assert "process is frozen (state T stopped)" in cluster.world.reason
 
 
-def test_frozen_alone_is_no_death_while_heartbeats_come() -> None:
-    town = ring_of("a-0", "b-0")
-    stuck(town, "b-0", "D uninterruptible")
-    town.run(30.0)
-    assert len(town.worlds) == 1
+def test_frozen_report_does_not_evict_while_heartbeats_arrive() -> None:
+    cluster = ring_of("a-0", "b-0")
+    stuck(cluster, "b-0", "D uninterruptible")
+    cluster.run(30.0)
+    assert len(cluster.worlds) == 1
 
 
-def test_running_again_takes_the_suspicion_back() -> None:
-    town = ring_of("a-0", "b-0")
-    stuck(town, "b-0", "T stopped")
-    stuck(town, "b-0", "R running")
-    town.bodies["b-0"].beats = False
-    town.run(5.0)
-    assert len(town.worlds) == 1
+def test_running_report_clears_frozen_evidence() -> None:
+    cluster = ring_of("a-0", "b-0")
+    stuck(cluster, "b-0", "T stopped")
+    stuck(cluster, "b-0", "R running")
+    cluster.workers["b-0"].sends_heartbeats = False
+    cluster.run(5.0)
+    assert len(cluster.worlds) == 1
 
 
-def test_silence_alone_is_no_death() -> None:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.bodies["b-0"].beats = False
-    town.run(60.0)
-    assert len(town.worlds) == 1
-    assert {d.worker for d in town.dials} == {"b-0"}, "but it is dialled"
+def test_missed_heartbeats_alone_do_not_evict() -> None:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.workers["b-0"].sends_heartbeats = False
+    cluster.run(60.0)
+    assert len(cluster.worlds) == 1
+    assert {d.worker for d in cluster.probes} == {"b-0"}, "the unresponsive worker must be probed"
 
 
-def test_a_cut_connection_and_the_silence_after_it_are_one_kind() -> None:
-    """Such a worker trains on in good health: the ring does not need the broker."""
-    town = ring_of("a-0", "b-0", "c-0")
-    town.bodies["b-0"].beats = False
-    town.disconnect(town.bodies["b-0"].client_id)
-    town.run(60.0)
-    assert len(town.worlds) == 1
+def test_disconnect_with_missed_heartbeats_does_not_evict() -> None:
+    """A worker that has only lost its broker connection keeps training, because the ring does not use the broker."""
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.workers["b-0"].sends_heartbeats = False
+    cluster.disconnect(cluster.workers["b-0"].client_id)
+    cluster.run(60.0)
+    assert len(cluster.worlds) == 1
 
 
-def test_a_host_that_vanished_without_a_reset_is_out_in_two_seconds() -> None:
-    town = ring_of("a-0", "b-0", "b-1", "c-0")
-    town.nodes["b"] = False
+def test_host_lost_without_tcp_reset_is_evicted_quickly() -> None:
+    cluster = ring_of("a-0", "b-0", "b-1", "c-0")
+    cluster.nodes["b"] = False
     for name in ("b-0", "b-1"):
-        town.bodies[name].beats, town.bodies[name].dial = False, "silent"
-    assert gone(town, "b-0") < 2.5
-    assert town.members == ["a-0", "c-0"]
-    assert len(town.worlds) == 2
-    assert {e.source for e in town.world.evidence} == {"heartbeat", "unreachable"}
+        cluster.workers[name].sends_heartbeats, cluster.workers[name].probe_result = False, "silent"
+    assert gone(cluster, "b-0") < 2.5
+    assert cluster.members == ["a-0", "c-0"]
+    assert len(cluster.worlds) == 2
+    assert {e.source for e in cluster.world.evidence} == {"heartbeat", "unreachable"}
 
 
-def test_a_path_that_does_not_answer_is_no_death_while_heartbeats_come() -> None:
-    town = ring_of("a-0", "b-0")
-    town.bodies["b-0"].dial = "silent"
-    town.disconnect(town.bodies["b-0"].client_id)
-    town.run(30.0)
-    assert len(town.worlds) == 1
+def test_probe_timeout_does_not_evict_while_heartbeats_arrive() -> None:
+    cluster = ring_of("a-0", "b-0")
+    cluster.workers["b-0"].probe_result = "silent"
+    cluster.disconnect(cluster.workers["b-0"].client_id)
+    cluster.run(30.0)
+    assert len(cluster.worlds) == 1
 
 
-def test_a_frozen_node_is_found_by_those_who_wait_for_it() -> None:
-    """Agent and worker are stopped together: nobody reports, the kernel still accepts connections."""
-    town = ring_of("a-0", "b-0", "c-0")
-    town.nodes["b"] = False
-    town.bodies["b-0"].beats = False
+def test_frozen_node_is_detected_by_waiting_peers() -> None:
+    """When an agent and its worker freeze together, nothing reports it and the kernel still accepts connections."""
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.nodes["b"] = False
+    cluster.workers["b-0"].sends_heartbeats = False
     for name in ("a-0", "c-0"):
-        town.bodies[name].phase, town.bodies[name].in_phase = "reduce", 0.0
-    assert gone(town, "b-0") < 3.0
-    assert {e.source for e in town.world.evidence} == {"heartbeat", "progress"}
+        cluster.workers[name].phase, cluster.workers[name].in_phase = "reduce", 0.0
+    assert gone(cluster, "b-0") < 3.0
+    assert {e.source for e in cluster.world.evidence} == {"heartbeat", "progress"}
 
 
-def test_whoever_is_heard_to_compute_may_be_the_one_that_is_waited_for() -> None:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.nodes["b"] = False
-    town.bodies["b-0"].beats = False
-    town.bodies["a-0"].phase, town.bodies["a-0"].in_phase = "reduce", 0.0
-    town.run(20.0)
-    assert len(town.worlds) == 1
+def test_unresponsive_worker_is_not_blamed_while_another_is_computing() -> None:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.nodes["b"] = False
+    cluster.workers["b-0"].sends_heartbeats = False
+    cluster.workers["a-0"].phase, cluster.workers["a-0"].in_phase = "reduce", 0.0
+    cluster.run(20.0)
+    assert len(cluster.worlds) == 1
 
 
-def test_a_worker_that_holds_its_interpreter_is_not_evicted() -> None:
-    """No heartbeats for a while, others wait for it, but its agent is heard and says nothing against it."""
-    town = ring_of("a-0", "b-0", "c-0")
-    town.bodies["b-0"].beats = False
+def test_worker_holding_gil_is_not_evicted() -> None:
+    """The worker misses heartbeats and blocks its peers, but its agent is responsive and reports no problem."""
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.workers["b-0"].sends_heartbeats = False
     for name in ("a-0", "c-0"):
-        town.bodies[name].phase = "reduce"
-    town.run(20.0)
-    assert len(town.worlds) == 1
+        cluster.workers[name].phase = "reduce"
+    cluster.run(20.0)
+    assert len(cluster.worlds) == 1
 
 
-def test_a_long_step_on_a_cut_node_is_not_taken_for_death() -> None:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.nodes["b"] = False
-    town.bodies["b-0"].beats = False
+def test_long_step_on_disconnected_node_does_not_evict() -> None:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.nodes["b"] = False
+    cluster.workers["b-0"].sends_heartbeats = False
     for name in ("a-0", "c-0"):
-        body = town.bodies[name]
-        body.phase, body.in_phase, body.step_seconds = "reduce", 0.0, 20.0
-    town.run(20.0)
-    assert len(town.worlds) == 1
+        proc = cluster.workers[name]
+        proc.phase, proc.in_phase, proc.step_seconds = "reduce", 0.0, 20.0
+    cluster.run(20.0)
+    assert len(cluster.worlds) == 1
 
 
 @pytest.mark.parametrize("limit", [2.0, 20.0, 60.0])
@@ -133,65 +133,63 @@ def test_a_long_step_on_a_cut_node_is_not_taken_for_death() -> None:
     ("phase", "others", "ahead"),
     [("compute", "reduce", 0), ("user", "reduce", 1), ("evaluate", "reduce", 1), ("user", "finish", 1)],
 )
-def test_a_stuck_worker_goes_after_stuck_after_and_the_option_has_its_effect(
-    limit: float, phase: str, others: str, ahead: int
-) -> None:
-    """In the step that the others wait in, or between that and the one before, where scripts save and evaluate."""
-    town = ring_of("a-0", "b-0", "c-0", stuck_after=limit)
-    begin = town.now
+def test_hung_worker_is_evicted_after_stuck_after_timeout(limit: float, phase: str, others: str, ahead: int) -> None:
+    """A worker can hang within a step, or between steps where scripts save and evaluate."""
+    cluster = ring_of("a-0", "b-0", "c-0", stuck_after=limit)
+    begin = cluster.now
     for name in ("a-0", "c-0"):
-        town.bodies[name].phase, town.bodies[name].step, town.bodies[name].in_phase = others, 7 + ahead, 0.0
-    body = town.bodies["b-0"]
-    body.step, body.phase, body.in_phase = 7, phase, 0.0
-    town.until(lambda: "b-0" not in town.members, limit + 10)
-    assert limit <= town.now - begin <= limit + 1.0
-    assert town.world.evidence[0].source == "progress"
-    assert f"(stuck after {limit:g} s)" in town.world.reason
+        cluster.workers[name].phase, cluster.workers[name].step, cluster.workers[name].in_phase = others, 7 + ahead, 0.0
+    proc = cluster.workers["b-0"]
+    proc.step, proc.phase, proc.in_phase = 7, phase, 0.0
+    cluster.until(lambda: "b-0" not in cluster.members, limit + 10)
+    assert limit <= cluster.now - begin <= limit + 1.0
+    assert cluster.world.evidence[0].source == "progress"
+    assert f"(timeout {limit:g} s)" in cluster.world.reason
 
 
-def test_a_worker_hangs_in_the_step_at_whose_end_a_planned_world_waits() -> None:
-    town = ring_of("a-0", "b-0", "c-0", stuck_after=5.0)
-    town.ring = town.world.generation
+def test_hang_is_detected_while_planned_change_is_pending() -> None:
+    cluster = ring_of("a-0", "b-0", "c-0", stuck_after=5.0)
+    cluster.ring = cluster.world.generation
     for name in ("a-0", "c-0"):
-        town.bodies[name].phase, town.bodies[name].step, town.bodies[name].in_phase = "reduce", 7, 0.0
-    town.bodies["b-0"].step, town.bodies["b-0"].in_phase = 7, 0.0
+        cluster.workers[name].phase, cluster.workers[name].step, cluster.workers[name].in_phase = "reduce", 7, 0.0
+    cluster.workers["b-0"].step, cluster.workers["b-0"].in_phase = 7, 0.0
     for name in ("d-0", "e-0"):
-        town.register(name)
-        town.run(1.0)
-    assert [w.planned for w in town.worlds] == [False, True, True]
-    town.until(lambda: "b-0" not in town.members, 5.0)
-    assert not town.world.planned
-    assert town.world.evidence[0].source == "progress"
-    worlds = len(town.worlds)
-    town.run(20.0)
-    assert len(town.worlds) == worlds, "heartbeats of the ring that was left count no more"
+        cluster.register(name)
+        cluster.run(1.0)
+    assert [w.planned for w in cluster.worlds] == [False, True, True]
+    cluster.until(lambda: "b-0" not in cluster.members, 5.0)
+    assert not cluster.world.planned
+    assert cluster.world.evidence[0].source == "progress"
+    worlds = len(cluster.worlds)
+    cluster.run(20.0)
+    assert len(cluster.worlds) == worlds, "heartbeats from the previous ring must be ignored"
 
 
-def test_a_worker_that_moves_on_is_not_stuck() -> None:
-    town = ring_of("a-0", "b-0", stuck_after=5.0)
+def test_worker_that_makes_progress_is_not_evicted() -> None:
+    cluster = ring_of("a-0", "b-0", stuck_after=5.0)
     for step in range(1, 10):
-        town.bodies["a-0"].phase = "reduce"
-        town.bodies["a-0"].step = town.bodies["b-0"].step = step
-        town.bodies["a-0"].in_phase = town.bodies["b-0"].in_phase = 0.0
-        town.run(4.0)
-    assert len(town.worlds) == 1
+        cluster.workers["a-0"].phase = "reduce"
+        cluster.workers["a-0"].step = cluster.workers["b-0"].step = step
+        cluster.workers["a-0"].in_phase = cluster.workers["b-0"].in_phase = 0.0
+        cluster.run(4.0)
+    assert len(cluster.worlds) == 1
 
 
-def test_a_long_step_of_all_is_not_held_against_the_last_one() -> None:
-    town = ring_of("a-0", "b-0", "c-0", stuck_after=10.0)
-    for body in town.bodies.values():
-        body.step, body.in_phase = 7, 0.0
-    town.run(15.0)
+def test_hang_timeout_starts_when_peers_begin_waiting() -> None:
+    cluster = ring_of("a-0", "b-0", "c-0", stuck_after=10.0)
+    for proc in cluster.workers.values():
+        proc.step, proc.in_phase = 7, 0.0
+    cluster.run(15.0)
     for name in ("a-0", "c-0"):
-        town.bodies[name].phase, town.bodies[name].in_phase = "reduce", 0.0
-    town.run(9.0)
-    assert len(town.worlds) == 1
-    assert town.until(lambda: "b-0" not in town.members) < 2.0
+        cluster.workers[name].phase, cluster.workers[name].in_phase = "reduce", 0.0
+    cluster.run(9.0)
+    assert len(cluster.worlds) == 1
+    assert cluster.until(lambda: "b-0" not in cluster.members) < 2.0
 
 
-def test_nobody_is_stuck_when_nobody_waits() -> None:
-    town = ring_of("a-0", "b-0", stuck_after=2.0)
-    for body in town.bodies.values():
-        body.phase = "user"
-    town.run(30.0)
-    assert len(town.worlds) == 1
+def test_no_worker_is_hung_when_no_peer_waits() -> None:
+    cluster = ring_of("a-0", "b-0", stuck_after=2.0)
+    for proc in cluster.workers.values():
+        proc.phase = "user"
+    cluster.run(30.0)
+    assert len(cluster.worlds) == 1

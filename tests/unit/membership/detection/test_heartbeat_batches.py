@@ -5,26 +5,26 @@ from __future__ import annotations
 from reknit.events import NodeHeartbeat
 from reknit.service_runner.service import ReducerInput, Tick
 from reknit.services.membership.decide import HEARTBEAT_BATCH, decide
-from reknit.services.membership.state import View, node_key
+from reknit.services.membership.state import MembershipState, node_key
 
 
 def test_observations_are_copied_once_per_batch() -> None:
-    view, copies = View("job", "m0"), 0
+    view, copies = MembershipState("job", "m0"), 0
     for number in range(1000):
-        before = view.sight
+        before = view.local
         view = decide(view, ReducerInput("job", NodeHeartbeat(node=f"n{number}"), 1.0)).state
-        copies += view.sight is not before
+        copies += view.local is not before
     assert copies == 1000 // HEARTBEAT_BATCH
 
 
 def test_tick_applies_pending_heartbeats_with_their_times_of_receipt() -> None:
-    view = decide(View("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a"), 1.0)).state
+    view = decide(MembershipState("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a"), 1.0)).state
     view = decide(view, ReducerInput("job", Tick(), 1.1)).state
-    assert view.sight.streams[node_key("a")].spoke == 1.0
+    assert view.local.streams[node_key("a")].last_received == 1.0
     assert view.pending_heartbeats == ()
 
 
 def test_changed_reachability_report_is_applied_immediately() -> None:
-    decision = decide(View("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a", silent=("b",)), 1.0))
-    assert decision.state.sight.reports == {"a": (1.0, ("b",))}
+    decision = decide(MembershipState("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a", silent=("b",)), 1.0))
+    assert decision.state.local.reports == {"a": (1.0, ("b",))}
     assert decision.wake is not None

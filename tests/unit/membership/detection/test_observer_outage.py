@@ -1,4 +1,4 @@
-"""The service's own deafness is never anybody's death."""
+"""Tests that the membership service does not evict workers when the service itself is disconnected or paused."""
 
 from __future__ import annotations
 
@@ -6,158 +6,160 @@ import pytest
 
 from reknit.events import WorkerStuck
 from reknit.service_runner.service import Tick
-from support.membership.fake_cluster import Town
+from support.membership.fake_cluster import FakeCluster
 
 NAMES = [f"{n}-{i}" for n in "abcd" for i in range(2)]
 
 
-def town_of_four() -> Town:
-    town = Town(min_nodes=1, max_nodes=4, nproc_per_node=2)
-    town.begin(*NAMES)
-    town.committed(3)
-    town.run(2.0)
-    return town
+def four_node_cluster() -> FakeCluster:
+    cluster = FakeCluster(min_nodes=1, max_nodes=4, nproc_per_node=2)
+    cluster.start_run(*NAMES)
+    cluster.committed(3)
+    cluster.run(2.0)
+    return cluster
 
 
 @pytest.mark.parametrize("seconds", [1.0, 10.0, 60.0])
-def test_an_outage_of_the_broker_evicts_nobody(seconds: float) -> None:
-    town = town_of_four()
-    town.muted = True
-    town.run(seconds)
-    town.muted = False
-    town.run(10.0)
-    assert len(town.worlds) == 1
-    assert not town.dials
+def test_broker_outage_evicts_no_worker(seconds: float) -> None:
+    cluster = four_node_cluster()
+    cluster.broker_down = True
+    cluster.run(seconds)
+    cluster.broker_down = False
+    cluster.run(10.0)
+    assert len(cluster.worlds) == 1
+    assert not cluster.probes
 
 
 @pytest.mark.parametrize("seconds", [1.0, 10.0])
-def test_those_who_come_back_late_get_the_time(seconds: float) -> None:
-    """Clients reconnect one after another, some seconds late; others wait for them in the ring meanwhile."""
-    town = town_of_four()
-    town.muted = True
-    for body in town.bodies.values():
-        body.phase = "reduce"
-    town.bodies["d-1"].phase = "compute"
-    town.run(seconds)
-    town.muted = False
+def test_slowly_reconnecting_workers_are_not_evicted(seconds: float) -> None:
+    """Workers reconnect one by one over several seconds while their peers wait in the all-reduce."""
+    cluster = four_node_cluster()
+    cluster.broker_down = True
+    for proc in cluster.workers.values():
+        proc.phase = "reduce"
+    cluster.workers["d-1"].phase = "compute"
+    cluster.run(seconds)
+    cluster.broker_down = False
     for i, name in enumerate(NAMES):
-        town.bodies[name].beats = False
-        town.later(0.3 * i, lambda name=name: setattr(town.bodies[name], "beats", True))
-    town.run(15.0)
-    assert len(town.worlds) == 1
+        cluster.workers[name].sends_heartbeats = False
+        cluster.later(0.3 * i, lambda name=name: setattr(cluster.workers[name], "sends_heartbeats", True))
+    cluster.run(15.0)
+    assert len(cluster.worlds) == 1
 
 
-def test_a_broker_that_drops_everybody_makes_us_dial_and_evict_nobody() -> None:
-    town = town_of_four()
-    for body in town.bodies.values():
-        town.disconnect(body.client_id)
-    town.muted = True
-    town.run(5.0)
-    town.muted = False
-    town.run(5.0)
-    assert len(town.worlds) == 1
-    assert len({d.worker for d in town.dials}) == len(NAMES)
+def test_mass_disconnect_triggers_probes_but_no_eviction() -> None:
+    cluster = four_node_cluster()
+    for proc in cluster.workers.values():
+        cluster.disconnect(proc.client_id)
+    cluster.broker_down = True
+    cluster.run(5.0)
+    cluster.broker_down = False
+    cluster.run(5.0)
+    assert len(cluster.worlds) == 1
+    assert len({d.worker for d in cluster.probes}) == len(NAMES)
 
 
 @pytest.mark.parametrize("back_after", [3.0, 20.0])
-def test_a_broker_that_is_cut_off_with_us_evicts_nobody(back_after: float) -> None:
-    """It drops everybody's connection, and nobody answers a dial: two kinds of evidence, and one fault that is ours."""
-    town = town_of_four()
-    town.muted = True
-    for body in town.bodies.values():
-        body.dial = "silent"
-    town.run(2.0)
-    for body in town.bodies.values():
-        town.disconnect(body.client_id)
-    town.run(back_after)
-    assert len(town.dials) >= len(NAMES)
-    town.muted = False
-    for i, (name, body) in enumerate(town.bodies.items()):
-        body.dial, body.beats = "open", False
-        town.later(0.1 * i, lambda name=name: setattr(town.bodies[name], "beats", True))
-    town.run(10.0)
-    assert len(town.worlds) == 1
+def test_isolated_control_plane_evicts_no_worker(back_after: float) -> None:
+    """Disconnects and probe timeouts for all workers indicate that the control plane itself is partitioned."""
+    cluster = four_node_cluster()
+    cluster.broker_down = True
+    for proc in cluster.workers.values():
+        proc.probe_result = "silent"
+    cluster.run(2.0)
+    for proc in cluster.workers.values():
+        cluster.disconnect(proc.client_id)
+    cluster.run(back_after)
+    assert len(cluster.probes) >= len(NAMES)
+    cluster.broker_down = False
+    for i, (name, proc) in enumerate(cluster.workers.items()):
+        proc.probe_result, proc.sends_heartbeats = "open", False
+        cluster.later(0.1 * i, lambda name=name: setattr(cluster.workers[name], "sends_heartbeats", True))
+    cluster.run(10.0)
+    assert len(cluster.worlds) == 1
 
 
-def test_who_does_not_come_back_from_it_is_found_all_the_same() -> None:
-    town = town_of_four()
-    town.muted = True
-    for body in town.bodies.values():
-        body.dial = "silent"
-        town.disconnect(body.client_id)
-    town.run(5.0)
-    town.muted = False
-    town.bodies["c-0"].beats = False
+def test_worker_that_stays_unreachable_after_outage_is_evicted() -> None:
+    cluster = four_node_cluster()
+    cluster.broker_down = True
+    for proc in cluster.workers.values():
+        proc.probe_result = "silent"
+        cluster.disconnect(proc.client_id)
+    cluster.run(5.0)
+    cluster.broker_down = False
+    cluster.workers["c-0"].sends_heartbeats = False
     for name in NAMES:
         if name != "c-0":
-            town.bodies[name].dial = "open"
-    assert town.until(lambda: "c-0" not in town.members) < 4.0
-    assert len(town.members) == len(NAMES) - 1
+            cluster.workers[name].probe_result = "open"
+    assert cluster.until(lambda: "c-0" not in cluster.members) < 4.0
+    assert len(cluster.members) == len(NAMES) - 1
 
 
-def test_when_all_hosts_are_gone_for_a_minute_they_are_given_up() -> None:
-    town = town_of_four()
-    town.muted = True
-    for body in town.bodies.values():
-        body.dial = "silent"
-        town.disconnect(body.client_id)
-    town.run(50.0)
-    assert len(town.worlds) == 1
-    town.run(20.0)
-    assert town.world.status == "paused"
+def test_all_workers_are_evicted_after_one_minute_unreachable() -> None:
+    cluster = four_node_cluster()
+    cluster.broker_down = True
+    for proc in cluster.workers.values():
+        proc.probe_result = "silent"
+        cluster.disconnect(proc.client_id)
+    cluster.run(50.0)
+    assert len(cluster.worlds) == 1
+    cluster.run(20.0)
+    assert cluster.world.status == "paused"
 
 
-def test_a_death_during_the_outage_is_found_when_the_log_is_heard() -> None:
-    town = town_of_four()
-    town.muted = True
-    town.bodies["b-0"].beats = False
-    town.run(10.0)
-    town.muted = False
-    town.run(0.1)
-    town.kill("b-0")
-    assert town.until(lambda: "b-0" not in town.members) < 0.05
+def test_death_during_outage_is_handled_once_reported() -> None:
+    cluster = four_node_cluster()
+    cluster.broker_down = True
+    cluster.workers["b-0"].sends_heartbeats = False
+    cluster.run(10.0)
+    cluster.broker_down = False
+    cluster.run(0.1)
+    cluster.kill("b-0")
+    assert cluster.until(lambda: "b-0" not in cluster.members) < 0.05
 
 
-def test_after_the_outage_a_frozen_worker_is_found_as_ever() -> None:
-    town = town_of_four()
-    town.muted = True
-    town.run(10.0)
-    town.muted = False
-    town.run(3.0)
-    body = town.bodies["b-0"]
-    body.beats = False
-    town.say(WorkerStuck(worker="b-0", incarnation=1, node="b", state="T stopped"))
-    assert town.until(lambda: "b-0" not in town.members) < 2.0
+def test_worker_frozen_after_outage_is_evicted() -> None:
+    cluster = four_node_cluster()
+    cluster.broker_down = True
+    cluster.run(10.0)
+    cluster.broker_down = False
+    cluster.run(3.0)
+    proc = cluster.workers["b-0"]
+    proc.sends_heartbeats = False
+    cluster.publish(WorkerStuck(worker="b-0", incarnation=1, node="b", state="T stopped"))
+    assert cluster.until(lambda: "b-0" not in cluster.members) < 2.0
 
 
-def test_a_worker_frozen_in_the_outage_is_found_after_it() -> None:
-    town = town_of_four()
-    town.muted = True
-    town.bodies["b-0"].beats = False
-    town.later(0.5, lambda: town.say(WorkerStuck(worker="b-0", incarnation=1, node="b", state="T stopped")) and None)
-    town.run(5.0)
-    town.muted = False
-    assert town.until(lambda: "b-0" not in town.members) < 2.5
+def test_worker_frozen_during_outage_is_evicted_afterward() -> None:
+    cluster = four_node_cluster()
+    cluster.broker_down = True
+    cluster.workers["b-0"].sends_heartbeats = False
+    cluster.later(
+        0.5, lambda: cluster.publish(WorkerStuck(worker="b-0", incarnation=1, node="b", state="T stopped")) and None
+    )
+    cluster.run(5.0)
+    cluster.broker_down = False
+    assert cluster.until(lambda: "b-0" not in cluster.members) < 2.5
 
 
-def test_a_pause_of_our_own_process_evicts_nobody() -> None:
-    """Stopped for 20 s and resumed: the first thing it sees is a clock far ahead of everybody's last heartbeat."""
-    town = town_of_four()
-    for body in town.bodies.values():
-        body.phase = "reduce"
-    house = town.houses[0]
-    town.suspend(21.0)
-    town.run(20.0)
+def test_pause_of_service_process_evicts_no_worker() -> None:
+    """After a 20 s pause, the service's first input is a tick that is far ahead of every worker's last heartbeat."""
+    cluster = four_node_cluster()
+    for proc in cluster.workers.values():
+        proc.phase = "reduce"
+    service = cluster.services[0]
+    cluster.suspend(21.0)
+    cluster.run(20.0)
     for _ in range(3):
-        town._tell(house, Tick())
-    town.run(5.0)
-    assert len(town.worlds) == 1
-    assert not town.dials
+        cluster._deliver_input(service, Tick())
+    cluster.run(5.0)
+    assert len(cluster.worlds) == 1
+    assert not cluster.probes
 
 
-def test_heartbeats_of_another_job_or_nobody_known_do_no_harm() -> None:
-    town = town_of_four()
-    ghost = town.start("ghost-0")
-    town.bodies["ghost-0"] = ghost
-    town.run(3.0)
-    assert len(town.worlds) == 1
+def test_heartbeats_from_unregistered_worker_are_ignored() -> None:
+    cluster = four_node_cluster()
+    ghost = cluster.start("ghost-0")
+    cluster.workers["ghost-0"] = ghost
+    cluster.run(3.0)
+    assert len(cluster.worlds) == 1

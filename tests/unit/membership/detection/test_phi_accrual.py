@@ -1,4 +1,4 @@
-"""Phi accrual by the listener's own clock."""
+"""Tests for the phi accrual failure detector, which uses the receiver's clock."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.services.membership.phi_accrual import EVIDENCE, MOST, SIZE, SLOW, Window
+from reknit.services.membership.phi_accrual import EVIDENCE, MAX_PHI, SIZE, SLOW, Window
 
 
-def steady(interval: float = 0.25, beats: int = 40) -> Window:
+def steady(interval: float = 0.25, count: int = 40) -> Window:
     window = Window(0.0)
-    for i in range(1, beats):
-        window = window.heard(i * interval)
+    for i in range(1, count):
+        window = window.with_heartbeat(i * interval)
     return window
 
 
@@ -20,61 +20,61 @@ def first_at(window: Window, level: float) -> float:
     return next(t / 100 for t in range(2000) if window.phi(window.last + t / 100) >= level)
 
 
-def test_a_steady_sender_is_slow_before_it_is_evidence_and_both_within_two_seconds() -> None:
+def test_steady_sender_reaches_slow_threshold_before_evidence_threshold() -> None:
     slow, evidence = first_at(steady(), SLOW), first_at(steady(), EVIDENCE)
     assert 0.75 < slow < evidence < 1.5
 
 
-def test_one_lost_heartbeat_is_no_news() -> None:
+def test_one_lost_heartbeat_is_not_suspicious() -> None:
     window = steady()
     assert window.phi(window.last + 0.5) < 1
 
 
-def test_an_irregular_sender_gets_more_time() -> None:
+def test_irregular_sender_gets_longer_timeout() -> None:
     window = Window(0.0)
     at = 0.0
     for i in range(40):
         at += 0.1 if i % 2 else 0.9
-        window = window.heard(at)
+        window = window.with_heartbeat(at)
     assert first_at(window, EVIDENCE) > first_at(steady(), EVIDENCE) + 0.5
 
 
-def test_one_long_gap_does_not_make_it_deaf_for_the_next_one() -> None:
+def test_one_long_gap_does_not_delay_next_detection() -> None:
     window = steady()
-    window = window.heard(window.last + 60.0)
+    window = window.with_heartbeat(window.last + 60.0)
     for _ in range(4):
-        window = window.heard(window.last + 0.25)
+        window = window.with_heartbeat(window.last + 0.25)
     assert first_at(window, EVIDENCE) < 3.0
 
 
-def test_anchoring_forgives_the_silence_and_learns_nothing_from_it() -> None:
+def test_anchoring_resets_phi_without_recording_interval() -> None:
     window = steady()
     later = window.last + 100.0
-    assert window.phi(later) == MOST
+    assert window.phi(later) == MAX_PHI
     assert window.anchored(later).phi(later) < 1
     assert window.anchored(later).intervals == window.intervals
-    assert window.anchored(later).spoke == window.last, "an anchoring is no sign of life"
+    assert window.anchored(later).last_received == window.last, "anchoring must not count as a heartbeat"
 
 
-def test_a_sender_never_heard_again_is_judged_by_what_is_expected() -> None:
+def test_expected_interval_is_used_without_history() -> None:
     assert first_at(Window(0.0, expected=1.0), EVIDENCE) > 2.0
 
 
-def test_memory_is_bounded() -> None:
-    assert len(steady(beats=500).intervals) == SIZE
+def test_window_size_is_bounded() -> None:
+    assert len(steady(count=500).intervals) == SIZE
 
 
 @given(st.lists(st.floats(0.01, 2.0), max_size=50), st.floats(0, 30), st.floats(0, 30))
-def test_phi_grows_with_silence_and_stays_finite(intervals: list[float], one: float, two: float) -> None:
+def test_phi_is_monotonic_and_finite(intervals: list[float], one: float, two: float) -> None:
     window = Window(0.0)
     for interval in intervals:
-        window = window.heard(window.last + interval)
+        window = window.with_heartbeat(window.last + interval)
     low, high = sorted((one, two))
-    assert 0.0 <= window.phi(window.last + low) <= window.phi(window.last + high) + 1e-9 <= MOST + 1e-9
+    assert 0.0 <= window.phi(window.last + low) <= window.phi(window.last + high) + 1e-9 <= MAX_PHI + 1e-9
 
 
 @pytest.mark.parametrize("step", [-5.0, -0.001])
-def test_a_clock_that_stands_still_is_no_error(step: float) -> None:
+def test_clock_going_backward_is_tolerated(step: float) -> None:
     window = steady()
     assert window.phi(window.last + step) == 0.0
-    assert window.heard(window.last + step).intervals[-1] == 0.0
+    assert window.with_heartbeat(window.last + step).intervals[-1] == 0.0

@@ -1,4 +1,4 @@
-"""Terms are compared field by field and the first difference is named."""
+"""Tests that run configurations are compared field by field and that the first difference is reported."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ ROWS: list[tuple[dict[str, Any], str]] = [
     ),
     (
         {"parameters": JOB.parameters[:2]},
-        "tensor 2 is missing: the job tracks 'bn.mean float32 32', this worker only 2",
+        "tensor 2 is missing: the job tracks 'bn.mean float32 32', but this worker tracks only 2 tensors",
     ),
     (
         {"parameters": (*JOB.parameters, "x int64 1")},
-        "tensor 3 is one too many: this worker tracks 'x int64 1', the job tracks 3",
+        "tensor 3 is unexpected: this worker tracks 'x int64 1', but the job tracks 3",
     ),
     (
         {"numerics": {"torch": "2.13.0", "threads": "2"}},
@@ -55,19 +55,19 @@ ROWS: list[tuple[dict[str, Any], str]] = [
         {"numerics": {"torch": "2.13.1", "threads": "1"}},
         "numerics.torch differs: the job has 2.13.0, this worker has 2.13.1",
     ),
-    ({"verify": False}, "verify_weights differs: the job has it on, this worker off"),
+    ({"verify": False}, "verify_weights differs: the job has it on, this worker has it off"),
 ]
 
 
-@pytest.mark.parametrize(("changes", "said"), ROWS)
-def test_the_first_difference_is_named(changes: dict[str, Any], said: str) -> None:
+@pytest.mark.parametrize(("changes", "expected"), ROWS)
+def test_first_difference_is_reported(changes: dict[str, Any], expected: str) -> None:
     worker = msgspec.structs.replace(JOB, **changes)
-    assert (configuration_difference(JOB, worker) or numerics_difference(JOB, worker)) == said
+    assert (configuration_difference(JOB, worker) or numerics_difference(JOB, worker)) == expected
 
 
-@pytest.mark.parametrize(("changes", "said"), ROWS)
-def test_what_only_changes_bits_is_told_from_what_cannot_work(changes: dict[str, Any], said: str) -> None:
+@pytest.mark.parametrize(("changes", "expected"), ROWS)
+def test_numerics_differences_are_separate_from_incompatibilities(changes: dict[str, Any], expected: str) -> None:
     worker = msgspec.structs.replace(JOB, **changes)
-    bits = said.startswith(("numerics.", "this machine"))
-    assert configuration_difference(JOB, worker) == ("" if bits else said)
-    assert numerics_difference(JOB, worker) == (said if bits else "")
+    bits = expected.startswith(("numerics.", "this machine"))
+    assert configuration_difference(JOB, worker) == ("" if bits else expected)
+    assert numerics_difference(JOB, worker) == (expected if bits else "")

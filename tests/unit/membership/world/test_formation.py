@@ -1,405 +1,409 @@
-"""When the ring begins, who is in it, below the minimum, above the maximum, and after scaling."""
+"""Tests for initial ring formation, minimum and maximum node counts, spares and scaling."""
 
 from __future__ import annotations
 
 import pytest
 
 from reknit.events import AgentJoined, AgentLeft, JobFinished, TargetsSet
-from support.membership.fake_cluster import TERMS, House, Town
+from support.membership.fake_cluster import TERMS, FakeCluster, FakeService
 
 
-def test_the_ring_begins_at_once_when_all_expected_are_there() -> None:
-    town = Town(max_nodes=1, nproc_per_node=3)
-    town.node("a", 3)
-    town.register("a-0")
-    town.register("a-2")
-    town.run(1.0)
-    assert not town.worlds
-    town.register("a-1")
-    assert town.until(lambda: bool(town.worlds)) < 0.05
-    assert town.members == ["a-0", "a-1", "a-2"]
-    assert town.world.generation == 1
-    assert town.world.added == ("a-0", "a-1", "a-2")
-    assert town.world.reason == "the ring begins: 3 of 3 workers registered; 3 workers begin"
+def test_ring_starts_immediately_when_all_expected_workers_register() -> None:
+    cluster = FakeCluster(max_nodes=1, nproc_per_node=3)
+    cluster.node("a", 3)
+    cluster.register("a-0")
+    cluster.register("a-2")
+    cluster.run(1.0)
+    assert not cluster.worlds
+    cluster.register("a-1")
+    assert cluster.until(lambda: bool(cluster.worlds)) < 0.05
+    assert cluster.members == ["a-0", "a-1", "a-2"]
+    assert cluster.world.generation == 1
+    assert cluster.world.added == ("a-0", "a-1", "a-2")
+    assert cluster.world.reason == "ring started: 3 of 3 workers registered; 3 workers start"
 
 
 @pytest.mark.parametrize("last_call", [0.5, 3.0, 10.0])
-def test_the_last_call_is_bounded_and_the_option_has_its_effect(last_call: float) -> None:
-    town = Town(min_nodes=2, max_nodes=4, last_call=last_call)
-    town.register("a-0")
-    town.run(5.0)
-    town.register("b-0")
-    took = town.until(lambda: bool(town.worlds) and town.world.status == "running")
+def test_ring_starts_after_last_call_timeout(last_call: float) -> None:
+    cluster = FakeCluster(min_nodes=2, max_nodes=4, last_call=last_call)
+    cluster.register("a-0")
+    cluster.run(5.0)
+    cluster.register("b-0")
+    took = cluster.until(lambda: bool(cluster.worlds) and cluster.world.status == "running")
     assert last_call <= took <= last_call + 0.2
-    assert town.members == ["a-0", "b-0"]
+    assert cluster.members == ["a-0", "b-0"]
 
 
 @pytest.mark.parametrize("delays", [(0, 5, 25, 26), (0, 0, 0, 0), (0, 2.9, 3.1, 6.2), (0, 0.01, 3.0, 3.0)])
-def test_staggered_nodes_all_come_in(delays: tuple[float, ...]) -> None:
-    town = Town(min_nodes=2, max_nodes=4, last_call=3.0)
+def test_staggered_nodes_are_all_admitted(delays: tuple[float, ...]) -> None:
+    cluster = FakeCluster(min_nodes=2, max_nodes=4, last_call=3.0)
     for name, delay in zip("abcd", delays, strict=True):
-        town.later(delay, lambda name=name: town.register(f"{name}-0") and None)
-    town.run(max(delays) + 4.0)
-    assert sorted(town.members) == ["a-0", "b-0", "c-0", "d-0"]
-    first = next(w for w in town.worlds if w.status == "running")
+        cluster.later(delay, lambda name=name: cluster.register(f"{name}-0") and None)
+    cluster.run(max(delays) + 4.0)
+    assert sorted(cluster.members) == ["a-0", "b-0", "c-0", "d-0"]
+    first = next(w for w in cluster.worlds if w.status == "running")
     assert len(first.members) >= 2
 
 
-def test_simultaneous_starts_make_one_world_whatever_the_order_of_arrival() -> None:
+def test_simultaneous_starts_form_one_membership_in_any_order() -> None:
     for order in (["a-0", "b-0", "c-0", "d-0"], ["d-0", "b-0", "a-0", "c-0"], ["c-0", "d-0", "b-0", "a-0"]):
-        town = Town(min_nodes=1, max_nodes=4)
+        cluster = FakeCluster(min_nodes=1, max_nodes=4)
         for name in order:
-            town.register(name)
-        town.run(5.0)
-        assert [w.generation for w in town.worlds] == [1]
-        assert town.members == ["a-0", "b-0", "c-0", "d-0"]
+            cluster.register(name)
+        cluster.run(5.0)
+        assert [w.generation for w in cluster.worlds] == [1]
+        assert cluster.members == ["a-0", "b-0", "c-0", "d-0"]
 
 
-def test_two_workers_of_one_node_are_not_two_nodes() -> None:
-    town = Town(min_nodes=2, max_nodes=2, nproc_per_node=2)
-    town.register("a-0")
-    town.register("a-1")
-    town.run(10.0)
-    assert not [w for w in town.worlds if w.status == "running"]
-    town.register("b-0")
-    town.run(4.0)
-    assert town.members == ["a-0", "a-1", "b-0"]
+def test_minimum_counts_nodes_and_not_workers() -> None:
+    cluster = FakeCluster(min_nodes=2, max_nodes=2, nproc_per_node=2)
+    cluster.register("a-0")
+    cluster.register("a-1")
+    cluster.run(10.0)
+    assert not [w for w in cluster.worlds if w.status == "running"]
+    cluster.register("b-0")
+    cluster.run(4.0)
+    assert cluster.members == ["a-0", "a-1", "b-0"]
 
 
-def test_too_few_are_announced_as_paused_with_what_is_awaited() -> None:
-    town = Town(min_nodes=2, max_nodes=2)
-    town.register("a-0")
-    town.run(5.0)
-    assert town.world.status == "paused"
-    assert town.members == ["a-0"], "it is no less a member for waiting"
-    assert town.world.awaiting == "1 more node with a worker (at least 2; a is there)"
-    count = len(town.worlds)
-    town.run(60.0)
-    assert len(town.worlds) == count, "nothing new is not said again"
-    town.register("b-0")
-    town.run(1.0)
-    assert town.world.status == "running"
-    assert town.members == ["a-0", "b-0"]
-    assert town.world.awaiting == ""
+def test_job_below_minimum_is_paused_and_reports_missing_nodes() -> None:
+    cluster = FakeCluster(min_nodes=2, max_nodes=2)
+    cluster.register("a-0")
+    cluster.run(5.0)
+    assert cluster.world.status == "paused"
+    assert cluster.members == ["a-0"], "a waiting worker is still a member"
+    assert cluster.world.awaiting == "1 more node (minimum 2; present: a)"
+    count = len(cluster.worlds)
+    cluster.run(60.0)
+    assert len(cluster.worlds) == count, "an unchanged paused membership must not be republished"
+    cluster.register("b-0")
+    cluster.run(1.0)
+    assert cluster.world.status == "running"
+    assert cluster.members == ["a-0", "b-0"]
+    assert cluster.world.awaiting == ""
 
 
-def test_processes_that_still_boot_are_no_news() -> None:
-    town = Town(min_nodes=1, max_nodes=2)
-    town.start("a-0")
-    town.run(20.0)
-    assert not town.worlds
+def test_unregistered_processes_cause_no_change() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start("a-0")
+    cluster.run(20.0)
+    assert not cluster.worlds
 
 
-def test_below_the_minimum_the_world_pauses_and_comes_back() -> None:
-    town = Town(min_nodes=3, max_nodes=3)
-    town.begin("a-0", "b-0", "c-0")
-    town.committed(3)
-    town.kill("c-0")
-    town.run(0.5)
-    assert (town.world.status, town.members) == ("paused", ["a-0", "b-0"])
-    assert town.world.awaiting == "1 more node with a worker (at least 3; a, b are there)"
-    assert "too few to go on" in town.world.reason
-    town.register("c-0", 2)
-    assert town.until(lambda: town.world.status == "running") < 1.0
-    assert town.members == ["a-0", "b-0", "c-0"]
+def test_job_pauses_below_minimum_and_resumes() -> None:
+    cluster = FakeCluster(min_nodes=3, max_nodes=3)
+    cluster.start_run("a-0", "b-0", "c-0")
+    cluster.committed(3)
+    cluster.kill("c-0")
+    cluster.run(0.5)
+    assert (cluster.world.status, cluster.members) == ("paused", ["a-0", "b-0"])
+    assert cluster.world.awaiting == "1 more node (minimum 3; present: a, b)"
+    assert "too few nodes to continue" in cluster.world.reason
+    cluster.register("c-0", 2)
+    assert cluster.until(lambda: cluster.world.status == "running") < 1.0
+    assert cluster.members == ["a-0", "b-0", "c-0"]
 
 
-def test_nobody_left_is_a_legal_state() -> None:
-    town = Town(min_nodes=1, max_nodes=2)
-    town.begin("a-0", "b-0")
-    town.committed(3)
-    town.kill("a-0")
-    town.kill("b-0")
-    town.run(1.0)
-    assert (town.world.status, town.members) == ("paused", [])
-    assert len(town.worlds) == 2, "two deaths at once are one change"
-    town.run(60.0)
-    assert len(town.worlds) == 2
-    town.register("b-0", 2)
-    town.run(0.3)
-    assert town.members == [], "the other one may come back as well"
-    town.register("a-0", 2)
-    town.run(0.3)
-    assert (town.world.status, town.members) == ("running", ["a-0", "b-0"])
+def test_empty_membership_is_valid() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.committed(3)
+    cluster.kill("a-0")
+    cluster.kill("b-0")
+    cluster.run(1.0)
+    assert (cluster.world.status, cluster.members) == ("paused", [])
+    assert len(cluster.worlds) == 2, "simultaneous deaths must cause one change"
+    cluster.run(60.0)
+    assert len(cluster.worlds) == 2
+    cluster.register("b-0", 2)
+    cluster.run(0.3)
+    assert cluster.members == [], "the service must wait for the other worker to restart"
+    cluster.register("a-0", 2)
+    cluster.run(0.3)
+    assert (cluster.world.status, cluster.members) == ("running", ["a-0", "b-0"])
 
 
-def test_after_a_total_loss_only_those_who_may_come_are_waited_for() -> None:
-    town = Town(min_nodes=1, max_nodes=4, nproc_per_node=1, last_call=30.0)
-    town.register("a-0")
-    town.run(31.0)
-    town.committed(3)
-    town.kill("a-0")
-    town.run(1.0)
-    town.register("a-0", 2)
-    assert town.until(lambda: town.world.status == "running") < 0.5
+def test_restart_after_total_loss_waits_only_for_known_nodes() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=4, nproc_per_node=1, last_call=30.0)
+    cluster.register("a-0")
+    cluster.run(31.0)
+    cluster.committed(3)
+    cluster.kill("a-0")
+    cluster.run(1.0)
+    cluster.register("a-0", 2)
+    assert cluster.until(lambda: cluster.world.status == "running") < 0.5
 
 
-def test_extras_are_spares_and_a_spare_takes_over() -> None:
-    town = Town(min_nodes=1, max_nodes=2, last_call=1.0)
-    town.register("a-0")
-    town.register("b-0")
-    town.run(2.0)
-    town.register("c-0")
-    town.run(1.0)
-    assert town.roles == {"a-0": "active", "b-0": "active", "c-0": "spare"}
-    assert "c-0 joined as a spare" in town.world.reason
-    town.kill("a-0")
-    town.run(0.1)
-    assert town.members == ["c-0", "b-0"]
-    assert town.roles == {"c-0": "active", "b-0": "active"}
-    assert "c-0 takes over from the spares" in town.world.reason
-    town.register("a-0", 2)
-    town.run(1.0)
-    assert town.roles["a-0"] == "spare"
+def test_extra_worker_becomes_spare_and_replaces_dead_worker() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2, last_call=1.0)
+    cluster.register("a-0")
+    cluster.register("b-0")
+    cluster.run(2.0)
+    cluster.register("c-0")
+    cluster.run(1.0)
+    assert cluster.roles == {"a-0": "active", "b-0": "active", "c-0": "spare"}
+    assert "c-0 joined as a spare" in cluster.world.reason
+    cluster.kill("a-0")
+    cluster.run(0.1)
+    assert cluster.members == ["c-0", "b-0"]
+    assert cluster.roles == {"c-0": "active", "b-0": "active"}
+    assert "c-0 was promoted from spare" in cluster.world.reason
+    cluster.register("a-0", 2)
+    cluster.run(1.0)
+    assert cluster.roles["a-0"] == "spare"
 
 
-def test_a_spare_that_has_caught_up_is_preferred_and_those_of_the_beginning_have() -> None:
-    town = Town(min_nodes=3, max_nodes=2, last_call=0.5)
-    town.begin("a-0", "b-0", "c-0")
-    town.committed(3)
-    town.kill("c-0")
-    town.run(1.0)
-    town.learn = None
-    town.register("d-0")
-    town.register("e-0")
-    town.run(1.0)
-    assert town.roles == {"a-0": "active", "b-0": "active", "d-0": "spare", "e-0": "spare"}, "they learn in the ring"
-    town.caught_up("e-0")
-    town.kill("a-0")
-    town.run(1.0)
-    assert town.members == ["e-0", "b-0", "d-0"]
+def test_synced_spare_is_promoted_first() -> None:
+    cluster = FakeCluster(min_nodes=3, max_nodes=2, last_call=0.5)
+    cluster.start_run("a-0", "b-0", "c-0")
+    cluster.committed(3)
+    cluster.kill("c-0")
+    cluster.run(1.0)
+    cluster.sync_seconds = None
+    cluster.register("d-0")
+    cluster.register("e-0")
+    cluster.run(1.0)
+    assert cluster.roles == {"a-0": "active", "b-0": "active", "d-0": "spare", "e-0": "spare"}, (
+        "the new workers must sync as spares"
+    )
+    cluster.caught_up("e-0")
+    cluster.kill("a-0")
+    cluster.run(1.0)
+    assert cluster.members == ["e-0", "b-0", "d-0"]
 
 
-def test_spares_of_the_beginning_are_current() -> None:
-    town = Town(min_nodes=1, max_nodes=2, spares=1, last_call=0.5)
-    town.begin("a-0", "b-0", "c-0")
-    town.learn = None
-    town.register("d-0")
-    town.run(1.0)
-    record = town.houses[0].view.record
-    assert {name for name, w in record.workers.items() if w.current} == {"a-0", "b-0", "c-0"}
+def test_initial_spares_are_synced() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2, spares=1, last_call=0.5)
+    cluster.start_run("a-0", "b-0", "c-0")
+    cluster.sync_seconds = None
+    cluster.register("d-0")
+    cluster.run(1.0)
+    log_state = cluster.services[0].view.log_state
+    assert {name for name, w in log_state.workers.items() if w.current} == {"a-0", "b-0", "c-0"}
 
 
-def test_hot_spares_are_waited_for_like_all_others() -> None:
-    town = Town(min_nodes=1, max_nodes=1, nproc_per_node=1, spares=1)
-    town.register("a-0")
-    town.run(0.5)
-    assert not town.worlds
-    town.register("a-1")
-    town.run(0.5)
-    assert town.roles == {"a-0": "active", "a-1": "spare"}
+def test_ring_formation_waits_for_hot_spares() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=1, nproc_per_node=1, spares=1)
+    cluster.register("a-0")
+    cluster.run(0.5)
+    assert not cluster.worlds
+    cluster.register("a-1")
+    cluster.run(0.5)
+    assert cluster.roles == {"a-0": "active", "a-1": "spare"}
 
 
-def test_a_refused_worker_is_not_waited_for() -> None:
-    town = Town(min_nodes=1, max_nodes=2, last_call=30.0)
-    town.register("a-0")
-    town.register("b-0", run="another")
-    assert town.until(lambda: bool(town.worlds)) < 1.0
-    assert town.members == ["a-0"]
+def test_ring_formation_does_not_wait_for_rejected_worker() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2, last_call=30.0)
+    cluster.register("a-0")
+    cluster.register("b-0", run="another")
+    assert cluster.until(lambda: bool(cluster.worlds)) < 1.0
+    assert cluster.members == ["a-0"]
 
 
-def test_scaling_up_tells_every_node_its_number() -> None:
-    town = Town(min_nodes=1, max_nodes=2, nproc_per_node=1)
-    town.begin("a-0", "b-0")
-    assert town.targets == {}
-    town.scale(5)
-    assert town.until(lambda: bool(town.targets)) < 0.01
-    assert town.targets == {"a": 3, "b": 2}
-    assert "scaled to 5 workers on 2 nodes" in town.reasons
-    town.run(1.0)
-    assert len(town.worlds) == 1, "nobody has come yet"
+def test_scaling_up_sets_worker_target_for_each_node() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2, nproc_per_node=1)
+    cluster.start_run("a-0", "b-0")
+    assert cluster.targets == {}
+    cluster.scale(5)
+    assert cluster.until(lambda: bool(cluster.targets)) < 0.01
+    assert cluster.targets == {"a": 3, "b": 2}
+    assert "scaled to 5 workers on 2 nodes" in cluster.reasons
+    cluster.run(1.0)
+    assert len(cluster.worlds) == 1, "no new worker has registered yet"
     for name in ("a-1", "a-2", "b-1"):
-        town.register(name)
-    town.run(10.0)
-    assert list(town.roles.values()) == ["active"] * 5
-    assert [w.planned for w in town.worlds] == [False, True], "one world for the state that was asked for"
+        cluster.register(name)
+    cluster.run(10.0)
+    assert list(cluster.roles.values()) == ["active"] * 5
+    assert [w.planned for w in cluster.worlds] == [False, True], "one scaling request must cause one change"
 
 
-def test_scaling_down_demotes_nobody_and_promotes_no_spare() -> None:
-    town = Town(min_nodes=1, max_nodes=2, nproc_per_node=2)
-    town.begin("a-0", "a-1", "b-0", "b-1")
-    town.scale(2)
-    town.run(0.5)
-    assert town.targets == {"a": 1, "b": 1}
-    assert set(town.roles.values()) == {"active"}
+def test_scaling_down_does_not_change_roles() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2, nproc_per_node=2)
+    cluster.start_run("a-0", "a-1", "b-0", "b-1")
+    cluster.scale(2)
+    cluster.run(0.5)
+    assert cluster.targets == {"a": 1, "b": 1}
+    assert set(cluster.roles.values()) == {"active"}
     for name in ("a-1", "b-1"):
-        town.leaving(name)
+        cluster.leaving(name)
     for i, name in enumerate(("a-1", "b-1")):
-        town.later(0.03 * i, lambda name=name: town.idle(name))
-    town.run(5.0)
-    assert town.members == ["a-0", "b-0"]
-    assert [w.planned for w in town.worlds] == [False, True]
+        cluster.later(0.03 * i, lambda name=name: cluster.idle(name))
+    cluster.run(5.0)
+    assert cluster.members == ["a-0", "b-0"]
+    assert [w.planned for w in cluster.worlds] == [False, True]
 
 
-def test_targets_are_said_once_and_again_only_when_they_change() -> None:
-    town = Town(houses=2, min_nodes=1, max_nodes=2)
-    town.begin("a-0", "b-0")
+def test_targets_are_published_only_when_they_change() -> None:
+    cluster = FakeCluster(services=2, min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
     for number in (3, 3, 4):
-        town.scale(number)
-        town.run(1.0)
-    said = [e for _, e, _ in town.log if isinstance(e, TargetsSet)]
-    assert [e.targets for e in said] == [{"a": 2, "b": 1}, {"a": 2, "b": 2}]
-    assert len(town.worlds) == 1
-    view = town.replay()
-    assert view.record == town.houses[0].view.record
-    town.houses[0] = House(view)
-    town.run(5.0)
-    assert [e for _, e, _ in town.log if isinstance(e, TargetsSet)] == said
+        cluster.scale(number)
+        cluster.run(1.0)
+    published = [e for _, e, _ in cluster.log if isinstance(e, TargetsSet)]
+    assert [e.targets for e in published] == [{"a": 2, "b": 1}, {"a": 2, "b": 2}]
+    assert len(cluster.worlds) == 1
+    view = cluster.replay()
+    assert view.log_state == cluster.services[0].view.log_state
+    cluster.services[0] = FakeService(view)
+    cluster.run(5.0)
+    assert [e for _, e, _ in cluster.log if isinstance(e, TargetsSet)] == published
 
 
-def test_a_stale_service_cannot_take_targets_back() -> None:
-    town = Town(min_nodes=1, max_nodes=2)
-    town.begin("a-0", "b-0")
-    town.scale(3)
-    old = town.houses[0].view
-    town.run(1.0)
-    town.scale(2)
-    town.run(1.0)
-    assert town.targets == {"a": 1, "b": 1}
-    town.houses.append(House(old))  # it has heard the first wish only, and asks for the same once more
-    town.run(1.0)
-    assert town.targets == {"a": 1, "b": 1}
+def test_stale_service_cannot_revert_targets() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.scale(3)
+    old = cluster.services[0].view
+    cluster.run(1.0)
+    cluster.scale(2)
+    cluster.run(1.0)
+    assert cluster.targets == {"a": 1, "b": 1}
+    cluster.services.append(
+        FakeService(old)
+    )  # This service has seen only the first request and republishes its targets.
+    cluster.run(1.0)
+    assert cluster.targets == {"a": 1, "b": 1}
 
 
-def test_the_next_run_is_told_targets_anew() -> None:
-    town = Town(min_nodes=1, max_nodes=1)
-    town.begin("a-0")
-    town.scale(2)
-    town.run(1.0)
-    town.say(JobFinished(run="run1", outcome="stopped"))
-    town.submit("run2", max_nodes=1)
-    town.node("a")
-    town.register("a-0", 2)
-    town.run(1.0)
-    town.scale(2)
-    town.run(1.0)
-    said = [(e.run, e.targets) for _, e, _ in town.log if isinstance(e, TargetsSet)]
-    assert said == [("run1", {"a": 2}), ("run2", {"a": 2})]
+def test_targets_are_published_again_for_next_run() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=1)
+    cluster.start_run("a-0")
+    cluster.scale(2)
+    cluster.run(1.0)
+    cluster.publish(JobFinished(run="run1", outcome="stopped"))
+    cluster.submit("run2", max_nodes=1)
+    cluster.node("a")
+    cluster.register("a-0", 2)
+    cluster.run(1.0)
+    cluster.scale(2)
+    cluster.run(1.0)
+    published = [(e.run, e.targets) for _, e, _ in cluster.log if isinstance(e, TargetsSet)]
+    assert published == [("run1", {"a": 2}), ("run2", {"a": 2})]
 
 
-def test_a_new_node_gets_its_share_after_scaling() -> None:
-    town = Town(min_nodes=1, max_nodes=2)
-    town.begin("a-0", "b-0")
-    town.scale(4)
-    town.run(0.5)
-    town.node("c")
-    town.run(0.5)
-    assert town.targets == {"a": 2, "b": 1, "c": 1}
-    town.node_left("b")
-    town.run(0.5)
-    assert town.targets == {"a": 2, "c": 2}
+def test_targets_are_rebalanced_when_nodes_join_or_leave() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.scale(4)
+    cluster.run(0.5)
+    cluster.node("c")
+    cluster.run(0.5)
+    assert cluster.targets == {"a": 2, "b": 1, "c": 1}
+    cluster.node_left("b")
+    cluster.run(0.5)
+    assert cluster.targets == {"a": 2, "c": 2}
 
 
-def test_members_carry_what_peers_need() -> None:
-    town = Town(max_nodes=1)
-    body = town.register("a-0", terms=TERMS)
-    town.run(1.0)
-    member = town.world.members[0]
+def test_members_include_connection_details() -> None:
+    cluster = FakeCluster(max_nodes=1)
+    proc = cluster.register("a-0", terms=TERMS)
+    cluster.run(1.0)
+    member = cluster.world.members[0]
     assert (member.worker, member.node, member.pid, member.address, member.incarnation) == (
         "a-0",
         "a",
-        body.pid,
-        body.address,
+        proc.pid,
+        proc.address,
         1,
     )
-    assert town.world.decided_by == "m0"
+    assert cluster.world.decided_by == "m0"
 
 
-def test_a_node_whose_agent_was_killed_is_said_to_have_left_and_gets_no_target() -> None:
-    town = Town(min_nodes=1, max_nodes=2)
-    town.begin("a-0", "b-0")
-    town.scale(4)
-    town.run(1.0)
-    assert town.targets == {"a": 2, "b": 2}
-    town.nodes["b"] = False
-    town.kill("b-0", silent=True)
-    town.disconnect(town.bodies["b-0"].client_id)
-    town.disconnect(0, "agent/b")
-    town.run(50.0)
-    assert town.targets == {"a": 2, "b": 2}, "it may come back"
-    town.run(15.0)
-    assert town.targets == {"a": 4}
-    left = [e for _, e, _ in town.log if isinstance(e, AgentLeft)]
+def test_node_with_killed_agent_is_marked_as_left_and_loses_target() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.scale(4)
+    cluster.run(1.0)
+    assert cluster.targets == {"a": 2, "b": 2}
+    cluster.nodes["b"] = False
+    cluster.kill("b-0", silent=True)
+    cluster.disconnect(cluster.workers["b-0"].client_id)
+    cluster.disconnect(0, "agent/b")
+    cluster.run(50.0)
+    assert cluster.targets == {"a": 2, "b": 2}, "the node may still return"
+    cluster.run(15.0)
+    assert cluster.targets == {"a": 4}
+    left = [e for _, e, _ in cluster.log if isinstance(e, AgentLeft)]
     assert [e.node for e in left] == ["b"]
-    town.node("b")
-    town.run(1.0)
-    assert town.targets == {"a": 2, "b": 2}
+    cluster.node("b")
+    cluster.run(1.0)
+    assert cluster.targets == {"a": 2, "b": 2}
 
 
 @pytest.mark.parametrize("agent_first", [True, False])
-def test_what_is_said_of_an_agent_that_is_gone_does_not_hit_its_successor(agent_first: bool) -> None:
-    """The service says so at the moment in which the node comes back; its word is on the log after the arrival."""
-    town = Town(min_nodes=1, max_nodes=2)
-    town.begin("a-0", "b-0")
-    arrival = next(seq for seq, e, _ in town.log if isinstance(e, AgentJoined) and e.node == "b")
-    town.nodes["b"] = False
-    town.kill("b-0", silent=True)
-    town.disconnect(town.bodies["b-0"].client_id)
-    town.run(5.0)
+def test_stale_agent_loss_does_not_affect_new_agent(agent_first: bool) -> None:
+    """The service declares the old agent lost just as the node returns, so that event follows the new join."""
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    arrival = next(seq for seq, e, _ in cluster.log if isinstance(e, AgentJoined) and e.node == "b")
+    cluster.nodes["b"] = False
+    cluster.kill("b-0", silent=True)
+    cluster.disconnect(cluster.workers["b-0"].client_id)
+    cluster.run(5.0)
     if agent_first:
-        town.node("b")
-    town.register("b-0", incarnation=2)
-    town.run(3.0)
-    town.say(AgentLeft(node="b", arrival=arrival, lost=True))
-    town.run(3.0)
-    assert town.members == ["a-0", "b-0"]
-    assert not town.houses[0].view.record.nodes["b"].left
+        cluster.node("b")
+    cluster.register("b-0", incarnation=2)
+    cluster.run(3.0)
+    cluster.publish(AgentLeft(node="b", arrival=arrival, lost=True))
+    cluster.run(3.0)
+    assert cluster.members == ["a-0", "b-0"]
+    assert not cluster.services[0].view.log_state.nodes["b"].left
 
 
-def test_nobody_is_said_to_have_left_while_nobody_at_all_is_heard() -> None:
-    town = Town(min_nodes=1, max_nodes=2)
-    town.begin("a-0", "b-0")
-    town.nodes["b"] = False
-    town.kill("b-0", silent=True)
-    town.disconnect(0, "agent/b")
-    town.run(10.0)
-    town.muted = True
-    town.run(55.0)
-    assert not [e for _, e, _ in town.log if isinstance(e, AgentLeft)]
-    town.muted = False
-    town.run(70.0)
-    assert [e.node for _, e, _ in town.log if isinstance(e, AgentLeft)] == ["b"]
+def test_no_node_is_marked_as_left_during_broker_outage() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.nodes["b"] = False
+    cluster.kill("b-0", silent=True)
+    cluster.disconnect(0, "agent/b")
+    cluster.run(10.0)
+    cluster.broker_down = True
+    cluster.run(55.0)
+    assert not [e for _, e, _ in cluster.log if isinstance(e, AgentLeft)]
+    cluster.broker_down = False
+    cluster.run(70.0)
+    assert [e.node for _, e, _ in cluster.log if isinstance(e, AgentLeft)] == ["b"]
 
 
-def test_a_node_that_was_cut_off_for_minutes_is_there_again_when_its_worker_is() -> None:
-    """Its agent never went, so it does not say that it joins."""
-    town = Town(min_nodes=1, max_nodes=2)
-    town.begin("a-0", "b-0")
-    body = town.bodies["b-0"]
+def test_partitioned_node_is_restored_when_its_worker_registers() -> None:
+    """The agent kept running during the partition, so it does not publish a new join event."""
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    proc = cluster.workers["b-0"]
     for _ in range(2):
-        town.nodes["b"], body.beats, body.dial = False, False, "silent"
-        town.run(100.0)
-        assert town.members == ["a-0"]
-        assert town.houses[0].view.record.nodes["b"].left
-        town.nodes["b"], body.beats, body.dial = True, True, "open"
-        town.again("b-0")
-        town.caught_up("b-0")
-        town.run(5.0)
-        assert town.members == ["a-0", "b-0"]
-        assert not town.houses[0].view.record.nodes["b"].left
+        cluster.nodes["b"], proc.sends_heartbeats, proc.probe_result = False, False, "silent"
+        cluster.run(100.0)
+        assert cluster.members == ["a-0"]
+        assert cluster.services[0].view.log_state.nodes["b"].left
+        cluster.nodes["b"], proc.sends_heartbeats, proc.probe_result = True, True, "open"
+        cluster.reregister("b-0")
+        cluster.caught_up("b-0")
+        cluster.run(5.0)
+        assert cluster.members == ["a-0", "b-0"]
+        assert not cluster.services[0].view.log_state.nodes["b"].left
 
 
-def test_a_living_agent_without_workers_is_no_lost_node() -> None:
-    town = Town(min_nodes=1, max_nodes=2)
-    town.begin("a-0", "b-0")
-    town.kill("b-0")
-    town.run(100.0)
-    assert not [e for _, e, _ in town.log if isinstance(e, AgentLeft)]
+def test_live_agent_without_workers_is_not_marked_as_left() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.kill("b-0")
+    cluster.run(100.0)
+    assert not [e for _, e, _ in cluster.log if isinstance(e, AgentLeft)]
 
 
-def test_first_generation_is_that_of_the_first_running_world() -> None:
-    """It stays the same when all workers are lost, so that a restart from step 0 is not taken for the first start."""
-    town = Town(min_nodes=2, max_nodes=2)
-    town.register("a-0")
-    town.run(60.0)
-    town.register("b-0")
-    town.until(lambda: bool(town.worlds) and town.world.status == "running")
-    first = town.world.generation
-    assert town.world.first_generation == first > 1
-    town.kill("a-0")
-    town.kill("b-0")
-    town.until(lambda: town.world.status == "paused")
-    town.register("a-0", incarnation=2)
-    town.register("b-0", incarnation=2)
-    town.until(lambda: town.world.status == "running")
-    assert town.world.first_generation == first < town.world.generation
+def test_first_generation_is_first_running_generation() -> None:
+    """`first_generation` survives the loss of all workers, which tells a restart apart from the first start."""
+    cluster = FakeCluster(min_nodes=2, max_nodes=2)
+    cluster.register("a-0")
+    cluster.run(60.0)
+    cluster.register("b-0")
+    cluster.until(lambda: bool(cluster.worlds) and cluster.world.status == "running")
+    first = cluster.world.generation
+    assert cluster.world.first_generation == first > 1
+    cluster.kill("a-0")
+    cluster.kill("b-0")
+    cluster.until(lambda: cluster.world.status == "paused")
+    cluster.register("a-0", incarnation=2)
+    cluster.register("b-0", incarnation=2)
+    cluster.until(lambda: cluster.world.status == "running")
+    assert cluster.world.first_generation == first < cluster.world.generation

@@ -1,4 +1,4 @@
-"""A list of hosts: who is not on it drains, its numbers are what nodes keep, what is doubtful drains nobody."""
+"""Tests for host lists: unlisted nodes are drained, listed counts set worker targets, and ambiguity drains no node."""
 
 from __future__ import annotations
 
@@ -6,79 +6,81 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.events import AgentJoined, AgentLeft, DrainAsked, HostsListed, ListedHost
+from reknit.events import AgentJoined, AgentLeft, DrainRequested, HostsListed, ListedHost
 from reknit.services.membership.admission import spread
-from support.membership.fake_cluster import Town
+from support.membership.fake_cluster import FakeCluster
 
 
-def town_of(*nodes: str, houses: int = 1, **spec: object) -> Town:
-    """`a@10.0.0.1`: a node at an address, with one worker that trains."""
-    town = Town(houses=houses, **{"max_nodes": 8, "last_call": 0.5, **spec})
+def cluster_with(*nodes: str, services: int = 1, **spec: object) -> FakeCluster:
+    """Start a cluster with one worker per node, where each node is written as `name@address`."""
+    cluster = FakeCluster(services=services, **{"max_nodes": 8, "last_call": 0.5, **spec})
     for text in nodes:
-        join(town, text)
-    town.run(2.0)
-    return town
+        join(cluster, text)
+    cluster.run(2.0)
+    return cluster
 
 
-def join(town: Town, text: str, labels: dict[str, str] | None = None) -> None:
+def join(cluster: FakeCluster, text: str, labels: dict[str, str] | None = None) -> None:
     name, _, address = text.partition("@")
-    town.nodes[name] = True
-    town.say(
-        AgentJoined(node=name, run=town.run_id, host=address or "h", pid=1, nproc=1, client_id=0, labels=labels or {})
+    cluster.nodes[name] = True
+    cluster.publish(
+        AgentJoined(
+            node=name, run=cluster.run_id, host=address or "h", pid=1, nproc=1, client_id=0, labels=labels or {}
+        )
     )
-    town.register(f"{name}-0", node=name)
+    cluster.register(f"{name}-0", node=name)
 
 
 def listed(*lines: str) -> tuple[ListedHost, ...]:
-    """`n1:4=10.0.0.1`: a host with its number of workers and its address."""
+    """Parse host list entries written as `host:workers=address`, such as `n1:4=10.0.0.1`."""
     hosts = []
     for line in lines:
-        said, _, address = line.partition("=")
-        name, _, slots = said.partition(":")
+        entry, _, address = line.partition("=")
+        name, _, slots = entry.partition(":")
         hosts.append(ListedHost(host=name, slots=int(slots or 0), addresses=(address,) if address else ()))
     return tuple(hosts)
 
 
-def say(town: Town, *lines: str) -> None:
-    town.say(HostsListed(run=town.run_id, hosts=listed(*lines)))
-    town.run(1.0)
+def publish_hosts(cluster: FakeCluster, *lines: str) -> None:
+    cluster.publish(HostsListed(run=cluster.run_id, hosts=listed(*lines)))
+    cluster.run(1.0)
 
 
-def drained(town: Town) -> list[str]:
-    return [e.target for _, e, _ in town.log if isinstance(e, DrainAsked)]
+def drained(cluster: FakeCluster) -> list[str]:
+    return [e.target for _, e, _ in cluster.log if isinstance(e, DrainRequested)]
 
 
-def test_a_host_that_is_no_longer_listed_is_drained_once() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2", "c@10.0.0.3", houses=2)
-    say(town, "h1=10.0.0.1", "h2=10.0.0.2", "h3=10.0.0.3")
-    assert drained(town) == []
-    say(town, "h1=10.0.0.1", "h3=10.0.0.3")
-    town.run(30.0)
-    assert drained(town) == ["b"]
-    asked = next(e for _, e, _ in town.log if isinstance(e, DrainAsked))
-    assert asked.reason == "10.0.0.2 is not in the list of hosts"
+def test_unlisted_host_is_drained_once() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2", "c@10.0.0.3", services=2)
+    publish_hosts(cluster, "h1=10.0.0.1", "h2=10.0.0.2", "h3=10.0.0.3")
+    assert drained(cluster) == []
+    publish_hosts(cluster, "h1=10.0.0.1", "h3=10.0.0.3")
+    cluster.run(30.0)
+    assert drained(cluster) == ["b"]
+    request = next(e for _, e, _ in cluster.log if isinstance(e, DrainRequested))
+    assert request.reason == "10.0.0.2 is not in the host list"
 
 
-def test_a_host_that_is_listed_again_may_come_back_and_is_drained_again() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2")
-    say(town, "h1=10.0.0.1")
-    town.exited("b-0", 0, expected=True)
-    town.say(AgentLeft(node="b"))
-    town.run(1.0)
-    say(town, "h1=10.0.0.1", "h2=10.0.0.2")
-    town.say(AgentJoined(node="b", run=town.run_id, host="10.0.0.2", pid=2, nproc=1))
-    town.run(1.0)
-    assert drained(town) == ["b"]
-    say(town, "h1=10.0.0.1")
-    assert drained(town) == ["b", "b"]
+def test_relisted_host_can_rejoin_and_be_drained_again() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2")
+    publish_hosts(cluster, "h1=10.0.0.1")
+    cluster.exited("b-0", 0, expected=True)
+    cluster.publish(AgentLeft(node="b"))
+    cluster.run(1.0)
+    publish_hosts(cluster, "h1=10.0.0.1", "h2=10.0.0.2")
+    cluster.publish(AgentJoined(node="b", run=cluster.run_id, host="10.0.0.2", pid=2, nproc=1))
+    cluster.run(1.0)
+    assert drained(cluster) == ["b"]
+    publish_hosts(cluster, "h1=10.0.0.1")
+    assert drained(cluster) == ["b", "b"]
 
 
-def test_a_node_of_a_host_that_is_not_listed_drains_when_it_joins() -> None:
-    town = town_of("a@10.0.0.1")
-    say(town, "h1=10.0.0.1")
-    join(town, "b@10.0.0.2")
-    town.run(1.0)
-    assert drained(town) == ["b"]
+def test_unlisted_node_is_drained_when_it_joins() -> None:
+    cluster = cluster_with("a@10.0.0.1")
+    publish_hosts(cluster, "h1=10.0.0.1")
+    join(cluster, "b@10.0.0.2")
+    cluster.run(1.0)
+    assert drained(cluster) == ["b"]
 
 
 @pytest.mark.parametrize(
@@ -92,107 +94,107 @@ def test_a_node_of_a_host_that_is_not_listed_drains_when_it_joins() -> None:
         ("machine", {"hostname": "machine.example.org"}),
     ],
 )
-def test_what_a_list_may_call_a_node(line: str, labels: dict[str, str]) -> None:
-    town = town_of("a@10.0.0.1")
-    join(town, "b@10.0.0.2", labels)
-    say(town, "a", line)
-    assert drained(town) == []
+def test_node_is_matched_by_name_address_or_hostname(line: str, labels: dict[str, str]) -> None:
+    cluster = cluster_with("a@10.0.0.1")
+    join(cluster, "b@10.0.0.2", labels)
+    publish_hosts(cluster, "a", line)
+    assert drained(cluster) == []
 
 
 @pytest.mark.parametrize("line", ["machine2", "machine.other.org", "10", "x=10.0.0.22"])
-def test_what_is_another_host(line: str) -> None:
-    town = town_of("a@10.0.0.1")
-    join(town, "b@10.0.0.2", {"hostname": "machine.example.org"})
-    say(town, "a", line if "=" in line else f"{line}=10.9.9.9")
-    assert drained(town) == ["b"]
+def test_similar_host_name_does_not_match(line: str) -> None:
+    cluster = cluster_with("a@10.0.0.1")
+    join(cluster, "b@10.0.0.2", {"hostname": "machine.example.org"})
+    publish_hosts(cluster, "a", line if "=" in line else f"{line}=10.9.9.9")
+    assert drained(cluster) == ["b"]
 
 
-def test_a_name_that_resolves_to_nothing_may_be_anybodys() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2")
-    say(town, "h1=10.0.0.1", "mystery")
-    assert drained(town) == []
-    say(town, "h1=10.0.0.1", "mystery=10.0.0.9")
-    assert drained(town) == ["b"]
+def test_unresolved_host_name_prevents_draining() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2")
+    publish_hosts(cluster, "h1=10.0.0.1", "mystery")
+    assert drained(cluster) == []
+    publish_hosts(cluster, "h1=10.0.0.1", "mystery=10.0.0.9")
+    assert drained(cluster) == ["b"]
 
 
-def test_a_list_with_nobody_on_it_that_is_here_drains_nobody() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2")
-    say(town, "h8=10.0.1.8", "h9=10.0.1.9")
-    assert drained(town) == []
-    join(town, "c@10.0.1.8")
-    town.run(1.0)
-    assert sorted(drained(town)) == ["a", "b"], "now somebody is there to go on"
+def test_list_that_matches_no_node_drains_nothing() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2")
+    publish_hosts(cluster, "h8=10.0.1.8", "h9=10.0.1.9")
+    assert drained(cluster) == []
+    join(cluster, "c@10.0.1.8")
+    cluster.run(1.0)
+    assert sorted(drained(cluster)) == ["a", "b"], "a listed node is now available to continue the run"
 
 
-def test_the_numbers_of_a_list_are_what_nodes_keep() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2")
-    say(town, "h1:3=10.0.0.1", "h2=10.0.0.2")
-    assert town.targets == {"a": 3}
-    say(town, "h1:2=10.0.0.1", "h2:5=10.0.0.2")
-    assert town.targets == {"a": 2, "b": 5}
-    say(town, "h1=10.0.0.1", "h2=10.0.0.2")
-    assert town.targets == {"a": 2, "b": 5}, "no numbers any more: they keep what they have"
+def test_listed_counts_set_worker_targets() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2")
+    publish_hosts(cluster, "h1:3=10.0.0.1", "h2=10.0.0.2")
+    assert cluster.targets == {"a": 3}
+    publish_hosts(cluster, "h1:2=10.0.0.1", "h2:5=10.0.0.2")
+    assert cluster.targets == {"a": 2, "b": 5}
+    publish_hosts(cluster, "h1=10.0.0.1", "h2=10.0.0.2")
+    assert cluster.targets == {"a": 2, "b": 5}, "a list without counts must keep the previous targets"
 
 
-def test_nodes_of_one_host_share_its_number() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.1", "c@10.0.0.2")
-    say(town, "h1:3=10.0.0.1", "h2:1=10.0.0.2")
-    assert town.targets == {"a": 2, "b": 1, "c": 1}
+def test_nodes_on_same_host_share_its_count() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.1", "c@10.0.0.2")
+    publish_hosts(cluster, "h1:3=10.0.0.1", "h2:1=10.0.0.2")
+    assert cluster.targets == {"a": 2, "b": 1, "c": 1}
 
 
-def test_a_job_that_was_scaled_is_spread_within_the_room_of_the_list() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2")
-    town.scale(6)
-    town.run(1.0)
-    assert town.targets == {"a": 3, "b": 3}
-    say(town, "h1:2=10.0.0.1", "h2=10.0.0.2")
-    assert town.targets == {"a": 2, "b": 4}
-    say(town, "h1:2=10.0.0.1", "h2:2=10.0.0.2")
-    assert town.targets == {"a": 2, "b": 2}
+def test_scaling_respects_listed_capacity() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2")
+    cluster.scale(6)
+    cluster.run(1.0)
+    assert cluster.targets == {"a": 3, "b": 3}
+    publish_hosts(cluster, "h1:2=10.0.0.1", "h2=10.0.0.2")
+    assert cluster.targets == {"a": 2, "b": 4}
+    publish_hosts(cluster, "h1:2=10.0.0.1", "h2:2=10.0.0.2")
+    assert cluster.targets == {"a": 2, "b": 2}
 
 
-def test_a_list_of_another_run_is_not_ours() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2")
-    town.say(HostsListed(run="another", hosts=listed("h1=10.0.0.1")))
-    town.run(1.0)
-    assert drained(town) == []
+def test_host_list_of_different_run_is_ignored() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2")
+    cluster.publish(HostsListed(run="another", hosts=listed("h1=10.0.0.1")))
+    cluster.run(1.0)
+    assert drained(cluster) == []
 
 
-def test_what_is_asked_is_the_same_after_a_restart_of_the_service() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2")
-    say(town, "h1:2=10.0.0.1")
-    assert town.replay().record == town.houses[0].view.record
+def test_host_list_state_survives_service_restart() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2")
+    publish_hosts(cluster, "h1:2=10.0.0.1")
+    assert cluster.replay().log_state == cluster.services[0].view.log_state
 
 
-rooms = st.dictionaries(st.sampled_from("abcdef"), st.none() | st.integers(0, 5))
+capacities = st.dictionaries(st.sampled_from("abcdef"), st.none() | st.integers(0, 5))
 
 
-@given(st.integers(0, 40), rooms)
-def test_properties_of_spreading(workers: int, rooms: dict[str, int | None]) -> None:
-    counts = spread(workers, rooms)
-    assert counts.keys() == rooms.keys()
-    assert all(most is None or counts[node] <= most for node, most in rooms.items())
-    most = sum(m for m in rooms.values() if m is not None)
-    enough = any(m is None for m in rooms.values()) or most >= workers
+@given(st.integers(0, 40), capacities)
+def test_spread_invariants(workers: int, capacities: dict[str, int | None]) -> None:
+    counts = spread(workers, capacities)
+    assert counts.keys() == capacities.keys()
+    assert all(most is None or counts[node] <= most for node, most in capacities.items())
+    most = sum(m for m in capacities.values() if m is not None)
+    enough = any(m is None for m in capacities.values()) or most >= workers
     assert sum(counts.values()) == (workers if enough else most)
-    # evenly: whoever has two fewer than another has no more room
+    # The spread is even: a node has two fewer workers than another only if it is at capacity.
     for node, count in counts.items():
-        assert count >= max(counts.values()) - 1 or count == rooms[node]
+        assert count >= max(counts.values()) - 1 or count == capacities[node]
 
 
-def test_one_that_was_taken_off_the_list_leaves_whatever_another_name_may_mean() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2", "c@10.0.0.3")
-    say(town, "h1=10.0.0.1", "h2=10.0.0.2", "not-up-yet")
-    assert drained(town) == [], "c may be the one that is not up yet"
-    say(town, "h1=10.0.0.1", "not-up-yet")
-    assert drained(town) == ["b"], "b was h2, and h2 is off"
-    say(town, "h1=10.0.0.1", "h2=10.0.0.2", "not-up-yet=10.0.0.4")
-    assert drained(town) == ["b", "c"]
+def test_delisted_host_is_drained_despite_unresolved_name() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2", "c@10.0.0.3")
+    publish_hosts(cluster, "h1=10.0.0.1", "h2=10.0.0.2", "not-up-yet")
+    assert drained(cluster) == [], "c may be the host whose name does not resolve yet"
+    publish_hosts(cluster, "h1=10.0.0.1", "not-up-yet")
+    assert drained(cluster) == ["b"], "b was listed as h2, which has been removed"
+    publish_hosts(cluster, "h1=10.0.0.1", "h2=10.0.0.2", "not-up-yet=10.0.0.4")
+    assert drained(cluster) == ["b", "c"]
 
 
-def test_a_node_of_that_name_on_another_machine_was_never_listed() -> None:
-    town = town_of("a@10.0.0.1", "b@10.0.0.2")
-    say(town, "h1=10.0.0.1", "h2=10.0.0.2", "mystery")
-    join(town, "b@10.0.0.9")
-    say(town, "h1=10.0.0.1", "mystery")
-    assert drained(town) == [], "it may be the mystery"
+def test_same_node_name_on_different_host_is_not_treated_as_delisted() -> None:
+    cluster = cluster_with("a@10.0.0.1", "b@10.0.0.2")
+    publish_hosts(cluster, "h1=10.0.0.1", "h2=10.0.0.2", "mystery")
+    join(cluster, "b@10.0.0.9")
+    publish_hosts(cluster, "h1=10.0.0.1", "mystery")
+    assert drained(cluster) == [], "b may be the host whose name does not resolve"

@@ -1,4 +1,4 @@
-"""Which worlds are planned: each row of the table in docs/membership.md is played."""
+"""Tests for which membership changes are planned (graceful)."""
 
 from __future__ import annotations
 
@@ -6,132 +6,132 @@ from collections.abc import Callable
 
 import pytest
 
-from support.membership.fake_cluster import Town
+from support.membership.fake_cluster import FakeCluster
 
 
-def ring_of(*workers: str, **spec: object) -> Town:
-    town = Town(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
+def ring_of(*workers: str, **spec: object) -> FakeCluster:
+    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
     for worker in workers:
-        town.register(worker)
-    town.run(2.0)
-    town.committed(3)
-    return town
+        cluster.register(worker)
+    cluster.run(2.0)
+    cluster.committed(3)
+    return cluster
 
 
-def joins() -> Town:
-    town = ring_of("a-0", "b-0")
-    town.register("c-0")
-    town.until(lambda: "c-0" in town.members)
-    return town
+def joins() -> FakeCluster:
+    cluster = ring_of("a-0", "b-0")
+    cluster.register("c-0")
+    cluster.until(lambda: "c-0" in cluster.members)
+    return cluster
 
 
-def promotes() -> Town:
-    town = ring_of("a-0", "b-0", "c-0", max_nodes=2)
-    assert town.roles["c-0"] == "spare"
-    town.scale(3)
-    town.until(lambda: town.roles["c-0"] == "active")
-    return town
+def promotes() -> FakeCluster:
+    cluster = ring_of("a-0", "b-0", "c-0", max_nodes=2)
+    assert cluster.roles["c-0"] == "spare"
+    cluster.scale(3)
+    cluster.until(lambda: cluster.roles["c-0"] == "active")
+    return cluster
 
 
-def leaves() -> Town:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.leaving("b-0")
-    town.idle("b-0")
-    town.until(lambda: "b-0" not in town.members)
-    return town
+def leaves() -> FakeCluster:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.leaving("b-0")
+    cluster.idle("b-0")
+    cluster.until(lambda: "b-0" not in cluster.members)
+    return cluster
 
 
 @pytest.mark.parametrize("play", [joins, promotes, leaves])
-def test_nobody_is_lost(play: Callable[[], Town]) -> None:
+def test_change_is_planned_when_no_worker_is_lost(play: Callable[[], FakeCluster]) -> None:
     assert [w.planned for w in play().worlds] == [False, True]
 
 
-def nobody_left() -> Town:
-    town = ring_of("a-0")
-    town.kill("a-0")
-    town.run(1.0)
-    town.register("a-0", 2)
-    town.until(lambda: town.world.status == "running")
-    return town
+def all_workers_lost() -> FakeCluster:
+    cluster = ring_of("a-0")
+    cluster.kill("a-0")
+    cluster.run(1.0)
+    cluster.register("a-0", 2)
+    cluster.until(lambda: cluster.world.status == "running")
+    return cluster
 
 
-def resumes() -> Town:
-    town = ring_of("a-0", "b-0", min_nodes=2)
-    town.kill("b-0")
-    town.run(1.0)
-    assert town.world.status == "paused"
-    town.register("b-0", 2)
-    town.until(lambda: town.world.status == "running")
-    return town
+def resumes() -> FakeCluster:
+    cluster = ring_of("a-0", "b-0", min_nodes=2)
+    cluster.kill("b-0")
+    cluster.run(1.0)
+    assert cluster.world.status == "paused"
+    cluster.register("b-0", 2)
+    cluster.until(lambda: cluster.world.status == "running")
+    return cluster
 
 
-def pauses() -> Town:
-    town = ring_of("a-0", "b-0", min_nodes=2)
-    town.leaving("b-0")
-    town.idle("b-0")
-    town.until(lambda: town.world.status == "paused")
-    return town
+def pauses() -> FakeCluster:
+    cluster = ring_of("a-0", "b-0", min_nodes=2)
+    cluster.leaving("b-0")
+    cluster.idle("b-0")
+    cluster.until(lambda: cluster.world.status == "paused")
+    return cluster
 
 
-def dies() -> Town:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.leaving("b-0")
-    town.idle("b-0")
-    town.kill("c-0")
-    town.until(lambda: "c-0" not in town.members)
-    return town
+def dies() -> FakeCluster:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.leaving("b-0")
+    cluster.idle("b-0")
+    cluster.kill("c-0")
+    cluster.until(lambda: "c-0" not in cluster.members)
+    return cluster
 
 
-def killed_while_leaving() -> Town:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.leaving("b-0")
-    town.exited("b-0", code=-9)
-    town.until(lambda: "b-0" not in town.members)
-    return town
+def killed_while_leaving() -> FakeCluster:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.leaving("b-0")
+    cluster.exited("b-0", code=-9)
+    cluster.until(lambda: "b-0" not in cluster.members)
+    return cluster
 
 
-def breaks() -> Town:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.broken("a-0", "b-0")
-    town.until(lambda: len(town.worlds) == 2)
-    return town
+def breaks() -> FakeCluster:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.broken("a-0", "b-0")
+    cluster.until(lambda: len(cluster.worlds) == 2)
+    return cluster
 
 
-def finishes() -> Town:
-    town = ring_of("a-0", "b-0", "c-0", spares=0, max_nodes=2)
-    town.finished("a-0", 10)
-    town.run(0.5)
-    town.scale(3)
-    town.run(3.0)
-    town.kill("b-0")
-    town.until(lambda: "b-0" not in town.members)
-    return town
+def finishes() -> FakeCluster:
+    cluster = ring_of("a-0", "b-0", "c-0", spares=0, max_nodes=2)
+    cluster.finished("a-0", 10)
+    cluster.run(0.5)
+    cluster.scale(3)
+    cluster.run(3.0)
+    cluster.kill("b-0")
+    cluster.until(lambda: "b-0" not in cluster.members)
+    return cluster
 
 
-@pytest.mark.parametrize("play", [nobody_left, resumes, pauses, dies, killed_while_leaving, breaks, finishes])
-def test_somebody_is_lost_or_nobody_steps(play: Callable[[], Town]) -> None:
+@pytest.mark.parametrize("play", [all_workers_lost, resumes, pauses, dies, killed_while_leaving, breaks, finishes])
+def test_change_is_unplanned_after_failure_or_pause(play: Callable[[], FakeCluster]) -> None:
     assert not play().world.planned
 
 
-def test_an_agent_that_takes_its_workers_along_is_no_plan() -> None:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.node_left("b")
-    town.until(lambda: "b-0" not in town.members)
-    assert not town.world.planned
+def test_agent_leave_is_unplanned() -> None:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.node_left("b")
+    cluster.until(lambda: "b-0" not in cluster.members)
+    assert not cluster.world.planned
 
 
-def test_a_joiner_that_comes_while_a_link_is_broken_makes_no_plan_of_it() -> None:
-    town = ring_of("a-0", "b-0", "c-0")
-    town.register("d-0")
-    town.run(0.09)
-    town.broken("a-0", "b-0")
-    town.until(lambda: "d-0" in town.members)
-    assert not town.world.planned
+def test_join_during_ring_break_is_unplanned() -> None:
+    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster.register("d-0")
+    cluster.run(0.09)
+    cluster.broken("a-0", "b-0")
+    cluster.until(lambda: "d-0" in cluster.members)
+    assert not cluster.world.planned
 
 
-def test_the_last_world_is_no_plan() -> None:
-    town = ring_of("a-0", "b-0")
-    town.finished("a-0", 10)
-    town.finished("b-0", 10)
-    town.until(lambda: town.world.status == "finished")
-    assert not town.world.planned
+def test_final_membership_is_unplanned() -> None:
+    cluster = ring_of("a-0", "b-0")
+    cluster.finished("a-0", 10)
+    cluster.finished("b-0", 10)
+    cluster.until(lambda: cluster.world.status == "finished")
+    assert not cluster.world.planned

@@ -1,4 +1,4 @@
-"""What the monitor foresees, and what membership does about it."""
+"""Tests for how the membership service acts on the monitor's failure predictions."""
 
 from __future__ import annotations
 
@@ -7,123 +7,123 @@ from typing import Any
 
 import pytest
 
-from reknit.events import Alert, DrainAsked
+from reknit.events import Alert, DrainRequested
 from reknit.services.membership import remediation
-from support.membership.fake_cluster import Town
+from support.membership.fake_cluster import FakeCluster
 
 
-def leaks(worker: str, state: str = "raised", **more: Any) -> Alert:
-    said: dict[str, Any] = {"remedy": "replace", "target": worker, "number": 1} | more
-    return Alert(alert="memory-low", subject=worker, state=state, severity="warning", reason="it grows", **said)
+def memory_alert(worker: str, state: str = "raised", **more: Any) -> Alert:
+    fields: dict[str, Any] = {"remedy": "replace", "target": worker, "number": 1} | more
+    return Alert(alert="memory-low", subject=worker, state=state, severity="warning", reason="it grows", **fields)
 
 
-def fails(node: str, number: int = 1) -> Alert:
-    return leaks(node, remedy="drain", target=node, number=number)
+def node_alert(node: str, number: int = 1) -> Alert:
+    return memory_alert(node, remedy="drain", target=node, number=number)
 
 
-def drains(town: Town) -> list[tuple[str, bool]]:
-    return [(e.target, e.replace) for _, e, _ in town.log if isinstance(e, DrainAsked)]
+def drains(cluster: FakeCluster) -> list[tuple[str, bool]]:
+    return [(e.target, e.replace) for _, e, _ in cluster.log if isinstance(e, DrainRequested)]
 
 
-def job(*workers: str, houses: int = 1, **spec: Any) -> Town:
-    town = Town(houses, **({"foresee": "act"} | spec))
-    town.begin(*workers)
-    town.run(10.0)
-    return town
+def job(*workers: str, services: int = 1, **spec: Any) -> FakeCluster:
+    cluster = FakeCluster(services, **({"predict_failures": "act"} | spec))
+    cluster.start_run(*workers)
+    cluster.run(10.0)
+    return cluster
 
 
-def test_a_worker_is_replaced_once_with_the_reason_on_the_log() -> None:
-    town = job("a-0", "b-0")
-    town.say(leaks("a-0"))
-    town.run(1.0)
-    assert drains(town) == [("a-0", True)]
-    asked = next(e for _, e, _ in town.log if isinstance(e, DrainAsked))
-    assert (asked.reason, asked.alert) == ("it grows", "memory-low/a-0/1")
-    town.run(400.0)
-    assert drains(town) == [("a-0", True)]
+def test_worker_is_replaced_once_with_alert_as_reason() -> None:
+    cluster = job("a-0", "b-0")
+    cluster.publish(memory_alert("a-0"))
+    cluster.run(1.0)
+    assert drains(cluster) == [("a-0", True)]
+    request = next(e for _, e, _ in cluster.log if isinstance(e, DrainRequested))
+    assert (request.reason, request.alert) == ("it grows", "memory-low/a-0/1")
+    cluster.run(400.0)
+    assert drains(cluster) == [("a-0", True)]
 
 
-@pytest.mark.parametrize("spec", [{"foresee": "suggest"}, {"foresee": "observe"}])
-def test_nothing_is_done_unless_the_job_wants_it(spec: dict[str, Any]) -> None:
-    town = job("a-0", "b-0", **spec)
-    town.say(leaks("a-0"))
-    town.run(10.0)
-    assert drains(town) == []
+@pytest.mark.parametrize("spec", [{"predict_failures": "suggest"}, {"predict_failures": "observe"}])
+def test_no_action_unless_mode_is_act(spec: dict[str, Any]) -> None:
+    cluster = job("a-0", "b-0", **spec)
+    cluster.publish(memory_alert("a-0"))
+    cluster.run(10.0)
+    assert drains(cluster) == []
 
 
-def test_never_two_at_once() -> None:
-    town = job("a-0", "b-0", "c-0")
-    town.say(leaks("a-0"))
-    town.say(leaks("b-0"))
-    town.run(20.0)
-    assert drains(town) == [("a-0", True)]
-    town.register("a-1", node="a")
-    town.run(3.0)
-    assert "a-1" in town.members
-    assert drains(town) == [("a-0", True)], "the old one is still there"
-    town.idle("a-0")
-    town.run(10.0)
-    assert drains(town) == [("a-0", True), ("b-0", True)]
+def test_only_one_remediation_runs_at_a_time() -> None:
+    cluster = job("a-0", "b-0", "c-0")
+    cluster.publish(memory_alert("a-0"))
+    cluster.publish(memory_alert("b-0"))
+    cluster.run(20.0)
+    assert drains(cluster) == [("a-0", True)]
+    cluster.register("a-1", node="a")
+    cluster.run(3.0)
+    assert "a-1" in cluster.members
+    assert drains(cluster) == [("a-0", True)], "the replaced worker has not left yet"
+    cluster.idle("a-0")
+    cluster.run(10.0)
+    assert drains(cluster) == [("a-0", True), ("b-0", True)]
 
 
-def test_never_below_the_minimum() -> None:
-    town = job("a-0", "b-0", min_nodes=2)
-    town.say(fails("a"))
-    town.run(30.0)
-    assert drains(town) == []
-    town.register("c-0")
-    town.run(10.0)
-    assert drains(town) == [("a", False)]
+def test_drain_never_goes_below_minimum_nodes() -> None:
+    cluster = job("a-0", "b-0", min_nodes=2)
+    cluster.publish(node_alert("a"))
+    cluster.run(30.0)
+    assert drains(cluster) == []
+    cluster.register("c-0")
+    cluster.run(10.0)
+    assert drains(cluster) == [("a", False)]
     for worker in ("a-0",):
-        town.idle(worker)
-    town.say(fails("b", number=2))
-    town.run(30.0)
-    assert drains(town) == [("a", False)], "c alone is too few"
+        cluster.idle(worker)
+    cluster.publish(node_alert("b", number=2))
+    cluster.run(30.0)
+    assert drains(cluster) == [("a", False)], "draining b would leave too few nodes"
 
 
-def test_what_is_over_is_forgotten() -> None:
-    town = job("a-0", "b-0", min_nodes=2)
-    town.say(fails("a"))
-    town.run(3.0)
-    town.say(leaks("a", "cleared", remedy="drain"))
-    town.register("c-0")
-    town.run(10.0)
-    assert drains(town) == []
+def test_cleared_alert_cancels_pending_remediation() -> None:
+    cluster = job("a-0", "b-0", min_nodes=2)
+    cluster.publish(node_alert("a"))
+    cluster.run(3.0)
+    cluster.publish(memory_alert("a", "cleared", remedy="drain"))
+    cluster.register("c-0")
+    cluster.run(10.0)
+    assert drains(cluster) == []
 
 
-def test_nothing_is_done_while_somebody_is_missing() -> None:
-    town = job("a-0", "b-0", "c-0")
-    town.kill("b-0")
-    town.say(leaks("a-0"))
-    town.start("b-0", incarnation=2)
-    town.run(3.0)
-    assert drains(town) == []
-    town.register("b-0", incarnation=3)
-    town.run(10.0)
-    assert drains(town) == [("a-0", True)]
+def test_remediation_waits_while_worker_is_restarting() -> None:
+    cluster = job("a-0", "b-0", "c-0")
+    cluster.kill("b-0")
+    cluster.publish(memory_alert("a-0"))
+    cluster.start("b-0", incarnation=2)
+    cluster.run(3.0)
+    assert drains(cluster) == []
+    cluster.register("b-0", incarnation=3)
+    cluster.run(10.0)
+    assert drains(cluster) == [("a-0", True)]
 
 
-def test_two_services_do_one_thing() -> None:
-    town = job("a-0", "b-0", "c-0", houses=2)
-    town.lag = 0.05
+def test_two_services_start_one_remediation() -> None:
+    cluster = job("a-0", "b-0", "c-0", services=2)
+    cluster.lag = 0.05
     for worker in ("a-0", "b-0", "c-0"):
-        town.say(leaks(worker))
-    town.run(30.0)
-    assert len(drains(town)) == 1
+        cluster.publish(memory_alert(worker))
+    cluster.run(30.0)
+    assert len(drains(cluster)) == 1
 
 
-def test_a_service_that_is_started_anew_does_nothing_twice() -> None:
-    town = job("a-0", "b-0")
-    town.say(leaks("a-0"))
-    town.run(1.0)
-    fresh = town.replay()
-    assert fresh.record.foreseen == {}
-    assert fresh.record.replacing == {"a-0": 1}
+def test_restarted_service_does_not_repeat_remediation() -> None:
+    cluster = job("a-0", "b-0")
+    cluster.publish(memory_alert("a-0"))
+    cluster.run(1.0)
+    fresh = cluster.replay()
+    assert fresh.log_state.pending_remediations == {}
+    assert fresh.log_state.replacing == {"a-0": 1}
 
 
 @pytest.mark.parametrize("mode", ["undecided", "restart"])
 def test_no_remedy_is_applied_outside_ring_mode(mode: Any) -> None:
-    record = remediation.note(job("a-0", "b-0").houses[0].view.record, leaks("a-0"))
-    now = record.clock + 1000.0
-    assert remediation.due(record, now) is not None
-    assert remediation.due(dataclasses.replace(record, mode=mode), now) is None
+    log_state = remediation.note(job("a-0", "b-0").services[0].view.log_state, memory_alert("a-0"))
+    now = log_state.clock + 1000.0
+    assert remediation.due(log_state, now) is not None
+    assert remediation.due(dataclasses.replace(log_state, mode=mode), now) is None

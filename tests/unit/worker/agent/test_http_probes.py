@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from reknit.worker.agent.decision.state import Mode, Place, State
+from reknit.worker.agent.decision.state import Mode, State, WorkerRecord
 from reknit.worker.agent.endpoints import probe_response
 
-MEMBER = Place("n-0", phase="alive", registered=True, member=True)
+MEMBER = WorkerRecord("n-0", phase="alive", registered=True, member=True)
 
 
 @pytest.mark.parametrize(
-    ("mode", "place", "status"),
+    ("mode", "record", "status"),
     [
         ("running", MEMBER, 200),
         ("running", replace(MEMBER, member=False, leasing=True), 200),
@@ -23,6 +23,6 @@ MEMBER = Place("n-0", phase="alive", registered=True, member=True)
         ("draining", MEMBER, 503),
     ],
 )
-def test_node_is_ready_when_one_of_its_workers_participates(mode: Mode, place: Place, status: int) -> None:
-    state = State("n", "j", "r", 30.0, 30.0, (place,), mode=mode)
+def test_node_is_ready_when_one_of_its_workers_participates(mode: Mode, record: WorkerRecord, status: int) -> None:
+    state = State("n", "j", "r", 30.0, 30.0, (record,), mode=mode)
     assert [probe_response(state, path)[0] for path in ("/readyz", "/livez", "/")] == [status, 200, 404]

@@ -1,4 +1,4 @@
-"""The same traceback is shown once, of whichever worker it is; nothing else is touched, and the logs hold all."""
+"""Tests that the console shows each distinct traceback once per node, while the log files keep everything."""
 
 from __future__ import annotations
 
@@ -15,35 +15,37 @@ def shown(stream: TracebackFilter, text: bytes) -> list[bytes]:
     return [line for part in text.split(b"\n") for line in stream.take(part)]
 
 
-def test_the_first_is_whole_the_others_are_a_line() -> None:
+def test_repeated_traceback_is_shortened_to_one_line() -> None:
     seen = SeenTracebacks()
     first, second = TracebackFilter(seen), TracebackFilter(seen)
     assert shown(first, BOOM % b"x") == (BOOM % b"x").split(b"\n")
     assert shown(second, BOOM % b"x") == [b"ValueError: boom (same error again; see the log)"]
     assert shown(first, BOOM % b"x") == [b"ValueError: boom (same error again; see the log)"]
-    assert shown(first, BOOM % b"y") == (BOOM % b"y").split(b"\n"), "from another line it is another one"
+    assert shown(first, BOOM % b"y") == (BOOM % b"y").split(b"\n"), (
+        "a traceback with different frames must be shown in full"
+    )
 
 
-def test_addresses_make_no_difference() -> None:
+def test_memory_addresses_are_ignored_when_comparing() -> None:
     stream = TracebackFilter(SeenTracebacks())
     shown(stream, BOOM % b"<object at 0x7f12ab>")
     assert len(shown(stream, BOOM % b"<object at 0x7f99cd>")) == 1
 
 
-def test_other_lines_pass_at_once_also_when_they_are_the_same() -> None:
+def test_other_lines_are_never_deduplicated() -> None:
     stream = TracebackFilter(SeenTracebacks())
     for _ in range(3):
         assert shown(stream, b"  indented\nValueError: boom\n") == [b"  indented", b"ValueError: boom", b""]
 
 
-def test_a_traceback_that_does_not_end_is_shown_when_the_stream_does() -> None:
+def test_incomplete_traceback_is_flushed_at_end_of_stream() -> None:
     stream = TracebackFilter(SeenTracebacks())
     assert shown(stream, b"Traceback (most recent call last):\n  File x") == []
     assert stream.rest() == [b"Traceback (most recent call last):", b"  File x"]
     assert stream.rest() == []
 
 
-def test_a_new_one_in_the_middle_of_another_and_one_without_end_lose_no_line() -> None:
+def test_interleaved_and_endless_tracebacks_lose_no_lines() -> None:
     stream = TracebackFilter(SeenTracebacks())
     head = b"Traceback (most recent call last):"
     assert shown(stream, head + b"\n  a\n" + head + b"\n  b\nE: x") == [head, b"  a", head, b"  b", b"E: x"]
@@ -51,7 +53,7 @@ def test_a_new_one_in_the_middle_of_another_and_one_without_end_lose_no_line() -
     assert endless + stream.rest() == [head, *(b"  %d" % i for i in range(5000))]
 
 
-def test_two_workers_that_fail_alike_and_their_logs(tmp_path: Path) -> None:
+def test_logs_keep_tracebacks_that_console_deduplicates(tmp_path: Path) -> None:
     out, err = io.BytesIO(), io.BytesIO()
     display, seen = Console(out, err), SeenTracebacks()
     text = BOOM % b"x" + b"\n"
@@ -63,7 +65,7 @@ def test_two_workers_that_fail_alike_and_their_logs(tmp_path: Path) -> None:
         os.write(end, text + b"last")
         os.close(end)
         stream.read()
-        assert stream.tail == (text + b"last").decode(), "worker.exited tells all of it"
+        assert stream.tail == (text + b"last").decode(), "the tail for worker.exited must be complete"
         log.close()
         os.close(fd)
     display.close(30)
@@ -79,7 +81,7 @@ def test_two_workers_that_fail_alike_and_their_logs(tmp_path: Path) -> None:
     assert (tmp_path / "n-1.log").read_bytes() == 2 * (text + b"last")
 
 
-def test_what_reknit_says_of_a_script_is_shown_once_a_node() -> None:
+def test_reknit_warning_is_shown_once_per_node() -> None:
     seen = SeenTracebacks()
-    said = b"reknit: the Adam that updates w is not tracked"
-    assert [shown(TracebackFilter(seen), said) for _ in range(3)] == [[said], [], []]
+    warning = b"reknit: the Adam that updates w is not tracked"
+    assert [shown(TracebackFilter(seen), warning) for _ in range(3)] == [[warning], [], []]

@@ -1,4 +1,4 @@
-"""What the agent adds to traces: who came, and how who went had ended."""
+"""Tests for the spans that the agent records when workers start and exit."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from reknit.worker.agent.decision.state import Post
 from reknit.worker.agent.tracing import TracingPublisher
 
 
-class Told:
-    """A node's telling with a bus that keeps traceparents, and a list of spans."""
+class TraceRecorder:
+    """A tracing publisher with a fake bus that records traceparents and spans."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.telling = TracingPublisher("n", "r")
+        self.publisher = TracingPublisher("n", "r")
         self.spans: list[tuple[str, str, str]] = []
         self.posted: list[str] = []
         self.roots: list[str] = []
-        monkeypatch.setattr("reknit.worker.agent.tracing._begun", self._begun)
+        monkeypatch.setattr("reknit.worker.agent.tracing._start_trace", self._start_trace)
         monkeypatch.setattr(telemetry, "add", self._add)
 
-    def _begun(self, name: str, _about: object) -> str:
+    def _start_trace(self, name: str, _about: object) -> str:
         self.roots.append(name)
         return f"root{len(self.roots)}"
 
-    def _add(self, trace: str, name: str, _began: int, _ended: int, *, error: str = "", attributes: Any = None) -> None:
+    def _add(self, trace: str, name: str, _start: int, _end: int, *, error: str = "", attributes: Any = None) -> None:
         self.spans.append((trace, attributes["worker"], error))
 
     def post(self, _job: str, _event: Event, *, id: str, trace: str) -> None:  # noqa: A002
@@ -36,56 +36,56 @@ class Told:
     def world(self, generation: int, *workers: str) -> None:
         members = tuple(Member(worker=w, incarnation=1, node="n", pid=7, address="h:1") for w in workers)
         event = WorldChanged(generation=generation, run="r", status="running", members=members)
-        self.telling.heard(event, f"world{generation}")
+        self.publisher.on_event(event, f"world{generation}")
 
     def dies(self, worker: str, code: int = -9, *, expected: bool = False) -> None:
         dying = WorkerDying(worker=worker, incarnation=1, node="n", pid=7, expected=expected)
-        self.telling.post(self, "j", Post(dying, "1"))  # type: ignore[arg-type]
+        self.publisher.post(self, "j", Post(dying, "1"))  # type: ignore[arg-type]
         ended = WorkerExited(worker=worker, incarnation=1, node="n", pid=7, code=code, expected=expected)
-        self.telling.post(self, "j", Post(ended, "2"))  # type: ignore[arg-type]
+        self.publisher.post(self, "j", Post(ended, "2"))  # type: ignore[arg-type]
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Told:
-    return Told(monkeypatch)
+def recorder(monkeypatch: pytest.MonkeyPatch) -> TraceRecorder:
+    return TraceRecorder(monkeypatch)
 
 
-def test_the_first_workers_of_a_node_come_together_and_later_ones_alone(told: Told) -> None:
-    assert [told.telling.comes(w) for w in ("n-0", "n-1")] == ["root1", "root1"]
-    told.world(1, "n-0", "n-1")
-    assert [told.telling.comes(w) for w in ("n-0", "n-2")] == ["root2", "root3"]
-    assert told.roots == ["node.started", "worker.started", "worker.started"]
+def test_initial_workers_share_trace_and_later_workers_get_their_own(recorder: TraceRecorder) -> None:
+    assert [recorder.publisher.startup_trace(w) for w in ("n-0", "n-1")] == ["root1", "root1"]
+    recorder.world(1, "n-0", "n-1")
+    assert [recorder.publisher.startup_trace(w) for w in ("n-0", "n-2")] == ["root2", "root3"]
+    assert recorder.roots == ["node.started", "worker.started", "worker.started"]
 
 
 @pytest.mark.parametrize("reaped_first", [True, False])
-def test_the_end_of_a_member_belongs_to_the_world_that_goes_on_without_it(told: Told, reaped_first: bool) -> None:
-    told.telling.comes("n-0")
-    told.world(1, "n-0", "n-1")
+def test_member_exit_is_added_to_trace_of_next_generation(recorder: TraceRecorder, reaped_first: bool) -> None:
+    recorder.publisher.startup_trace("n-0")
+    recorder.world(1, "n-0", "n-1")
     if reaped_first:
-        told.dies("n-0")
-        assert told.spans == []
-    told.world(2, "n-1")
+        recorder.dies("n-0")
+        assert recorder.spans == []
+    recorder.world(2, "n-1")
     if not reaped_first:
-        told.world(3, "n-1")
-        told.dies("n-0")
-    assert told.spans == [("world2", "n-0", "killed by signal 9 (SIGKILL)")]
-    assert set(told.posted) == {""}
+        recorder.world(3, "n-1")
+        recorder.dies("n-0")
+    assert recorder.spans == [("world2", "n-0", "killed by signal 9 (SIGKILL)")]
+    assert set(recorder.posted) == {""}
 
 
-def test_the_end_of_one_that_never_became_a_member_belongs_to_its_coming(told: Told) -> None:
-    told.telling.comes("n-0")
-    told.dies("n-0", 1)
-    assert told.spans == [("root1", "n-0", "exited with code 1")]
-    assert told.posted == ["", "root1"]
+def test_exit_before_admission_is_added_to_startup_trace(recorder: TraceRecorder) -> None:
+    recorder.publisher.startup_trace("n-0")
+    recorder.dies("n-0", 1)
+    assert recorder.spans == [("root1", "n-0", "exited with code 1")]
+    assert recorder.posted == ["", "root1"]
 
 
-def test_an_end_that_was_expected_is_no_span_and_is_forgotten(told: Told) -> None:
-    told.telling.comes("n-0")
-    told.world(1, "n-0", "n-1")
-    told.world(2, "n-1")
-    told.dies("n-0", 0, expected=True)
-    told.telling.heard(JobFinished(run="r", outcome="completed"), "")
-    told.dies("n-1", 0, expected=True)
-    assert told.spans == []
-    assert not told.telling._without
-    assert not told.telling._ends
+def test_expected_exit_records_no_span_and_leaks_no_state(recorder: TraceRecorder) -> None:
+    recorder.publisher.startup_trace("n-0")
+    recorder.world(1, "n-0", "n-1")
+    recorder.world(2, "n-1")
+    recorder.dies("n-0", 0, expected=True)
+    recorder.publisher.on_event(JobFinished(run="r", outcome="completed"), "")
+    recorder.dies("n-1", 0, expected=True)
+    assert recorder.spans == []
+    assert not recorder.publisher._removal_traces
+    assert not recorder.publisher._ends

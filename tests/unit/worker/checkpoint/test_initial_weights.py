@@ -1,4 +1,4 @@
-"""A run that begins with the weights of a file, whatever has written it."""
+"""Tests for initializing a run from weights in various file formats."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def net(seed: int, width: int = 4) -> nn.Module:
     return nn.Sequential(nn.Linear(3, width), nn.BatchNorm1d(width), nn.Linear(width, 2))
 
 
-def begin(path: Path, **objects: Any) -> str:
+def initialize(path: Path, **objects: Any) -> str:
     return load_initial_weights(Tracked(**objects), str(path), weight_files(str(path)).digest())
 
 
@@ -35,41 +35,41 @@ def same(a: nn.Module, b: nn.Module) -> bool:
     return all(torch.equal(x, y) for x, y in zip(a.state_dict().values(), b.state_dict().values(), strict=True))
 
 
-def files(folder: Path) -> dict[str, Path]:
-    """The same weights in each form."""
+def files(directory: Path) -> dict[str, Path]:
+    """Save the same weights in every supported format, and return the paths."""
     source = net(1).eval()
     weights = source.state_dict()
     optimizer = torch.optim.Adam(source.parameters())
     source(torch.ones(2, 3)).sum().backward()
-    torch.save({"epoch": 3, "state_dict": weights, "optimizer": optimizer.state_dict()}, folder / "a.ckpt")
-    torch.save({f"module.{name}": value for name, value in weights.items()}, folder / "b.pt")
-    save_file({f"_orig_mod.{name}": value for name, value in weights.items()}, folder / "c.safetensors")
+    torch.save({"epoch": 3, "state_dict": weights, "optimizer": optimizer.state_dict()}, directory / "a.ckpt")
+    torch.save({f"module.{name}": value for name, value in weights.items()}, directory / "b.pt")
+    save_file({f"_orig_mod.{name}": value for name, value in weights.items()}, directory / "c.safetensors")
     dcp.save(
         {"app": {"model": weights, "optim": {"state": {0: {"m": torch.ones(1)}}}}},
-        checkpoint_id=folder / "d",
+        checkpoint_id=directory / "d",
         no_dist=True,
     )
-    (folder / "e").mkdir()
-    save_file({"0.weight": weights["0.weight"]}, folder / "e" / "model-00001-of-00002.safetensors")
+    (directory / "e").mkdir()
+    save_file({"0.weight": weights["0.weight"]}, directory / "e" / "model-00001-of-00002.safetensors")
     rest = {name: value for name, value in weights.items() if name != "0.weight"}
-    save_file(rest, folder / "e" / "model-00002-of-00002.safetensors")
+    save_file(rest, directory / "e" / "model-00002-of-00002.safetensors")
     parts = {name: f"model-0000{2 if name in rest else 1}-of-00002.safetensors" for name in weights}
-    (folder / "e" / "model.safetensors.index.json").write_text(json.dumps({"weight_map": parts}))
-    save(folder / "f", 3, tracked=Tracked(net=source, optimizer=optimizer))
-    return {name: next(folder.glob(f"{name}*")) for name in "abcdef"}
+    (directory / "e" / "model.safetensors.index.json").write_text(json.dumps({"weight_map": parts}))
+    save(directory / "f", 3, tracked=Tracked(net=source, optimizer=optimizer))
+    return {name: next(directory.glob(f"{name}*")) for name in "abcdef"}
 
 
-def test_each_form_gives_the_same_weights(tmp_path: Path) -> None:
+def test_every_format_loads_same_weights(tmp_path: Path) -> None:
     for name, path in files(tmp_path).items():
         model = net(2)
         optimizer = torch.optim.Adam(model.parameters())
         first = next(model.parameters())
-        assert begin(path, model=model, optimizer=optimizer).startswith("model began with the weights in"), name
+        assert initialize(path, model=model, optimizer=optimizer).startswith("initialized model from"), name
         assert same(model, net(1)), name
-        assert next(model.parameters()) is first, "the optimizer has it"
+        assert next(model.parameters()) is first, "parameters must be loaded in place"
 
 
-def test_a_checkpoint_in_a_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_weights_load_from_checkpoint_url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REKNIT_HOME", str(tmp_path / "home"))
     save(tmp_path / "f", 3, tracked=Tracked(net=net(1)))
     model = net(2)
@@ -78,83 +78,83 @@ def test_a_checkpoint_in_a_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert same(model, net(1))
 
 
-def test_names_and_shapes_that_do_not_fit_are_listed(tmp_path: Path) -> None:
+def test_mismatched_names_and_shapes_are_listed(tmp_path: Path) -> None:
     path = tmp_path / "x.pt"
     weights = net(1).state_dict()
     moved = {("3.weight" if name == "2.weight" else name): value for name, value in weights.items()}
     torch.save(moved, path)
     model = net(2)
     with pytest.raises(UsageError, match=r"missing: 2\.weight; unexpected: 3\.weight"):
-        begin(path, model=model)
+        initialize(path, model=model)
     torch.save(net(1, width=5).state_dict(), path)
-    with pytest.raises(UsageError, match=r"0\.weight is \(4, 3\) here and \(5, 3\) there"):
-        begin(path, model=model)
-    assert same(model, net(2)), "nothing was changed"
+    with pytest.raises(UsageError, match=r"0\.weight has shape \(4, 3\) .* \(5, 3\)"):
+        initialize(path, model=model)
+    assert same(model, net(2)), "the model must be unchanged"
     torch.save({"model": moved, "ema": weights}, path)
-    with pytest.raises(UsageError, match="missing"):  # not the other one in its place
-        begin(path, model=model)
+    with pytest.raises(UsageError, match="missing"):  # The matching "ema" entry must not be used instead.
+        initialize(path, model=model)
 
 
 @pytest.mark.parametrize("content", [b"", b"no weights", None])
-def test_what_is_no_file_of_weights(tmp_path: Path, content: bytes | None) -> None:
+def test_invalid_weights_file_is_rejected(tmp_path: Path, content: bytes | None) -> None:
     for name in ("x.pt", "x.safetensors"):
         if content is not None:
             (tmp_path / name).write_bytes(content)
         with pytest.raises(UsageError):
-            begin(tmp_path / name, model=net(2))
-    torch.save(net(1), tmp_path / "x.pt")  # the module itself: code, not weights
-    with pytest.raises(UsageError, match="no weights can be read") as error:
-        begin(tmp_path / "x.pt", model=net(2))
+            initialize(tmp_path / name, model=net(2))
+    torch.save(net(1), tmp_path / "x.pt")  # A pickled module contains code, not just weights.
+    with pytest.raises(UsageError, match="failed to read weights") as error:
+        initialize(tmp_path / "x.pt", model=net(2))
     assert "state_dict" in error.value.hint
 
 
-def test_another_file_than_the_run_was_submitted_with(tmp_path: Path) -> None:
+def test_file_with_different_digest_is_rejected(tmp_path: Path) -> None:
     torch.save(net(1).state_dict(), tmp_path / "x.pt")
-    with pytest.raises(CheckpointError, match="other weights here"):
+    with pytest.raises(CheckpointError, match="different weights"):
         load_initial_weights(Tracked(model=net(2)), str(tmp_path / "x.pt"), "0" * 32)
 
 
-def test_copies_follow_and_others_stay(tmp_path: Path) -> None:
+def test_copies_of_model_are_initialized_and_other_modules_are_not(tmp_path: Path) -> None:
     torch.save(net(1).state_dict(), tmp_path / "x.pt")
     model, teacher = net(2), net(3).requires_grad_(False)
     average, shadow = AveragedModel(model), copy.deepcopy(model).requires_grad_(False)
-    said = begin(tmp_path / "x.pt", model=model, average=average, shadow=shadow, teacher=teacher)
-    assert "so did average, shadow, which were copies" in said
+    message = initialize(tmp_path / "x.pt", model=model, average=average, shadow=shadow, teacher=teacher)
+    assert "copies average, shadow" in message
     assert same(average.module, net(1))
     assert same(shadow, net(1))
     assert same(teacher, net(3))
 
 
-def test_an_average_beside_the_model_is_not_meant(tmp_path: Path) -> None:
+def test_averaged_model_in_checkpoint_is_not_chosen(tmp_path: Path) -> None:
     source = net(1)
     average = AveragedModel(net(5))
     path = save(tmp_path, 3, tracked=Tracked(net=source, average=average))
     model = net(2)
-    begin(path, model=model)
+    initialize(path, model=model)
     assert same(model, source)
 
 
-def test_two_models_that_are_trained(tmp_path: Path) -> None:
+def test_two_trained_models_require_named_weights(tmp_path: Path) -> None:
     path = tmp_path / "x.pt"
     torch.save(net(1).state_dict(), path)
     left, right = net(2), net(3)
-    with pytest.raises(UsageError, match="does not say which weights are whose: left, right"):
-        begin(path, left=left, right=right)
+    with pytest.raises(UsageError, match="several are trained: left, right"):
+        initialize(path, left=left, right=right)
     torch.save({"left": net(1).state_dict(), "right": net(4).state_dict()}, path)
-    begin(path, left=left, right=right)
+    initialize(path, left=left, right=right)
     assert same(left, net(1))
     assert same(right, net(4))
 
 
-def test_tied_weights(tmp_path: Path) -> None:
+def test_tied_weights_must_be_equal_in_file(tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     model[1].weight = model[0].weight
     weights = {name: value.clone() for name, value in model.state_dict().items()}
     torch.save({name: value for name, value in weights.items() if name != "1.weight"}, tmp_path / "x.pt")
-    begin(tmp_path / "x.pt", model=model)
+    initialize(tmp_path / "x.pt", model=model)
     torch.save(weights | {"1.weight": torch.zeros(2, 2)}, tmp_path / "x.pt")
-    with pytest.raises(ReknitError, match="tied to another parameter"):
-        begin(tmp_path / "x.pt", model=model)
+    with pytest.raises(ReknitError, match="tied to a different parameter"):
+        initialize(tmp_path / "x.pt", model=model)
 
 
 def test_copy_of_the_weights_in_a_tracked_object_is_rejected() -> None:

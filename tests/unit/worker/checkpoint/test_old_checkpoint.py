@@ -1,4 +1,4 @@
-"""A checkpoint of a run whose sums went over gloo in fixed point: it holds bounds that nobody tracks any more."""
+"""Tests that checkpoints from the removed fixed-point gloo transport, which contain extra state, still load."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from reknit.worker.state.tracked import Tracked
 
 OLD = next(Path(__file__).with_name("of_transport_gloo").iterdir())
 WEIGHTS = "65f098bd9fceeebdbe4b813ecb85ab3e"
-"""What the run printed at its end: the bytes of weight and bias."""
+"""The bytes of the weight and bias at the end of the run that wrote the checkpoint."""
 
 
-def test_it_is_loaded_without_them() -> None:
+def test_checkpoint_with_obsolete_bounds_loads() -> None:
     restored = read_checkpoint(OLD)
     assert "reknit_bounds" in dict(msgpack_codec.unpack(restored.layout.skeleton)["objects"])
     model = torch.nn.Linear(3, 1)

@@ -1,4 +1,4 @@
-"""Which transports are refused, and in what words."""
+"""Tests for selecting the transport, and for the errors about unusable transports."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from reknit.runtime.errors import UsageError
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.transport import TcpTransport, TransportChoice
 
-HERE = [torch.zeros(1)]
+CPU_TENSORS = [torch.zeros(1)]
 
 
-def test_the_setting(tmp_path: Path) -> None:
+def test_transport_setting_is_validated(tmp_path: Path) -> None:
     assert resolve({}, {}, tmp_path).job.transport == "tcp"
     assert resolve({}, {"REKNIT_TRANSPORT": "nccl"}, tmp_path).job.transport == "nccl"
     with pytest.raises(UsageError, match=r"transport must be tcp or nccl, not 'mpi'"):
@@ -24,40 +24,40 @@ def test_the_setting(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["mpi", "gloo"])
-def test_an_unknown_one_is_named_with_those_there_are(name: str) -> None:
-    """As a script without a launcher asks for it."""
-    with pytest.raises(UsageError, match=f"there is no transport '{name}'") as caught:
-        TransportChoice(name, HERE)
+def test_unknown_transport_error_lists_valid_ones(name: str) -> None:
+    """This is the error that a script gets when it runs without the launcher."""
+    with pytest.raises(UsageError, match=f"unknown transport '{name}'") as caught:
+        TransportChoice(name, CPU_TENSORS)
     assert "use tcp, or nccl on GPUs" in caught.value.hint
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU here")
-def test_nccl_without_cuda_says_why() -> None:
-    with pytest.raises(UsageError, match=r"needs CUDA, and (this torch is built without|torch finds no)"):
-        TransportChoice("nccl", HERE)
+@pytest.mark.skipif(torch.cuda.is_available(), reason="requires a machine without a GPU")
+def test_nccl_is_rejected_without_cuda() -> None:
+    with pytest.raises(UsageError, match="needs CUDA"):
+        TransportChoice("nccl", CPU_TENSORS)
 
 
 @pytest.mark.parametrize(
     ("tensors", "words"),
-    [([], "none"), (HERE, "cpu"), ([torch.zeros(1), torch.zeros(1, device="meta")], "cpu, meta")],
+    [([], "none"), (CPU_TENSORS, "cpu"), ([torch.zeros(1), torch.zeros(1, device="meta")], "cpu, meta")],
 )
-def test_nccl_with_parameters_elsewhere(
+def test_nccl_requires_parameters_on_one_gpu(
     monkeypatch: pytest.MonkeyPatch, tensors: list[torch.Tensor], words: str
 ) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
-    with pytest.raises(UsageError, match=f"all parameters on one GPU, here they are on {words}"):
+    with pytest.raises(UsageError, match=f"all parameters on one GPU, but they are on {words}"):
         TransportChoice("nccl", tensors)
 
 
-def test_nccl_where_torch_has_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nccl_is_rejected_when_torch_lacks_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
     with pytest.raises(UsageError, match="has no NCCL"):
-        TransportChoice("nccl", HERE)
+        TransportChoice("nccl", CPU_TENSORS)
 
 
-def test_tcp_changes_nothing() -> None:
-    choice, shape = TransportChoice("tcp", HERE), Shape((Section("f4", 0, 40),))
+def test_tcp_transport_keeps_buffer_shape() -> None:
+    choice, shape = TransportChoice("tcp", CPU_TENSORS), Shape((Section("f4", 0, 40),))
     assert choice.buffer_shape(shape) is shape
     assert isinstance(choice.create(lambda: False), TcpTransport)

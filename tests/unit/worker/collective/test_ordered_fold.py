@@ -1,4 +1,4 @@
-"""The ticks of the ordered fold, with members in lockstep: the bits of the plain fold, wherever the slots are."""
+"""Tests that the pipelined ordered reduction is bitwise identical to a sequential sum for any slot assignment."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HOST = torch.device("cpu")
 
 
 class Lockstep:
-    """Members in threads of one process, which exchange in the same moment."""
+    """A fake process group whose members are threads that exchange tensors in lockstep."""
 
     def __init__(self, size: int) -> None:
         self.boxes: list[list[list[torch.Tensor]]] = [[] for _ in range(size)]
@@ -62,24 +62,30 @@ def slot(number: int, *, special: float = 0.0) -> np.ndarray:
     return made
 
 
-def plain(slots: Sequence[np.ndarray]) -> bytes:
-    """The fold of docs/ring.md, in one go."""
+def sequential_sum(slots: Sequence[np.ndarray]) -> bytes:
+    """Return the sequential sum in slot order, as specified in docs/design/ring-worker.md."""
     result = SHAPE.empty()
     for piece in SHAPE.chunks():
         flat_layout.add_in_order(slots[0][piece.start : piece.end], slots[1:], piece, result[piece.start : piece.end])
     return result.tobytes()
 
 
-def folded(owned: Sequence[int], size: int, slots: Sequence[np.ndarray]) -> tuple[set[bytes], list[ReduceSummary]]:
-    """Fold in a ring of `size`, of which the first have so many slots each; everybody's result."""
-    group, results, told = Lockstep(size), [SHAPE.empty() for _ in range(size)], [ReduceSummary(b"", b"", True)] * size
+def reduce_in_ring(
+    owned: Sequence[int], size: int, slots: Sequence[np.ndarray]
+) -> tuple[set[bytes], list[ReduceSummary]]:
+    """Reduce in a ring of `size` where rank i owns `owned[i]` slots. Return the distinct results and summaries."""
+    group, results, summaries = (
+        Lockstep(size),
+        [SHAPE.empty() for _ in range(size)],
+        [ReduceSummary(b"", b"", True)] * size,
+    )
 
     def one(rank: int) -> None:
         before = sum(owned[:rank])
         own = slots[before : before + owned[rank]] if rank < len(owned) else []
         where = Route(rank, len(owned) - 1, size, before, len(own))
         todo = OrderedReduce(where, SHAPE, own, results[rank], device=HOST)
-        told[rank] = todo.run(group.member(rank) if size > 1 else None)
+        summaries[rank] = todo.run(group.member(rank) if size > 1 else None)
 
     threads = [threading.Thread(target=one, args=(rank,), daemon=True) for rank in range(size)]
     for thread in threads:
@@ -87,7 +93,7 @@ def folded(owned: Sequence[int], size: int, slots: Sequence[np.ndarray]) -> tupl
     for thread in threads:
         thread.join(30)
         assert not thread.is_alive()
-    return {result.tobytes() for result in results}, told
+    return {result.tobytes() for result in results}, summaries
 
 
 @settings(max_examples=60, deadline=None)
@@ -96,29 +102,29 @@ def folded(owned: Sequence[int], size: int, slots: Sequence[np.ndarray]) -> tupl
     spares=st.integers(0, 3),
     piece=st.sampled_from([16, 64, 136, 4096]),
 )
-def test_the_bits_of_the_plain_fold(owned: list[int], spares: int, piece: int) -> None:
+def test_result_matches_sequential_sum(owned: list[int], spares: int, piece: int) -> None:
     slots = [slot(number) for number in range(sum(owned))]
     before, group_transport.CHUNK_BYTES = group_transport.CHUNK_BYTES, piece
     try:
-        results, told = folded(owned, len(owned) + spares, slots)
+        results, summaries = reduce_in_ring(owned, len(owned) + spares, slots)
     finally:
         group_transport.CHUNK_BYTES = before
-    assert results == {plain(slots)}
-    for one, other in itertools.pairwise(told[: len(owned)]):
+    assert results == {sequential_sum(slots)}
+    for one, other in itertools.pairwise(summaries[: len(owned)]):
         assert one.sent == other.received
         assert len(one.sent) > 8
-    assert all(one.finite for one in told)
+    assert all(one.finite for one in summaries)
 
 
 @pytest.mark.parametrize("special", [np.nan, np.inf])
-def test_who_adds_to_what_is_not_finite_knows_it(special: float) -> None:
+def test_nonfinite_partial_sum_is_flagged_by_later_ranks(special: float) -> None:
     slots = [slot(0), slot(1, special=special), slot(2)]
-    _, told = folded([1, 1, 1], 4, slots)
-    assert [one.finite for one in told] == [True, False, False, True]
+    _, summaries = reduce_in_ring([1, 1, 1], 4, slots)
+    assert [one.finite for one in summaries] == [True, False, False, True]
 
 
 @given(last=st.integers(0, 6), spares=st.integers(0, 4), count=st.integers(1, 9))
-def test_each_piece_comes_to_everybody_once_in_each_form(last: int, spares: int, count: int) -> None:
+def test_each_chunk_crosses_each_link_once_per_phase(last: int, spares: int, count: int) -> None:
     size = last + 1 + spares
     where = Route(0, last, size, 0, 1)
     ticks = range(count + 2 * size)

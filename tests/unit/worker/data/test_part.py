@@ -1,4 +1,4 @@
-"""A part of a stream gives the same samples wherever it was opened, and says so if its own states do not."""
+"""Tests that a stream partition yields the same samples wherever it is opened, even if its saved state is wrong."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from reknit.worker.data.stream import Mark, Opened, Part, Split
 
 
 class Numbers:
-    """Counts with noise; has states, which are wrong if it shuffles."""
+    """A stream of numbers with noise. Its saved states are incorrect when it shuffles."""
 
     def __init__(self, length: int, *, shuffles: bool = False) -> None:
         self.length, self.shuffles, self.opened = length, shuffles, 0
@@ -47,31 +47,33 @@ def part(numbers: Numbers, marked: Callable[[int], bool] = lambda place: place %
 
 
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 9)), min_size=1, max_size=8), st.booleans())
-def test_any_place_at_any_time(asked: list[tuple[int, int]], shuffles: bool) -> None:
-    right = part(Numbers(33, shuffles=shuffles)).samples(0, 50)
-    assert sorted(number for number, _ in right) == list(range(33))
+def test_any_range_can_be_read_in_any_order(requested: list[tuple[int, int]], shuffles: bool) -> None:
+    expected = part(Numbers(33, shuffles=shuffles)).samples(0, 50)
+    assert sorted(number for number, _ in expected) == list(range(33))
     one = part(Numbers(33, shuffles=shuffles))
-    for begin, size in asked:
-        assert one.samples(begin, begin + size) == right[begin : begin + size]
+    for begin, size in requested:
+        assert one.samples(begin, begin + size) == expected[begin : begin + size]
 
 
 @pytest.mark.parametrize("shuffles", [False, True])
-def test_going_on_from_a_state(*, shuffles: bool) -> None:
-    right = part(Numbers(60, shuffles=shuffles)).samples(0, 60)
+def test_partition_resumes_from_saved_state(*, shuffles: bool) -> None:
+    expected = part(Numbers(60, shuffles=shuffles)).samples(0, 60)
     owner = part(Numbers(60, shuffles=shuffles))
     owner.samples(0, 25)
     owner.samples(20, 27)
     mark = owner.mark(20, 5)
     assert mark is not None
     numbers = Numbers(60, shuffles=shuffles)
-    heir = part(numbers)
-    assert heir.samples(30, 35, mark) == right[30:35]
-    assert numbers.opened == 1 + shuffles, "a stream that does not go on as it did is read anew"
-    assert heir.samples(36, 40, Mark(35, "nonsense", 5, 1)) == right[36:40], "one that reads on needs no mark"
+    successor = part(numbers)
+    assert successor.samples(30, 35, mark) == expected[30:35]
+    assert numbers.opened == 1 + shuffles, "a stream that resumes incorrectly must be reread from the start"
+    assert successor.samples(36, 40, Mark(35, "nonsense", 5, 1)) == expected[36:40], (
+        "a sequential read must ignore the mark"
+    )
 
 
 class Files(IterableDataset[Any]):
-    """Splits itself as torch's documentation has it, or not at all."""
+    """An iterable dataset that optionally splits itself by `get_worker_info`, as in the PyTorch documentation."""
 
     def __init__(self, *, splits: bool) -> None:
         self.splits = splits
@@ -84,7 +86,7 @@ class Files(IterableDataset[Any]):
 
 
 @pytest.mark.parametrize("splits", [True, False])
-def test_parts_of_a_stream(*, splits: bool) -> None:
+def test_stream_is_partitioned_only_if_it_splits_itself(*, splits: bool) -> None:
     split = Split(Files(splits=splits), 4, random.seed)
     assert split.parts == (4 if splits else 1)
     found = [sample for number in range(split.parts) for sample in split.open(number, 0)[0]]
@@ -92,8 +94,8 @@ def test_parts_of_a_stream(*, splits: bool) -> None:
     assert get_worker_info() is None
 
 
-class Between(IterableDataset[Any]):
-    """As in torch's documentation: `worker_init_fn` says which part it gives."""
+class RangeDataset(IterableDataset[Any]):
+    """An iterable dataset that is split by `worker_init_fn`, as in the PyTorch documentation."""
 
     def __init__(self) -> None:
         self.start, self.end = 3, 26
@@ -111,8 +113,8 @@ def share(_number: int) -> None:
 
 
 @pytest.mark.parametrize("processes", [0, 2])
-def test_a_stream_that_is_split_by_worker_init_fn(processes: int) -> None:
-    loader = DataLoader(Between(), batch_size=2, num_workers=processes, worker_init_fn=share)
+def test_stream_can_be_split_by_worker_init_fn(processes: int) -> None:
+    loader = DataLoader(RangeDataset(), batch_size=2, num_workers=processes, worker_init_fn=share)
     batches = batches_of(loader, micro_batch=None, slots=4, epochs=1, seed=0, collate=None)
     try:
         found = [batches.fetch(step, slot) for step in range(3) for slot in range(4)]
@@ -121,23 +123,23 @@ def test_a_stream_that_is_split_by_worker_init_fn(processes: int) -> None:
     assert sorted(sample for batch in found if batch is not None for sample in batch.tolist()) == list(range(3, 26))
 
 
-def test_a_split_by_a_number_of_its_own_is_refused() -> None:
+def test_split_that_ignores_num_workers_is_rejected() -> None:
     def third(number: int) -> None:
         data: Any = get_worker_info().dataset  # type: ignore[union-attr]
         data.start += 8 * number
 
-    loader = DataLoader(Between(), batch_size=2, worker_init_fn=third)
-    with pytest.raises(UsageError, match="a number that it does not ask for"):
+    loader = DataLoader(RangeDataset(), batch_size=2, worker_init_fn=third)
+    with pytest.raises(UsageError, match="number of loader workers"):
         batches_of(loader, micro_batch=None, slots=4, epochs=1, seed=0, collate=None)
 
 
-def test_what_can_be_read_once_only_is_refused() -> None:
-    for stream, why in ((iter([1, 2]), "only once"), (dict[int, int]().keys(), "has no sample")):
+def test_one_shot_iterator_and_empty_stream_are_rejected() -> None:
+    for stream, why in ((iter([1, 2]), "only once"), (dict[int, int]().keys(), "is empty")):
         with pytest.raises(UsageError, match=why):
             batches_of(stream, micro_batch=1, slots=2, epochs=1, seed=0, collate=None)
 
 
-def test_a_stream_of_hugging_face() -> None:
+def test_hugging_face_stream_is_partitioned_and_resumed() -> None:
     datasets = pytest.importorskip("datasets")
     rows = datasets.Dataset.from_dict({"n": list(range(40))}).to_iterable_dataset(num_shards=4)
     for stream in (rows, rows.shuffle(seed=1, buffer_size=6), rows.map(lambda row: {"n": row["n"] + 100})):
@@ -145,11 +147,11 @@ def test_a_stream_of_hugging_face() -> None:
         parts = [
             Part(lambda state, n=n, s=split: s.open(n, 0, state), random.seed, lambda p: p % 2 == 0) for n in range(4)
         ]  # type: ignore[misc]
-        right = [one.samples(0, 50) for one in parts]
-        assert len({row["n"] for one in right for row in one}) == 40
+        expected = [one.samples(0, 50) for one in parts]
+        assert len({row["n"] for one in expected for row in one}) == 40
         owner = Part(lambda state, s=split: s.open(2, 0, state), random.seed, lambda place: place % 2 == 0)  # type: ignore[misc]
         owner.samples(2, 8)
         mark = owner.mark(4, 2)
         assert mark is not None
-        heir = Part(lambda state, s=split: s.open(2, 0, state), random.seed)  # type: ignore[misc]
-        assert heir.samples(6, 9, mark) == right[2][6:9]
+        successor = Part(lambda state, s=split: s.open(2, 0, state), random.seed)  # type: ignore[misc]
+        assert successor.samples(6, 9, mark) == expected[2][6:9]

@@ -1,4 +1,4 @@
-"""The order is what a loader's sampler says, whoever asks for which epoch when; and that of torchrun's processes."""
+"""Tests that the sample order follows the loader's sampler, is the same for any start epoch, and matches torchrun."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from reknit.worker.data.loader import LoaderBatches, batches_of_loader
 ROWS = list(range(37))
 
 
-def of(loader: DataLoader[Any], slots: int = 4, epochs: int = 3, seed: int = 0) -> LoaderBatches:
+def make_batches(loader: DataLoader[Any], slots: int = 4, epochs: int = 3, seed: int = 0) -> LoaderBatches:
     return batches_of_loader(loader, slots=slots, epochs=epochs, seed=seed)
 
 
 def slots_of(batches: LoaderBatches, epoch: int) -> list[tuple[int, ...]]:
-    course = batches.course
-    steps = range(epoch * course.steps_an_epoch, (epoch + 1) * course.steps_an_epoch)
+    schedule = batches.schedule
+    steps = range(epoch * schedule.steps_per_epoch, (epoch + 1) * schedule.steps_per_epoch)
     for step in steps:
         batches.begin(step)
-    return [batches.samples(step, slot) for step in steps for slot in range(course.used(step))]
+    return [batches.samples(step, slot) for step in steps for slot in range(schedule.used(step))]
 
 
 class Buckets(Sampler[list[int]]):
-    """Samples of like length together, shuffled in place each time, as many a batch as fit."""
+    """A batch sampler that groups samples of similar length and shuffles its order in place."""
 
     def __init__(self) -> None:
         self.lengths = [1 + i * 7 % 9 for i in ROWS]
@@ -59,8 +59,8 @@ class Buckets(Sampler[list[int]]):
         return 9
 
 
-class Own(Sampler[int]):
-    """Draws from a generator that it keeps."""
+class OwnGenerator(Sampler[int]):
+    """A sampler with its own random generator."""
 
     def __init__(self) -> None:
         self.rng = np.random.default_rng(3)
@@ -75,32 +75,32 @@ class Own(Sampler[int]):
 SAMPLERS: dict[str, dict[str, Any]] = {
     "shuffled": {"batch_size": 5, "shuffle": True},
     "buckets": {"batch_sampler": Buckets()},
-    "own generator": {"batch_size": 5, "sampler": Own()},
+    "own generator": {"batch_size": 5, "sampler": OwnGenerator()},
     "subset": {"batch_size": 5, "sampler": SubsetRandomSampler(ROWS)},
     "distributed": {"batch_size": 5, "sampler": DistributedSampler(ROWS, num_replicas=4, rank=2)},  # type: ignore[arg-type]
-    "its batches": {"batch_sampler": BatchSampler(RandomSampler(ROWS), 4, drop_last=False)},
+    "batch sampler": {"batch_sampler": BatchSampler(RandomSampler(ROWS), 4, drop_last=False)},
 }
 
 
 @pytest.mark.parametrize("kind", SAMPLERS)
-def test_each_sample_once_and_the_same_whoever_comes_when(kind: str) -> None:
-    one, late = of(DataLoader(ROWS, **SAMPLERS[kind])), of(DataLoader(ROWS, **SAMPLERS[kind]))  # type: ignore[arg-type]
+def test_each_sample_appears_once_and_order_is_independent_of_start_epoch(kind: str) -> None:
+    one, late = make_batches(DataLoader(ROWS, **SAMPLERS[kind])), make_batches(DataLoader(ROWS, **SAMPLERS[kind]))  # type: ignore[arg-type]
     epochs = [slots_of(one, epoch) for epoch in range(3)]
     random.seed(5)
-    assert slots_of(late, 2) == epochs[2], "it has not gone through the epochs before"
+    assert slots_of(late, 2) == epochs[2], "the order must not depend on iterating over earlier epochs"
     assert epochs[0] != epochs[1] != epochs[2]
     for epoch in epochs:
         assert sorted(itertools.chain(*epoch)) == ROWS
 
 
-def test_in_order_and_drop_last() -> None:
-    assert slots_of(of(DataLoader(ROWS, batch_size=6, drop_last=True)), 1) == [  # type: ignore[arg-type]
+def test_sequential_sampler_with_drop_last() -> None:
+    assert slots_of(make_batches(DataLoader(ROWS, batch_size=6, drop_last=True)), 1) == [  # type: ignore[arg-type]
         tuple(range(begin, begin + 6)) for begin in range(0, 36, 6)
     ]
 
 
-def test_weighted_samples_come_as_often_as_they_are_drawn() -> None:
-    batches = of(DataLoader(ROWS, batch_size=8, sampler=WeightedRandomSampler([1.0, 9.0] + 35 * [0.0], 40)))  # type: ignore[arg-type]
+def test_weighted_sampler_repeats_samples() -> None:
+    batches = make_batches(DataLoader(ROWS, batch_size=8, sampler=WeightedRandomSampler([1.0, 9.0] + 35 * [0.0], 40)))  # type: ignore[arg-type]
     assert set(itertools.chain(*slots_of(batches, 0))) == {0, 1}
     drawn = batches.drawn(0)
     assert drawn is not None
@@ -108,7 +108,7 @@ def test_weighted_samples_come_as_often_as_they_are_drawn() -> None:
 
 
 @pytest.mark.parametrize(("samples", "shuffle"), [(37, True), (40, False), (33, True)])
-def test_a_step_has_the_samples_of_torchruns_step(samples: int, *, shuffle: bool) -> None:
+def test_step_has_same_samples_as_under_torchrun(samples: int, *, shuffle: bool) -> None:
     rows = list(range(samples))
 
     def loader(rank: int) -> DataLoader[Any]:
@@ -116,7 +116,7 @@ def test_a_step_has_the_samples_of_torchruns_step(samples: int, *, shuffle: bool
         sampler.set_epoch(1)
         return DataLoader(rows, batch_size=3, sampler=sampler)  # type: ignore[arg-type]
 
-    batches = of(loader(1))
+    batches = make_batches(loader(1))
     ours = slots_of(batches, 1)
     theirs = list(zip(*(loader(rank) for rank in range(4)), strict=True))
     full = samples // 12
@@ -125,7 +125,7 @@ def test_a_step_has_the_samples_of_torchruns_step(samples: int, *, shuffle: bool
 
 
 class Endless(Sampler[int]):
-    """Shuffles again and again, and never ends: each process has every n-th sample."""
+    """An infinite shuffling sampler in which each rank takes every n-th sample."""
 
     def __init__(self, num_replicas: int, rank: int) -> None:
         self.num_replicas, self.rank = num_replicas, rank
@@ -140,12 +140,12 @@ class Endless(Sampler[int]):
 
 
 @pytest.mark.parametrize("processes", [1, 3])
-def test_a_sampler_without_end(processes: int) -> None:
+def test_infinite_sampler_requires_step_count(processes: int) -> None:
     loader = DataLoader(ROWS, batch_size=5, sampler=Endless(processes, 0))  # type: ignore[arg-type]
-    with pytest.raises(UsageError, match="without end"):
-        of(loader)
+    with pytest.raises(UsageError, match="is infinite"):
+        make_batches(loader)
     one, late = (batches_of_loader(loader, slots=3, epochs=1, seed=0, steps=11) for _ in range(2))
-    assert one.course.steps == 11
+    assert one.schedule.steps == 11
     epochs = [slots_of(one, epoch) for epoch in range(3)]
     assert slots_of(late, 2) == epochs[2]
     plain = [itertools.islice(Endless(processes, rank), 60) for rank in range(processes)]
@@ -153,30 +153,30 @@ def test_a_sampler_without_end(processes: int) -> None:
     assert list(itertools.chain(*epochs))[:12] == [batch for step in zip(*batches, strict=True) for batch in step][:12]
 
 
-def test_what_the_script_changes_in_its_sampler_counts_from_the_next_epoch_on() -> None:
+def test_sampler_changes_take_effect_in_next_epoch() -> None:
     sampler = SubsetRandomSampler(list(range(20)))
-    batches = of(DataLoader(ROWS, batch_size=5, sampler=sampler))  # type: ignore[arg-type]
+    batches = make_batches(DataLoader(ROWS, batch_size=5, sampler=sampler))  # type: ignore[arg-type]
     assert sorted(itertools.chain(*slots_of(batches, 0))) == ROWS[:20]
     sampler.indices = list(range(10, 37))
     later = slots_of(batches, 1)
     assert sorted(itertools.chain(*later)) == ROWS[10:]
-    assert len(later) == 4, "a run has as many steps in each epoch"
+    assert len(later) == 4, "the number of steps per epoch must stay constant"
 
 
-def test_generators_of_the_script_are_left_alone() -> None:
+def test_global_rng_state_is_unchanged() -> None:
     torch.manual_seed(1)
     before = torch.get_rng_state()
-    of(DataLoader(ROWS, batch_size=5, sampler=SubsetRandomSampler(ROWS)))  # type: ignore[arg-type]
+    make_batches(DataLoader(ROWS, batch_size=5, sampler=SubsetRandomSampler(ROWS)))  # type: ignore[arg-type]
     assert torch.equal(before, torch.get_rng_state())
 
 
-def test_a_sampler_that_gives_nothing() -> None:
-    with pytest.raises(UsageError, match="gives no sample"):
-        of(DataLoader(ROWS, batch_size=5, sampler=SubsetRandomSampler([])))  # type: ignore[arg-type]
+def test_empty_sampler_is_rejected() -> None:
+    with pytest.raises(UsageError, match="yields no samples"):
+        make_batches(DataLoader(ROWS, batch_size=5, sampler=SubsetRandomSampler([])))  # type: ignore[arg-type]
 
 
 class Repeated(Sampler[int]):
-    """Each sample three times, for as many augmentations, as in DeiT."""
+    """A sampler that repeats each sample three times, like repeated augmentation in DeiT."""
 
     def __init__(self, ranks: int) -> None:
         self.num_replicas, self.rank = ranks, 0
@@ -188,7 +188,7 @@ class Repeated(Sampler[int]):
         return iter([i // 3 for i in range(108)][self.rank :: self.num_replicas][: len(self)])
 
 
-class CutWhenMade(Repeated):
+class ShardedInConstructor(Repeated):
     def __iter__(self) -> Iterator[int]:
         return iter(range(len(self)))
 
@@ -199,12 +199,12 @@ class ShuffledByRank(Repeated):
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 4, 6])
-def test_ranks_may_have_the_same_samples_on_purpose(ranks: int) -> None:
-    batches = of(DataLoader(ROWS, batch_size=3, sampler=Repeated(ranks)), slots=ranks)
+def test_ranks_may_share_samples_deliberately(ranks: int) -> None:
+    batches = make_batches(DataLoader(ROWS, batch_size=3, sampler=Repeated(ranks)), slots=ranks)
     assert sorted(itertools.chain(*slots_of(batches, 0))) == [i // 3 for i in range(36)]
 
 
-@pytest.mark.parametrize("kind", [CutWhenMade, ShuffledByRank, Repeated])
-def test_a_share_that_does_not_follow_the_rank_is_refused(kind: type[Repeated]) -> None:
-    with pytest.raises(UsageError, match="gives the same samples whatever its rank is set to"):
-        of(DataLoader(ROWS, batch_size=3, sampler=kind(3)), slots=3)
+@pytest.mark.parametrize("kind", [ShardedInConstructor, ShuffledByRank, Repeated])
+def test_sampler_that_ignores_rank_attribute_is_rejected(kind: type[Repeated]) -> None:
+    with pytest.raises(UsageError, match="same samples for every value of its rank"):
+        make_batches(DataLoader(ROWS, batch_size=3, sampler=kind(3)), slots=3)

@@ -1,4 +1,4 @@
-"""How many processes' batches a step of a framework's Trainer has."""
+"""Tests for the number of per-process batches in one step of a framework's Trainer."""
 
 from __future__ import annotations
 

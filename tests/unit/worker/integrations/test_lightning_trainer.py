@@ -1,4 +1,4 @@
-"""Lightning's Trainer in a ring of one trains what the library's own does, up to rounding."""
+"""Tests that reknit's Lightning Trainer with one worker matches the standard Trainer up to rounding."""
 
 from __future__ import annotations
 
@@ -29,21 +29,22 @@ from reknit.worker.process import script_misuse
 
 
 def points(count: int, seed: int) -> TensorDataset:
-    chance = torch.Generator().manual_seed(seed)
-    x = torch.randn(count, 4, generator=chance)
+    rng = torch.Generator().manual_seed(seed)
+    x = torch.randn(count, 4, generator=rng)
     return TensorDataset(x, (x.sum(1) > 0).long())
 
 
 class Data(lightning.LightningDataModule):
     def train_dataloader(self) -> Any:
-        return DataLoader(points(26, 1), batch_size=3)  # 9 batches: the last step of an epoch has one, of 2 samples
+        # 9 batches, so the epoch's last step has one batch of 2 samples.
+        return DataLoader(points(26, 1), batch_size=3)
 
     def val_dataloader(self) -> Any:
         return DataLoader(points(10, 2), batch_size=4)
 
 
 class Module(lightning.LightningModule):
-    """With what people write into one."""
+    """A typical LightningModule with metrics, logging and a scheduler."""
 
     def __init__(self, schedule: str = "step") -> None:
         super().__init__()
@@ -79,13 +80,13 @@ class Module(lightning.LightningModule):
         return [optimizer], [{"scheduler": by_step, "interval": self.schedule}]
 
 
-def trained(kind: type, folder: Path, module: Any = None, ckpt_path: Any = None, **more: Any) -> Any:
+def trained(kind: type, directory: Path, module: Any = None, ckpt_path: Any = None, **more: Any) -> Any:
     defaults = {
         "max_epochs": 3,
         "accumulate_grad_batches": 4,
         "accelerator": "cpu",
-        "default_root_dir": folder,
-        "logger": CSVLogger(folder, flush_logs_every_n_steps=1),
+        "default_root_dir": directory,
+        "logger": CSVLogger(directory, flush_logs_every_n_steps=1),
         "log_every_n_steps": 1,
         "enable_progress_bar": False,
         "enable_model_summary": False,
@@ -109,7 +110,7 @@ def compare(ours: Any, theirs: Any) -> None:
     assert (ours.global_step, ours.current_epoch) == (theirs.global_step, theirs.current_epoch)
 
 
-def test_workers_that_write_in_turns_keep_all_rows_of_their_run(tmp_path: Path) -> None:
+def test_csv_logger_keeps_all_rows_when_main_process_changes(tmp_path: Path) -> None:
     older, first, second = (CSVLogger(tmp_path, version=0, flush_logs_every_n_steps=1) for _ in range(3))
     older.log_metrics({"old": 9}, 0)
     csv_writer.keep_rows([first])
@@ -121,15 +122,13 @@ def test_workers_that_write_in_turns_keep_all_rows_of_their_run(tmp_path: Path) 
     assert Path(first.log_dir, "metrics.csv").read_text().split() == ["a,b,step", ",1,0", "2,,1", ",3,2"]
 
 
-def test_a_worker_that_is_asked_to_leave_finishes_its_validation(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    class Asked(Module):
+def test_draining_worker_finishes_validation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class ReceivesSigterm(Module):
         def on_validation_start(self) -> None:
             monkeypatch.setenv(WORKER, "under a launcher")
             self.trainer._signal_connector.received_sigterm = True
 
-    assert trained(Trainer, tmp_path, Asked(), max_epochs=1, num_sanity_val_steps=0).model.epochs == 1
+    assert trained(Trainer, tmp_path, ReceivesSigterm(), max_epochs=1, num_sanity_val_steps=0).model.epochs == 1
 
 
 @pytest.mark.parametrize(
@@ -142,7 +141,7 @@ def test_a_worker_that_is_asked_to_leave_finishes_its_validation(
     ],
     ids=lambda more: ", ".join(map(str, more.values())),
 )
-def test_the_weights_and_logs_are_those_of_the_plain_trainer(more: dict[str, Any], tmp_path: Path) -> None:
+def test_weights_and_logs_match_standard_trainer(more: dict[str, Any], tmp_path: Path) -> None:
     schedule = more["module"]
     both = [
         trained(kind, tmp_path / kind.__module__, **(more | {"module": Module(schedule)}))
@@ -153,15 +152,15 @@ def test_the_weights_and_logs_are_those_of_the_plain_trainer(more: dict[str, Any
     assert both[0].model.epochs == both[1].model.epochs
 
 
-def test_callbacks_save_stop_and_go_on(tmp_path: Path) -> None:
+def test_callbacks_checkpoint_stop_early_and_resume(tmp_path: Path) -> None:
     both = []
     for kind in (Trainer, lightning.Trainer):
-        folder = tmp_path / kind.__module__
-        best = ModelCheckpoint(folder / "best", monitor="val_loss", save_top_k=2, save_last=True)
+        directory = tmp_path / kind.__module__
+        best = ModelCheckpoint(directory / "best", monitor="val_loss", save_top_k=2, save_last=True)
         stop = EarlyStopping("val_loss", min_delta=0.05, patience=1)
-        trainer = trained(kind, folder, callbacks=[best, stop], max_epochs=40)
-        assert trainer.current_epoch < 40, "it was not stopped early"
-        saved = sorted(str(one.relative_to(folder)) for one in folder.rglob("*.ckpt"))
+        trainer = trained(kind, directory, callbacks=[best, stop], max_epochs=40)
+        assert trainer.current_epoch < 40, "training must stop early"
+        saved = sorted(str(one.relative_to(directory)) for one in directory.rglob("*.ckpt"))
         both.append((trainer, saved, Path(best.best_model_path).name, float(best.best_model_score)))
     compare(both[0][0], both[1][0])
     assert both[0][1:3] == both[1][1:3]
@@ -169,9 +168,11 @@ def test_callbacks_save_stop_and_go_on(tmp_path: Path) -> None:
     found = both[0][0].validate(ckpt_path="best", datamodule=Data(), verbose=False)
     assert found[0]["val_loss"] == pytest.approx(both[0][3], rel=1e-5)
 
-    folder = tmp_path / "again"
-    whole = trained(Trainer, folder / "whole", callbacks=[ModelCheckpoint(folder, save_top_k=-1, filename="{epoch}")])
-    rest = trained(Trainer, folder / "rest", ckpt_path=folder / "epoch=0.ckpt")
+    directory = tmp_path / "again"
+    whole = trained(
+        Trainer, directory / "whole", callbacks=[ModelCheckpoint(directory, save_top_k=-1, filename="{epoch}")]
+    )
+    rest = trained(Trainer, directory / "rest", ckpt_path=directory / "epoch=0.ckpt")
     assert (rest.global_step, rest.current_epoch) == (whole.global_step, whole.current_epoch)
     for here, there in zip(rest.model.parameters(), whole.model.parameters(), strict=True):
         assert torch.equal(here, there)
@@ -220,7 +221,7 @@ class WithHistory(Module):
 def test_attributes_that_are_not_saved_are_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(script_misuse, "_said", set())
+    monkeypatch.setattr(script_misuse, "_warned", set())
     trained(Trainer, tmp_path, WithHistory(), callbacks=[Forgetful()])
     named = re.findall(r"\b(?:module|datamodule|Forgetful)\.\w+", capsys.readouterr().err)
     assert named == ["Forgetful.lost_count", "module.history"]
@@ -253,7 +254,7 @@ class KeepsAll(Module):
         return super().training_step(batch, batch_idx)
 
 
-class LeavesOut(Module):
+class ReturnsNone(Module):
     def training_step(self, batch: Any, batch_idx: int) -> Any:
         return None
 
@@ -267,16 +268,16 @@ class ChangesBatch(Callback):
     ("why", "module", "more"),
     [
         ("automatic_optimization=False", Manual, {}),
-        ("collects in self.outputs", Collects, {}),
+        ("appends to self.outputs", Collects, {}),
         ("BinaryAUROC", KeepsAll, {}),
-        ("returned None", LeavesOut, {}),
+        ("returned None", ReturnsNone, {}),
         ("changes the batch", Module, {"callbacks": [ChangesBatch()]}),
         ("StochasticWeightAveraging", Module, {"callbacks": [StochasticWeightAveraging(0.1)]}),
         ("WeightAveraging", Module, {"callbacks": [WeightAveraging()]}),
         ("middle of a step", Module, {"val_check_interval": 3}),
     ],
 )
-def test_what_cannot_be_served_is_refused_by_name(why: str, module: Any, more: Any, tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=why) as refusal:
+def test_unsupported_feature_is_named_in_error(why: str, module: Any, more: Any, tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match=why) as caught:
         trained(Trainer, tmp_path, module(), **more)
-    assert "Restart mode runs" in refusal.value.hint
+    assert "Restart mode supports" in caught.value.hint

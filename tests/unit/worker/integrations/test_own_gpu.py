@@ -1,4 +1,4 @@
-"""Which GPU the worker of a Trainer sees."""
+"""Tests for assigning a GPU to each worker of a Trainer."""
 
 import pytest
 
@@ -9,5 +9,5 @@ from reknit.worker.integrations.substitution import gpu_of_worker
     ("visible", "count", "each"),
     [("", 4, ["0", "1", "2"]), ("", 2, ["0", "1", "0"]), ("5, 2,GPU-8932f937", 3, ["5", "2", "GPU-8932f937"])],
 )
-def test_workers_take_those_that_the_platform_has_given_in_turn(visible: str, count: int, each: list[str]) -> None:
+def test_visible_gpus_are_assigned_round_robin(visible: str, count: int, each: list[str]) -> None:
     assert [gpu_of_worker(f"node-7-{number}", visible, count) for number in range(3)] == each

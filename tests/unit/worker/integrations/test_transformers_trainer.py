@@ -1,4 +1,4 @@
-"""A Trainer in a ring of one trains what the library's own does, up to rounding."""
+"""Tests that reknit's Hugging Face Trainer with one worker matches the standard Trainer up to rounding."""
 
 from __future__ import annotations
 
@@ -25,34 +25,37 @@ CLOCKS = ("runtime", "per_second")
 
 
 def texts(count: int = 23) -> list[dict[str, torch.Tensor]]:
-    """Of several lengths, padded; some tokens are not to be predicted."""
-    chance = torch.Generator().manual_seed(1)
+    """Return token sequences with different numbers of masked labels."""
+    rng = torch.Generator().manual_seed(1)
     found = []
     for number in range(count):
-        ids = torch.randint(0, 32, (12,), generator=chance)
+        ids = torch.randint(0, 32, (12,), generator=rng)
         labels = ids.clone()
         labels[: 1 + number % 7] = -100
         found.append({"input_ids": ids, "labels": labels})
     return found
 
 
-def labelled() -> list[dict[str, Any]]:
+def labeled() -> list[dict[str, Any]]:
     return [{"input_ids": text["input_ids"], "labels": number % 3} for number, text in enumerate(texts())]
 
 
 def language_model(**more: Any) -> torch.nn.Module:
     torch.manual_seed(0)
-    still = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}  # its random numbers belong to slots here
-    config = transformers.GPT2Config(vocab_size=32, n_positions=12, n_embd=16, n_layer=1, n_head=2, **still, **more)
+    # Disable dropout, because reknit seeds it differently (per slot).
+    no_dropout = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}
+    config = transformers.GPT2Config(
+        vocab_size=32, n_positions=12, n_embd=16, n_layer=1, n_head=2, **no_dropout, **more
+    )
     config.bos_token_id = config.eos_token_id = 0
     return transformers.GPT2LMHeadModel(config)
 
 
 def classifier() -> torch.nn.Module:
     torch.manual_seed(0)
-    still = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0, "num_labels": 3}
+    no_dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0, "num_labels": 3}
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
-    return transformers.BertForSequenceClassification(transformers.BertConfig(vocab_size=32, **sizes, **still))
+    return transformers.BertForSequenceClassification(transformers.BertConfig(vocab_size=32, **sizes, **no_dropout))
 
 
 def adapted() -> torch.nn.Module:
@@ -61,7 +64,7 @@ def adapted() -> torch.nn.Module:
 
 
 class Plain(torch.nn.Module):
-    """Knows nothing of `num_items_in_batch`."""
+    """A model that does not accept `num_items_in_batch`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,16 +77,23 @@ class Plain(torch.nn.Module):
 
 
 def points() -> list[dict[str, Any]]:
-    chance = torch.Generator().manual_seed(2)
-    return [{"x": torch.randn(4, generator=chance), "labels": number % 3} for number in range(23)]
+    rng = torch.Generator().manual_seed(2)
+    return [{"x": torch.randn(4, generator=rng), "labels": number % 3} for number in range(23)]
 
 
 def trained(
-    kind: type, folder: Path, model: torch.nn.Module, data: Any, *, parts: Any = None, resume: bool = False, **more: Any
+    kind: type,
+    directory: Path,
+    model: torch.nn.Module,
+    data: Any,
+    *,
+    parts: Any = None,
+    resume: bool = False,
+    **more: Any,
 ) -> Any:
-    """A Trainer that has trained: 23 samples in batches of 3, 4 a step, so that the last batch and step are smaller."""
+    """Train and return a Trainer. With 23 samples, the last batch and the last step are smaller than the others."""
     defaults = {
-        "output_dir": str(folder / kind.__module__),
+        "output_dir": str(directory / kind.__module__),
         "per_device_train_batch_size": 3,
         "gradient_accumulation_steps": 4,
         "num_train_epochs": 2,
@@ -102,22 +112,24 @@ def trained(
     return trainer
 
 
-def told(trainer: Any) -> list[dict[str, Any]]:
+def log_history(trainer: Any) -> list[dict[str, Any]]:
     return [{k: v for k, v in row.items() if not k.endswith(CLOCKS)} for row in trainer.state.log_history]
 
 
 def compare(ours: Any, theirs: Any) -> None:
-    near = 1e-3 if ours.args.bf16 else 1e-6
+    tolerance = 1e-3 if ours.args.bf16 else 1e-6
     for (name, here), there in zip(ours.model.named_parameters(), theirs.model.parameters(), strict=True):
-        torch.testing.assert_close(here, there, rtol=1e-4, atol=near, msg=lambda text, name=name: f"{name}: {text}")
-    assert len(told(ours)) == len(told(theirs))
-    for here, there in zip(told(ours), told(theirs), strict=True):
-        assert here == pytest.approx(there, rel=max(1e-4, 10 * near), abs=1e-6)
+        torch.testing.assert_close(
+            here, there, rtol=1e-4, atol=tolerance, msg=lambda text, name=name: f"{name}: {text}"
+        )
+    assert len(log_history(ours)) == len(log_history(theirs))
+    for here, there in zip(log_history(ours), log_history(theirs), strict=True):
+        assert here == pytest.approx(there, rel=max(1e-4, 10 * tolerance), abs=1e-6)
     assert ours.state.global_step == theirs.state.global_step
 
 
 class MeanOfEach(transformers.Trainer):
-    """As many people write it: the mean over the micro-batch, whatever the others have."""
+    """A Trainer with a typical custom loss: the mean over the micro-batch, ignoring `num_items_in_batch`."""
 
     def compute_loss(self, model: Any, inputs: Any, return_outputs: bool = False, **_: Any) -> Any:
         labels = inputs["labels"]
@@ -127,7 +139,7 @@ class MeanOfEach(transformers.Trainer):
 
 
 class TwoLosses(transformers.Trainer):
-    """Backpropagates a second term by itself."""
+    """A Trainer that backpropagates a second loss term itself."""
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
         self.accelerator.backward(sum(p.square().sum() for p in model.parameters()) * 1e-3)
@@ -149,35 +161,35 @@ CASES: dict[str, tuple[Callable[[], torch.nn.Module], Callable[[], Any], dict[st
     "adam": (language_model, texts, {"optim": "adamw_torch", "adam_epsilon": 1e-3, "learning_rate": 1e-3}),
     "steps": (language_model, texts, {"max_steps": 3, "warmup_steps": 2, "lr_scheduler_type": "cosine"}),
     "drop last": (language_model, texts, {"dataloader_drop_last": True, "num_train_epochs": 1.5}),
-    "classes": (classifier, labelled, {}),
+    "classes": (classifier, labeled, {}),
     "adapters": (adapted, texts, {}),
     "plain module": (Plain, points, {}),
 }
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_weights_and_logs_are_those_of_the_plain_trainer(name: str, tmp_path: Path) -> None:
+def test_weights_and_logs_match_standard_trainer(name: str, tmp_path: Path) -> None:
     model, data, more = CASES[name]
     ours, theirs = (trained(kind, tmp_path, model(), data(), **more) for kind in (Trainer, transformers.Trainer))
     compare(ours, theirs)
 
 
 @pytest.mark.parametrize(("kind", "model", "data"), [(MeanOfEach, language_model, texts), (TwoLosses, Plain, points)])
-def test_a_loss_of_the_users_own_counts_as_there(kind: type, model: Any, data: Any, tmp_path: Path) -> None:
+def test_custom_loss_matches_standard_trainer(kind: type, model: Any, data: Any, tmp_path: Path) -> None:
     in_ring = type(kind.__name__, (kind, Trainer), {"__module__": "ring"})
     ours, theirs = (trained(one, tmp_path, model(), data()) for one in (in_ring, kind))
     compare(ours, theirs)
 
 
-def right(told: transformers.EvalPrediction) -> dict[str, float]:
-    return {"right": float((told.predictions.argmax(-1) == told.label_ids).mean())}
+def right(prediction: transformers.EvalPrediction) -> dict[str, float]:
+    return {"right": float((prediction.predictions.argmax(-1) == prediction.label_ids).mean())}
 
 
 def test_evaluation_checkpoints_the_best_model_and_early_stopping(tmp_path: Path) -> None:
     def parts(**more: Any) -> dict[str, Any]:
         return {"eval_dataset": points()[:7], "callbacks": [EarlyStoppingCallback(2)], **more}
 
-    wishes = {
+    options = {
         "num_train_epochs": 30,
         "eval_strategy": "epoch",
         "save_strategy": "epoch",
@@ -194,30 +206,30 @@ def test_evaluation_checkpoints_the_best_model_and_early_stopping(tmp_path: Path
                 points(),
                 parts=functools.partial(parts, **more),
                 metric_for_best_model=metric,
-                **wishes,
+                **options,
             )
             for kind in (Trainer, transformers.Trainer)
         ]
         compare(*both)
         ours, theirs = both
-        assert ours.state.global_step < 60, "it was not stopped early"
+        assert ours.state.global_step < 60, "training must stop early"
         assert ours.state.best_global_step == theirs.state.best_global_step
         assert ours.evaluate()[f"eval_{metric}"] == pytest.approx(theirs.evaluate()[f"eval_{metric}"], rel=1e-4)
         saved = [{one.name for one in Path(each.args.output_dir).iterdir()} for each in both]
         assert saved[0] == saved[1]
 
 
-def test_it_goes_on_from_a_checkpoint_of_the_trainers_own(tmp_path: Path) -> None:
-    wishes = {"num_train_epochs": 3, "save_strategy": "steps", "save_steps": 3, "optim": "adamw_torch"}
-    whole = trained(Trainer, tmp_path, language_model(), texts(), **wishes)
-    for each in ("checkpoint-6", "checkpoint-3"):  # the rest is lost, and the last one was not written to its end
+def test_training_resumes_from_trainer_checkpoint(tmp_path: Path) -> None:
+    options = {"num_train_epochs": 3, "save_strategy": "steps", "save_steps": 3, "optim": "adamw_torch"}
+    whole = trained(Trainer, tmp_path, language_model(), texts(), **options)
+    for each in ("checkpoint-6", "checkpoint-3"):  # Below, the last checkpoint is truncated.
         assert (Path(whole.args.output_dir) / each).exists()
     (Path(whole.args.output_dir) / "checkpoint-6" / "trainer_state.json").write_text("{")
-    again = trained(Trainer, tmp_path, language_model(), texts(), resume=True, **wishes)
+    again = trained(Trainer, tmp_path, language_model(), texts(), resume=True, **options)
     assert again.ring.generation == 1
     for here, there in zip(again.model.parameters(), whole.model.parameters(), strict=True):
         assert torch.equal(here, there)
-    assert told(again)[:-1] == told(whole)[:-1]  # the last row is about one call of `train`
+    assert log_history(again)[:-1] == log_history(whole)[:-1]  # The last row summarizes a single call of `train`.
 
 
 def test_private_transformers_apis_exist(tmp_path: Path) -> None:
@@ -260,7 +272,7 @@ class KeepsHistory(Trainer):
 def test_callback_state_is_saved_and_other_attributes_are_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(script_misuse, "_said", set())
+    monkeypatch.setattr(script_misuse, "_warned", set())
     callback = Exports()
     trainer = trained(KeepsHistory, tmp_path, Plain(), points(), parts=lambda: {"callbacks": [callback]})
     assert re.findall(r"\b(?:trainer|Exports)\.\w+", capsys.readouterr().err) == ["Exports.lost", "trainer.history"]
@@ -276,7 +288,7 @@ def test_callback_state_is_saved_and_other_attributes_are_named(
 
 
 class Mixed(torch.nn.Module):
-    """A loss of which only a part is divided by the number of items."""
+    """A model that divides only part of its loss by the number of items."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -296,7 +308,7 @@ class StopsEpoch(TrainerCallback):
         control.should_epoch_stop = True
 
 
-class ByHand(Trainer):
+class CallsBackwardDirectly(Trainer):
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
         loss = self.compute_loss(model, inputs, num_items_in_batch=num_items_in_batch)
         loss.backward()
@@ -314,12 +326,12 @@ class Stream(torch.utils.data.IterableDataset[Any]):
         ("a part of the loss", Trainer, Mixed, {}),
         ("on_substep_end", Trainer, Plain, {"parts": lambda: {"callbacks": [Substeps()]}}),
         ("ended epoch 1", Trainer, Plain, {"parts": lambda: {"callbacks": [StopsEpoch()]}}),
-        ("loss.backward", ByHand, Plain, {}),
+        ("loss.backward", CallsBackwardDirectly, Plain, {}),
         ("auto_find_batch_size", Trainer, Plain, {"auto_find_batch_size": True}),
         ("IterableDataset", Trainer, Plain, {"data": Stream(), "max_steps": 2}),
     ],
 )
-def test_what_cannot_be_served_is_refused_by_name(why: str, kind: type, model: Any, more: Any, tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=why) as refusal:
+def test_unsupported_feature_is_named_in_error(why: str, kind: type, model: Any, more: Any, tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match=why) as caught:
         trained(kind, tmp_path, model(), more.pop("data", points()), **more)
-    assert "Restart mode runs" in refusal.value.hint
+    assert "Restart mode supports" in caught.value.hint

@@ -1,4 +1,4 @@
-"""A script that raises says so once, with its place in the run, and before its door is shut."""
+"""Tests that a script's exception is reported once, with its step and slot, before the session closes."""
 
 from __future__ import annotations
 
@@ -9,36 +9,36 @@ import pytest
 
 from reknit.events import WorkerFailed
 from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob
-from reknit.worker.process.failure import Interrupted, is_the_scripts, one_line
+from reknit.worker.process.failure import Interrupted, is_script_error, one_line
 from reknit.worker.training.ring_api import Ring
 from reknit.worker.training.session import Session
 
 
-class Run:
-    """What a session knows of its run, and when it is closed."""
+class FakeLoop:
+    """A fake step loop that records when it is left and closed."""
 
-    def __init__(self, said: list[Any]) -> None:
+    def __init__(self, calls: list[Any]) -> None:
         self.driver = types.SimpleNamespace(state=types.SimpleNamespace(incarnation=77, stopping=False))
         self.index, self.slot, self.samples = 4, 1, (8, 9)
-        self._said = said
+        self._calls = calls
 
     def leave_loop(self, _reason: str) -> None:
-        self._said.append("well")
+        self._calls.append("left loop")
 
     def close(self) -> None:
-        self._said.append("closed")
+        self._calls.append("closed")
 
 
 @pytest.fixture
-def said() -> list[Any]:
+def calls() -> list[Any]:
     return []
 
 
 @pytest.fixture
-def session(said: list[Any]) -> Session:
+def session(calls: list[Any]) -> Session:
     session = Session(None)
-    session._sink = types.SimpleNamespace(post=said.append)
-    session.loop = Run(said)
+    session._sink = types.SimpleNamespace(post=calls.append)
+    session.loop = FakeLoop(calls)
     return session
 
 
@@ -47,11 +47,11 @@ def leave_with(session: Session, error: BaseException) -> None:
         raise error
 
 
-def test_the_error_is_told_before_the_door_is_shut_and_once(session: Session, said: list[Any]) -> None:
+def test_error_is_reported_once_before_session_closes(session: Session, calls: list[Any]) -> None:
     boom = ValueError("boom")
     leave_with(session, boom)
-    session.report_failure(boom)  # as the process does when the error has ended the script
-    event, closed = said
+    session.report_failure(boom)  # The process also reports the error after it ends the script.
+    event, closed = calls
     assert isinstance(event, WorkerFailed)
     assert (event.error, event.incarnation, event.step, event.slot, event.samples) == (
         "ValueError: boom",
@@ -65,25 +65,25 @@ def test_the_error_is_told_before_the_door_is_shut_and_once(session: Session, sa
 
 
 @pytest.mark.parametrize("error", [Interrupted("stopped"), SystemExit(0), SystemExit()])
-def test_who_leaves_well_leaves_the_loop_before_the_door_is_shut(
-    session: Session, said: list[Any], error: BaseException
+def test_graceful_exit_leaves_loop_before_session_closes(
+    session: Session, calls: list[Any], error: BaseException
 ) -> None:
     leave_with(session, error)
-    assert said == ["well", "closed"]
+    assert calls == ["left loop", "closed"]
 
 
 @pytest.mark.parametrize(
     "error", [SystemExit(3), RefusedByJob("other torch"), ControlPlaneUnreachable("gone"), SystemExit(0)]
 )
-def test_what_is_not_the_scripts_fault_is_not_told_as_such(
-    session: Session, said: list[Any], error: BaseException
+def test_non_script_errors_are_not_reported_as_failures(
+    session: Session, calls: list[Any], error: BaseException
 ) -> None:
-    assert not is_the_scripts(error)
+    assert not is_script_error(error)
     leave_with(session, error)
-    assert [one for one in said if isinstance(one, WorkerFailed)] == []
+    assert [one for one in calls if isinstance(one, WorkerFailed)] == []
 
 
-def test_a_hint_is_not_the_error() -> None:
+def test_one_line_summary_omits_hint() -> None:
     error = ValueError("boom")
     error.add_note("hint: try again")
     assert one_line(error) == "ValueError: boom"

@@ -1,4 +1,4 @@
-"""Who leaves the loop, and whether that ends the run: a table over ages of scripts and wishes."""
+"""Table-driven tests for whether a worker that breaks out of the training loop ends the run."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from reknit.worker.ring import recovery
 RING = ["a", "b", "c"]
 
 
-def say(worker: str, since: int, *, away: bool, asked: bool = False) -> StepRequests:
-    """What a worker tells, as `voice` makes it."""
+def requests_of(worker: str, since: int, *, away: bool, draining: bool = False) -> StepRequests:
+    """Build a worker's step requests. `since` is the step at which its script started."""
     return StepRequests(
         chain=7,
         weights=5,
-        leaving=frozenset({worker} if asked else ()),
+        leaving=frozenset({worker} if draining else ()),
         away=frozenset({worker} if away else ()),
-        left_since=since if away and not asked else NEVER,
+        left_since=since if away and not draining else NEVER,
         runs_since=NEVER if away else since,
     )
 
 
-def settled(*wishes: StepRequests) -> Settled:
-    merged = wishes[0]
-    for one in wishes[1:]:
+def settled(*requests: StepRequests) -> Settled:
+    merged = requests[0]
+    for one in requests[1:]:
         merged = step_agreement.merge(merged, one)
-    told = step_agreement.decode(step_agreement.encode(merged))
-    assert told == merged
+    decoded = step_agreement.decode(step_agreement.encode(merged))
+    assert decoded == merged
     owners = split(8, RING)
     decided = recovery.settle_step(merged, owners, 8, generation=1, ring=RING, current=RING)
     assert step_agreement.decode(step_agreement.encode(decided)) == decided
@@ -38,25 +38,39 @@ def settled(*wishes: StepRequests) -> Settled:
 
 
 @pytest.mark.parametrize(
-    ("wishes", "over"),
+    ("requests", "over"),
     [
-        ([say("a", 0, away=True), say("b", 0, away=True), say("c", 0, away=True)], True),
-        # b was replaced at step 90: its counters began anew
-        ([say("a", 0, away=True), say("b", 90, away=False), say("c", 0, away=True)], True),
-        ([say("a", 0, away=False), say("b", 90, away=True), say("c", 0, away=False)], False),
-        # equal ages: the first that has enough says it for all (a time limit, a file)
-        ([say("a", 0, away=True), say("b", 0, away=False), say("c", 0, away=False)], True),
-        # who was asked to leave has no say
-        ([say("a", 0, away=True, asked=True), say("b", 0, away=False), say("c", 0, away=False)], False),
-        ([say("a", 0, away=True, asked=True), say("b", 0, away=True), say("c", 0, away=True)], True),
-        # all were asked, and some have left: nobody stays to compute
-        ([say(w, 0, away=w == "a", asked=True) for w in RING], True),
+        ([requests_of("a", 0, away=True), requests_of("b", 0, away=True), requests_of("c", 0, away=True)], True),
+        # b was replaced at step 90, so its script's counters restarted.
+        ([requests_of("a", 0, away=True), requests_of("b", 90, away=False), requests_of("c", 0, away=True)], True),
+        ([requests_of("a", 0, away=False), requests_of("b", 90, away=True), requests_of("c", 0, away=False)], False),
+        # Among scripts that started at the same step, one break (such as a time limit) ends the run.
+        ([requests_of("a", 0, away=True), requests_of("b", 0, away=False), requests_of("c", 0, away=False)], True),
+        # A draining worker's break does not end the run.
+        (
+            [
+                requests_of("a", 0, away=True, draining=True),
+                requests_of("b", 0, away=False),
+                requests_of("c", 0, away=False),
+            ],
+            False,
+        ),
+        (
+            [
+                requests_of("a", 0, away=True, draining=True),
+                requests_of("b", 0, away=True),
+                requests_of("c", 0, away=True),
+            ],
+            True,
+        ),
+        # All workers are draining and one has left its loop, so no worker remains to compute.
+        ([requests_of(w, 0, away=w == "a", draining=True) for w in RING], True),
     ],
 )
-def test_who_ends_the_run(wishes: list[StepRequests], over: bool) -> None:
-    decided = settled(*wishes)
+def test_break_ends_run_only_for_longest_running_scripts(requests: list[StepRequests], over: bool) -> None:
+    decided = settled(*requests)
     assert decided.over is over
-    assert decided.away == frozenset().union(*(w.away for w in wishes))
+    assert decided.away == frozenset().union(*(w.away for w in requests))
     if over:
         assert not decided.owners
     else:
@@ -66,7 +80,7 @@ def test_who_ends_the_run(wishes: list[StepRequests], over: bool) -> None:
         assert all(r.first <= kept[r.worker].first and r.end >= kept[r.worker].end for r in decided.owners)
 
 
-def test_while_nobody_leaves_it_is_the_usual_decision() -> None:
-    wishes = msgspec.structs.replace(say("a", 0, away=False), checkpoint="r-1")
-    usual = step_agreement.settle(wishes, split(8, RING), 8, generation=1, ring=RING, current=RING)
-    assert settled(wishes) == usual
+def test_decision_is_unchanged_when_no_worker_breaks() -> None:
+    requests = msgspec.structs.replace(requests_of("a", 0, away=False), checkpoint="r-1")
+    usual = step_agreement.settle(requests, split(8, RING), 8, generation=1, ring=RING, current=RING)
+    assert settled(requests) == usual

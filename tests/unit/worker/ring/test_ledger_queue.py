@@ -1,4 +1,4 @@
-"""An epoch's order reaches the log with its first step, whoever is left to publish that."""
+"""Tests that an epoch's sample order is published with its first step, even by a worker that joined later."""
 
 from types import SimpleNamespace
 
@@ -7,10 +7,10 @@ from reknit.worker.collective.step_agreement import Committed, Settled
 from reknit.worker.ring.ledger_queue import LedgerQueue, Record
 
 
-def test_a_newcomer_publishes_the_orders_that_were_not_stored() -> None:
+def test_joining_worker_publishes_unstored_orders() -> None:
     log: list[StepsCommitted] = []
     sink = SimpleNamespace(store=lambda record, _stored: log.append(record))
-    member, newcomer, owners = (
+    member, joining, owners = (
         LedgerQueue("r", 1, sink),
         LedgerQueue("r", 1, sink),
         (Range(worker="a", first=0, end=1),),
@@ -20,6 +20,6 @@ def test_a_newcomer_publishes_the_orders_that_were_not_stored() -> None:
     for step in range(3):
         member.add(Record(Committed(step, 1, owners, Settled(owners=owners), 0, 0), None), publish=False)
     member.mark_stored(0)
-    newcomer.merge(member.export())
-    newcomer.flush()
+    joining.merge(member.export())
+    joining.flush()
     assert [(one.first, one.last, [order.epoch for order in one.orders]) for one in log] == [(1, 2, [1, 2])]

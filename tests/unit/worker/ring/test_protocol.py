@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import reknit.worker
-from reknit.events import CheckpointRequested, Member, RingBroken, RingRepaired, WorldChanged
+from reknit.events import CheckpointRequested, CheckpointRestored, Member, RingBroken, RingRepaired, WorldChanged
 from reknit.run.ring_repair_without_broker import Death
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Settled
@@ -19,7 +19,8 @@ from reknit.worker.ring import instructions as op
 from reknit.worker.ring import tasks
 from reknit.worker.ring.checkpoint_timing import CheckpointPolicy
 from reknit.worker.ring.protocol import Config, Observations, RingProtocol, Stage
-from reknit.worker.ring.verification import DataQueries
+from reknit.worker.ring.recovery import Report
+from reknit.worker.ring.verification import DataQueries, Mismatch
 from support.ring.protocol_cluster import STEPS, Cluster
 
 # -------------------------------------------------------------------------------------------------- A single machine
@@ -104,6 +105,52 @@ def test_worker_serves_no_catch_up_stream_while_it_catches_up_itself() -> None:
     assert state.next_task(0) == tasks.Rejoin(last_step=-1, has_state=True)
     assert isinstance(state.next_operation(0), op.StartCatchUp)
     assert not state.can_serve_catch_up
+
+
+def start_handshake(state: RingProtocol, generation: int, names: str) -> Report:
+    """Move the worker to a new generation, and return the report that it sends there."""
+    state.handle(world(generation, names), 0)
+    state.handle(CANCELLED, 0)
+    assert isinstance(state.next_operation(0), op.Connect)
+    state.handle(ev.Connected(), 0)
+    return state.next_operation(0).report
+
+
+def test_restored_state_is_ignored_when_a_later_handshake_has_started_a_sync() -> None:
+    state = RingProtocol(
+        Config(run="run", worker="a", node="a", slots=6),
+        DataQueries(lambda _: 6),
+        Shape(()),
+        incarnation=1,
+        total=200,
+        now=0,
+    )
+    state.handle(ev.ReportsReceived((start_handshake(state, 2, "a"),)), 0)
+    assert isinstance(state.next_operation(0), op.PrepareRestore)
+    state.handle(ev.RestorePrepared(100), 0)
+    assert state.next_task(0) == tasks.Restore()
+
+    state.handle(world(3, "ab"), 0)
+    assert isinstance(state.next_operation(0), op.Connect)
+    state.handle(ev.Connected(), 0)
+    own = state.next_operation(0).report
+    state.handle(ev.ReportsReceived((own, dataclasses.replace(own, worker="b", current=True, held=149))), 0)
+    assert isinstance(state.next_operation(0), op.FetchState)
+    state.take_effects()
+
+    announcement = CheckpointRestored(run="run", checkpoint="old", step=100, worker="a", generation=3, chain=0)
+    state.handle(ev.StateRestored(100, 0, announcement=announcement), 0)
+    assert (state.step, state.syncing, state.up_to_date) == (150, True, False)
+    assert not any(isinstance(effect, op.Publish) for effect in state.take_effects())
+
+
+def test_handshake_is_repeated_when_a_worker_discards_its_state_after_reporting_it() -> None:
+    state = training_worker()
+    own = start_handshake(state, 3, "ab")
+    state._discard_state("diverged", Mismatch("a", "weights", 1, 2, "majority"))
+    state.handle(ev.ReportsReceived((own, dataclasses.replace(own, worker="b"))), 0)
+    assert any(isinstance(getattr(effect, "event", None), RingBroken) for effect in state.take_effects())
+    assert not start_handshake(state, 4, "ab").current
 
 
 def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:

@@ -1,4 +1,4 @@
-"""The roll call's decision and the healing of owners: tables and properties."""
+"""Table-driven and property-based tests for the recovery handshake's decision and for slot reassignment."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from reknit.worker.ring.verification import Diverged, Mismatch
 
 
 def ranges(text: str) -> tuple[Range, ...]:
-    """`a:0-3 b:3-8` as ranges."""
+    """Parse slot ranges such as `a:0-3 b:3-8`."""
     return tuple(
         Range(worker=w, first=int(f), end=int(e))
         for w, span in (part.split(":") for part in text.split())
@@ -30,84 +30,85 @@ def entry(worker: str, held: int, **fields) -> Report:
 
 
 @pytest.mark.parametrize(
-    ("known", "ring", "spares", "healed", "orphans"),
+    ("known", "ring", "spares", "reassigned", "orphans"),
     [
         ("a:0-4 b:4-8", "a b", "", "a:0-4 b:4-8", 0),
-        ("a:0-3 b:3-6 c:6-8", "a c", "", "a:0-5 c:5-8", 3),  # the odd slot goes to the left
-        ("a:0-3 b:3-6 c:6-8", "b c", "", "b:0-6 c:6-8", 3),  # the first died
-        ("a:0-3 b:3-6 c:6-8", "a b", "", "a:0-3 b:3-8", 2),  # the last died
-        ("a:0-2 b:2-4 c:4-6 d:6-8", "a d", "", "a:0-4 d:4-8", 4),  # two neighbours died
-        ("a:0-2 b:2-4 c:4-6 d:6-8", "c", "", "c:0-8", 6),  # all but one
-        ("a:0-3 b:3-6 c:6-8", "a s c", "s", "a:0-3 s:3-6 c:6-8", 3),  # a spare in the dead one's place
-        ("a:0-3 b:3-6 c:6-8", "a c s", "s", "a:0-5 c:5-8", 3),  # a spare elsewhere does not help
-        ("a:0-4 b:4-8", "s", "s", "s:0-8", 8),  # only a spare is left
-        ("a:0-3 b:3-6 c:6-8", "c b a", "", "c:0-3 b:3-6 a:6-8", 5),  # re-ordered: a fresh split, b keeps its own
+        ("a:0-3 b:3-6 c:6-8", "a c", "", "a:0-5 c:5-8", 3),  # The extra slot goes to the left neighbor.
+        ("a:0-3 b:3-6 c:6-8", "b c", "", "b:0-6 c:6-8", 3),  # The first worker died.
+        ("a:0-3 b:3-6 c:6-8", "a b", "", "a:0-3 b:3-8", 2),  # The last worker died.
+        ("a:0-2 b:2-4 c:4-6 d:6-8", "a d", "", "a:0-4 d:4-8", 4),  # Two neighbors died.
+        ("a:0-2 b:2-4 c:4-6 d:6-8", "c", "", "c:0-8", 6),  # All but one died.
+        ("a:0-3 b:3-6 c:6-8", "a s c", "s", "a:0-3 s:3-6 c:6-8", 3),  # A spare takes the dead worker's position.
+        ("a:0-3 b:3-6 c:6-8", "a c s", "s", "a:0-5 c:5-8", 3),  # A spare at another position gets no slots.
+        ("a:0-4 b:4-8", "s", "s", "s:0-8", 8),  # Only a spare is left.
+        # A reordered ring is split again; b keeps its slots.
+        ("a:0-3 b:3-6 c:6-8", "c b a", "", "c:0-3 b:3-6 a:6-8", 5),
     ],
 )
-def test_heal(known, ring, spares, healed, orphans):
-    assert reassign_slots(ranges(known), ring.split(), ring.split(), 8, spares.split()) == (ranges(healed), orphans)
+def test_orphaned_slots_are_reassigned_to_neighbors(known, ring, spares, reassigned, orphans):
+    assert reassign_slots(ranges(known), ring.split(), ring.split(), 8, spares.split()) == (ranges(reassigned), orphans)
 
 
 @given(st.integers(1, 40), st.integers(1, 10), st.data())
-def test_heal_covers_and_keeps(slots, count, data):
+def test_reassignment_covers_all_slots_and_keeps_survivors_slots(slots, count, data):
     workers = [f"w{i}" for i in range(count)]
     known = tuple(r for r in micro_batch_assignment.split(slots, workers) if r.end > r.first)
     alive = data.draw(st.lists(st.sampled_from(workers), min_size=1, unique=True))
     ring = [w for w in workers if w in alive]
-    healed, orphans = reassign_slots(known, ring, ring, slots)
-    assert micro_batch_assignment.covers(healed, slots)
-    assert [r.worker for r in healed] == [w for w in ring if w in {r.worker for r in healed}]
+    reassigned, orphans = reassign_slots(known, ring, ring, slots)
+    assert micro_batch_assignment.covers(reassigned, slots)
+    assert [r.worker for r in reassigned] == [w for w in ring if w in {r.worker for r in reassigned}]
     kept = {r.worker: r for r in known if r.worker in alive}
     for worker, r in kept.items():
-        now = next(h for h in healed if h.worker == worker)
+        now = next(h for h in reassigned if h.worker == worker)
         assert now.first <= r.first <= r.end <= now.end, "a survivor lost a slot"
     assert orphans == slots - sum(r.end - r.first for r in kept.values())
 
 
-def test_all_at_one_step():
+def test_nothing_is_resent_when_all_workers_are_at_same_step():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners), entry("b", 6, owners=owners, computed=(4, 5))], 8, 3)
     assert (d.furthest, d.step, d.donor, d.lacking, d.owners, d.orphans, d.kept) == (6, 7, "", (), owners, 0, 2)
 
 
-def test_one_lacks_the_furthest_result():
+def test_latest_result_is_resent_to_worker_that_lacks_it():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners), entry("b", 5, owners=ranges("a:0-8"))], 8, 3)
     assert (d.furthest, d.donor, d.lacking, d.owners) == (6, "a", ("b",), owners)
 
 
-def test_a_holder_without_the_bytes_teaches_instead_of_sending_again():
+def test_state_is_synced_when_latest_result_is_no_longer_held():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners, result=False), entry("b", 5)], 8, 3)
     assert (d.donor, d.lacking, d.syncing, d.up_to_date) == ("", (), (("b", "a"),), {"a"})
 
 
-def test_who_lacks_two_results_learns_anew():
+def test_worker_two_results_behind_resyncs():
     owners = ranges("a:0-8")
     d = plan_recovery([entry("a", 6, owners=owners), entry("b", 4)], 8, 3)
     assert (d.donor, d.lacking, d.syncing, d.up_to_date) == ("", (), (("b", "a"),), {"a"})
 
 
-def test_a_death_gives_the_slots_to_the_neighbours():
+def test_dead_workers_slots_go_to_neighbors():
     owners = ranges("a:0-3 x:3-6 b:6-8")
     d = plan_recovery([entry("a", 6, owners=owners, computed=(0, 1)), entry("b", 6, owners=owners)], 8, 3)
     assert (d.owners, d.orphans, d.kept) == (ranges("a:0-5 b:5-8"), 3, 2)
-    assert "3 orphaned slots" in d.description
+    assert "3 slots are recomputed" in d.description
 
 
-def test_a_joiner_learns_from_a_holder_of_the_furthest_result():
+def test_joining_worker_syncs_from_holder_of_latest_result():
     owners = ranges("a:0-4 b:4-8")
-    joiner = entry("c", -1, current=False)
-    d = plan_recovery([entry("a", 5, owners=()), entry("b", 6, owners=owners), joiner], 8, 3)
+    joining = entry("c", -1, current=False)
+    d = plan_recovery([entry("a", 5, owners=()), entry("b", 6, owners=owners), joining], 8, 3)
     assert d.syncing == (("c", "b"),)
     assert d.up_to_date == {"a", "b"}
     assert d.owners == owners
 
 
-def test_several_joiners_are_spread_over_the_donors():
+def test_joining_workers_are_spread_over_sources():
     owners = ranges("a:0-4 b:4-8")
-    joiners = [entry(n, -1, current=False) for n in ("c", "d")]
-    d = plan_recovery([entry("a", 6, owners=owners), entry("b", 6, owners=owners), *joiners], 8, 3)
+    joining_workers = [entry(n, -1, current=False) for n in ("c", "d")]
+    d = plan_recovery([entry("a", 6, owners=owners), entry("b", 6, owners=owners), *joining_workers], 8, 3)
     assert {donor for _, donor in d.syncing} == {"a", "b"}
 
 
@@ -119,7 +120,7 @@ def test_cold_start_prefers_memory_then_checkpoint_then_the_first():
     assert plan_recovery([entry("a", -1, restorable=60, **cold), entry("b", 50, memory=50, **cold)], 8, 1).leader == "a"
 
 
-def test_equal_fresh_states_need_no_transfer_and_all_begin():
+def test_equal_initial_states_need_no_transfer():
     d = plan_recovery(
         [entry("a", -1, digest=7), entry("b", -1, digest=7, current=False),
          entry("c", -1, digest=8, current=False)], 8, 1,
@@ -129,32 +130,32 @@ def test_equal_fresh_states_need_no_transfer_and_all_begin():
     assert {r.worker for r in d.owners} == {"a", "b", "c"}
 
 
-def test_spares_and_leavers_do_not_begin():
+def test_spares_and_leaving_workers_get_no_initial_slots():
     d = plan_recovery([entry("a", -1), entry("b", -1, role="spare"), entry("c", -1, leaving=True)], 8, 1)
     assert d.owners == ranges("a:0-8")
 
 
-def test_a_heard_plan_is_used_for_a_step_that_nobody_has_begun():
+def test_plan_of_current_generation_is_used_for_unstarted_step():
     plan = Plan(4, 1, ranges("a:0-6 b:6-8"))
     assert plan_recovery([entry("a", -1, plan=plan), entry("b", -1)], 8, 4).owners == plan.ranges
     assert plan_recovery([entry("a", -1, plan=plan), entry("b", -1)], 8, 5).owners == ranges("a:0-4 b:4-8")
 
 
-def test_different_results_of_one_step_are_never_passed_over():
+def test_differing_results_without_majority_raise():
     with pytest.raises(Diverged, match="a 0000000000000001, b 0000000000000002"):
         plan_recovery([entry("a", 6, chain=1), entry("b", 6, chain=2)], 8, 3)
 
 
-def test_the_minority_learns_from_the_majority():
+def test_minority_resyncs_from_majority():
     owners = ranges("a:0-3 b:3-6 c:6-8")
     d = plan_recovery([entry(n, 6, owners=owners, chain=c) for n, c in (("a", 2), ("b", 1), ("c", 2))], 8, 3)
     assert ([w.worker for w in d.diverged], d.up_to_date) == (["b"], {"a", "c"})
-    assert "b held another result in step 6 than the majority and learns anew" in d.description
+    assert "b had a different result than the majority in step 6 and resyncs" in d.description
     assert dict(d.syncing)["b"] in {"a", "c"}
     assert d.owners == ranges("a:0-5 c:5-8")
 
 
-def test_other_weights_in_the_step_in_flight_orphan_the_slots_computed_with_them():
+def test_slots_computed_with_diverged_weights_are_reassigned():
     owners = ranges("a:0-3 b:3-6 c:6-8")
     d = plan_recovery(
         [entry(n, 6, owners=owners, weights=w, computed=c)
@@ -163,32 +164,32 @@ def test_other_weights_in_the_step_in_flight_orphan_the_slots_computed_with_them
     assert (d.diverged, d.up_to_date) == ((Mismatch("b", "weights", 1, 2, "majority"),), {"a", "c"})
     assert (d.step, d.owners, d.orphans, d.kept) == (7, ranges("a:0-5 c:5-8"), 3, 5)
     assert dict(d.syncing)["b"] in {"a", "c"}
-    assert "b held other weights in step 7 than the majority and learns anew" in d.description
+    assert "b had different weights than the majority in step 7 and resyncs" in d.description
 
 
-def test_who_has_not_taken_a_digest_is_asked_and_nothing_else_is_decided():
+def test_missing_digest_is_requested_before_any_decision():
     owners = ranges("a:0-4 b:4-8")
     entries = [entry("a", 6, owners=owners, weights=1), entry("b", 6, owners=owners, weights=2), entry("c", 6)]
     d = plan_recovery(entries, 8, 3)
     assert (d.need_digest, d.diverged, d.owners, d.syncing) == (("c",), (), (), ())
-    told = plan_recovery([*entries[:2], entry("c", 6, weights=2)], 8, 3)
-    assert ([w.worker for w in told.diverged], told.need_digest) == (["a"], ())
-    assert told.owners == ranges("b:0-8")
+    decided = plan_recovery([*entries[:2], entry("c", 6, weights=2)], 8, 3)
+    assert ([w.worker for w in decided.diverged], decided.need_digest) == (["a"], ())
+    assert decided.owners == ranges("b:0-8")
 
 
-def test_without_a_majority_of_weights_nothing_goes_on():
+def test_differing_weights_without_majority_raise():
     owners = ranges("a:0-4 b:4-8")
-    with pytest.raises(Diverged, match="different weights in step 7 and no majority"):
+    with pytest.raises(Diverged, match=r"different weights in step 7, .*no majority"):
         plan_recovery([entry("a", 6, owners=owners, weights=1), entry("b", 6, owners=owners, weights=2)], 8, 3)
 
 
-def test_weights_of_another_step_are_not_compared():
+def test_weights_of_different_steps_are_not_compared():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners, weights=1), entry("b", 5, weights=2)], 8, 3)
     assert (d.diverged, d.lacking) == ((), ("b",))
 
 
-def test_who_has_another_result_is_not_asked_for_its_weights():
+def test_no_digest_is_requested_when_results_already_identify_diverged_worker():
     owners = ranges("a:0-3 b:3-6 c:6-8")
     entries = [entry(n, 6, owners=owners, chain=c, weights=w) for n, c, w in (("a", 2, 5), ("b", 1, 6), ("c", 2, 0))]
     d = plan_recovery(entries, 8, 3)
@@ -196,7 +197,7 @@ def test_who_has_another_result_is_not_asked_for_its_weights():
     assert d.need_digest == ()
 
 
-def test_states_after_the_last_step_differ_only_where_a_majority_says_so():
+def test_final_states_diverge_only_against_majority():
     three = [entry(n, 6, weights=1, state=s, finished=True) for n, s in (("a", 8), ("b", 9), ("c", 8))]
     assert [(w.worker, w.what) for w in plan_recovery(three, 8, 3).diverged] == [("b", "state")]
     assert plan_recovery(three[:2], 8, 3).diverged == ()
@@ -205,8 +206,8 @@ def test_states_after_the_last_step_differ_only_where_a_majority_says_so():
     assert not recovery.final_states_agree([(1, 8), (2, 8)])
 
 
-def test_in_mid_run_a_difference_of_states_without_a_majority_ends_it():
-    """Where a checkpoint is to be written from them, say: it must not hold bits that nobody vouches for."""
+def test_differing_states_without_majority_raise_mid_run():
+    """Otherwise a checkpoint could be written from unverified state."""
     two = [entry(n, 6, weights=1, state=s) for n, s in (("a", 8), ("b", 9))]
     with pytest.raises(Diverged, match="different states in step 7"):
         plan_recovery(two, 8, 3)
@@ -222,7 +223,7 @@ digests = st.integers(0, 2)
         max_size=6,
     )
 )
-def test_whoever_diverged_has_no_slots_and_learns_from_one_that_did_not(members):
+def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
     owners = tuple(
         r for r in micro_batch_assignment.split(8, [f"w{i}" for i in range(len(members))]) if r.end > r.first
     )
@@ -250,7 +251,7 @@ def test_whoever_diverged_has_no_slots_and_learns_from_one_that_did_not(members)
         assert not wrong & {r.worker for r in d.owners}
 
 
-def test_entries_survive_the_wire():
+def test_report_round_trips_through_msgpack():
     plan = Plan(4, 1, ranges("a:0-6 b:6-8"))
     e = entry("a", 6, owners=ranges("a:0-8"), computed=(1, 2), plan=plan, digest=2**63 + 1)
     from reknit.runtime import msgpack_codec
@@ -259,7 +260,7 @@ def test_entries_survive_the_wire():
 
 
 @given(st.lists(st.sampled_from("abcdef"), unique=True, min_size=1, max_size=6), st.data())
-def test_settle_never_gives_a_leaver_slots(ring, data):
+def test_settle_assigns_no_slots_to_leaving_workers(ring, data):
     slots = data.draw(st.integers(1, 12))
     owners = tuple(r for r in micro_batch_assignment.split(slots, ring) if r.end > r.first)
     leaving = frozenset(data.draw(st.lists(st.sampled_from(ring), unique=True)))
@@ -273,7 +274,7 @@ def test_settle_never_gives_a_leaver_slots(ring, data):
         assert not leaving & {r.worker for r in settled.owners}
 
 
-def test_settle_takes_a_fitting_plan_only():
+def test_settle_ignores_invalid_plans():
     owners = ranges("a:0-4 b:4-8")
     args = {"generation": 3, "ring": ["a", "b", "c"], "current": {"a", "b"}}
     good = Plan(3, 2, ranges("a:0-2 b:2-5 c:5-8"))
@@ -295,7 +296,7 @@ def test_merge_is_commutative(l1, l2, c1, c2):
     assert step_agreement.merge(a, b).plan == b.plan
 
 
-def test_control_survives_the_wire_and_garbage_is_named():
+def test_control_messages_round_trip_and_garbage_is_rejected():
     from reknit.runtime.errors import WireError
 
     w = step_agreement.StepRequests(Plan(1, 1, ranges("a:0-8")), frozenset("ab"), "ck", 7)

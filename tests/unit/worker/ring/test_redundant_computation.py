@@ -1,4 +1,4 @@
-"""Who checks whom, and what it means if two workers differ: tables and properties."""
+"""Tests for scheduling redundant computation and for attributing differences between workers."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ from support.ring.exchange import exchange
 ABC = ("a", "b", "c")
 
 
-def tries(**had: str) -> list[Attempt]:
-    """`a="x1 x1 x2"`: three tries of worker a, a letter for the batch, a digit for the gradient.
+def attempts(**digests: str) -> list[Attempt]:
+    """Parse attempts such as `a="x1 x1 x2"`, where the letter is the batch digest and the digit the gradient digest.
 
-    `-`: left out; `+`: it has come later, and was not compared yet.
+    `-` marks a skipped micro-batch, and `+` a worker that joined later and has not been verified yet.
     """
     return [
         Attempt(2, worker, ord(one[0]), ord(one[1]), left_out="-" in one, new="+" in one)
-        for worker, said in had.items()
-        for one in said.split()
+        for worker, text in digests.items()
+        for one in text.split()
     ]
 
 
 @pytest.mark.parametrize(
-    ("had", "cause", "wrong"),
+    ("digests", "cause", "wrong"),
     [
         ({"a": "x1", "b": "x1"}, "", ()),
         ({"a": "x1", "b": "x2"}, "contested", ()),
@@ -73,22 +73,24 @@ def tries(**had: str) -> list[Attempt]:
         ({"a": "x0- x0- x0-", "b": "x0- x0- x0-", "c": "x0- x0- x0-"}, "", ()),
     ],
 )
-def test_whose_fault_it_is(had: dict[str, str], cause: str, wrong: tuple[str, ...]) -> None:
-    verdict = evaluate(tries(**had), tuple(had))
+def test_verdict_identifies_cause_and_faulty_workers(
+    digests: dict[str, str], cause: str, wrong: tuple[str, ...]
+) -> None:
+    verdict = evaluate(attempts(**digests), tuple(digests))
     assert (verdict.cause, verdict.wrong) == (cause, wrong)
     assert verdict.commits == (cause in ("", "chance"))
     if wrong and cause != "unknown":
         assert verdict.right not in wrong
-        assert verdict.right in had
+        assert verdict.right in digests
     if cause not in ("", "contested"):
         assert "slot 2 of step 7 (samples 1, 2)" in describe(verdict, 7, (1, 2))
 
 
-def test_all_slots_that_agree_are_counted() -> None:
+def test_matching_slots_are_counted() -> None:
     both = [Attempt(slot, worker, 1, 1) for slot in (0, 3) for worker in "ab"]
     assert evaluate(both, ("a", "b")) == Verdict(checked=2)
     assert evaluate([*both, Attempt(1, "a", 1, 1), Attempt(1, "a", 1, 1)], ("a", "b")).checked == 2, (
-        "itself is nobody else"
+        "a worker's comparison with itself must not count"
     )
 
 
@@ -105,37 +107,37 @@ def test_each_worker_checks_another_and_is_checked(workers: int, slots: int, use
         assert owner.first <= check.slot < min(owner.end, used)
 
 
-def test_it_is_said_what_was_not_compared() -> None:
-    verdict = evaluate(tries(a="x1 x1 x1", b="x2 x2 x2", c="x1 x1 x1"), ABC)
-    said = describe(verdict, INTERVAL, (1,), compared=128)
-    assert said.endswith(f"What b computed in steps 129 to {INTERVAL - 1} was compared by nobody")
-    assert "compared by nobody" not in describe(verdict, 1, (1,), compared=0)
+def test_description_names_unverified_steps() -> None:
+    verdict = evaluate(attempts(a="x1 x1 x1", b="x2 x2 x2", c="x1 x1 x1"), ABC)
+    description = describe(verdict, INTERVAL, (1,), compared=128)
+    assert description.endswith(f"b computed in steps 129 to {INTERVAL - 1} were not verified")
+    assert "not verified" not in describe(verdict, 1, (1,), compared=0)
 
 
 def owned(*workers: str) -> tuple[Range, ...]:
     return tuple(r for r in split(8, workers) if r.end > r.first)
 
 
-def test_all_agree_on_whose_first_steps_are_looked_at() -> None:
-    """One is there from the begin; one comes with the state before step 5, has slots from step 9, dies and returns."""
-    crews = [*["a b"] * 9, *["a b c"] * 6, *["a b"] * 5, *["a b c"] * 9]
-    began: dict[str, list[int]] = {}
+def test_workers_agree_on_start_of_initial_checks() -> None:
+    """Worker a is there from the start. Worker c syncs before step 5, gets slots at step 9, dies and returns."""
+    memberships = [*["a b"] * 9, *["a b c"] * 6, *["a b"] * 5, *["a b c"] * 9]
+    start_steps: dict[str, list[int]] = {}
     for worker, first in (("a", 0), ("c", 5)):
         auditing = exchange(worker, slots=8, total=100).state.audit
-        for step in range(first, len(crews) - 1):
-            here, then = (owned(*crews[at].split()) for at in (step, step + 1))
-            if step == 19:  # a world that nobody had planned: the newcomer is only seen in the step itself
+        for step in range(first, len(memberships) - 1):
+            here, then = (owned(*memberships[at].split()) for at in (step, step + 1))
+            if step == 19:  # After an abrupt membership change, the new worker first appears in the step itself.
                 then = here
             auditing.follow(Committed(step, 1, here, Settled(then, audit=Verdict(checked=1)), 0, 0))
-            began.setdefault(worker, []).append(auditing.start_step)
-        assert auditing.last_compared == len(crews) - 2
-    assert began["a"][8:20] == began["c"][3:15] == [9] * 11 + [9]
-    assert began["a"][20:] == began["c"][15:] == [20] * 8
+            start_steps.setdefault(worker, []).append(auditing.start_step)
+        assert auditing.last_compared == len(memberships) - 2
+    assert start_steps["a"][8:20] == start_steps["c"][3:15] == [9] * 11 + [9]
+    assert start_steps["a"][20:] == start_steps["c"][15:] == [20] * 8
     assert [step for step in range(9, 30) if due(step, 9)] == [9, 10, 11, 13, 17, 25]
 
 
-def test_nobody_is_said_to_have_computed_what_was_before_it() -> None:
-    """A run goes on from a checkpoint at step 1000; `c` comes in step 1005, of which slots are compared."""
+def test_last_verified_step_is_not_before_worker_started() -> None:
+    """The run resumes from a checkpoint at step 1000, and c joins in step 1005, whose slots are compared."""
     auditing = exchange("a", slots=8, total=2000).state.audit
     assert auditing.last_verified_step(["a"], 1000) == 999
     for step in range(1000, 1005):
@@ -144,7 +146,7 @@ def test_nobody_is_said_to_have_computed_what_was_before_it() -> None:
     assert auditing.last_verified_step(["c"], 1005) == 1004
 
 
-def test_a_newcomer_is_new_until_a_slot_of_it_was_compared() -> None:
+def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
     driver = exchange("a", slots=8, total=100)
     auditing = driver.state.audit
     assert not auditing.unproven
@@ -158,7 +160,7 @@ def test_a_newcomer_is_new_until_a_slot_of_it_was_compared() -> None:
     assert not auditing.unproven
 
 
-def test_everybody_meets_everybody_in_time() -> None:
+def test_every_pair_of_workers_is_eventually_compared() -> None:
     owners = split(8, ABC)
     met = {(c.checker, c.owner) for step in range(3 * INTERVAL) if due(step) for c in checks(step, owners, 8)}
     assert met == {(a, b) for a in ABC for b in ABC if a != b}

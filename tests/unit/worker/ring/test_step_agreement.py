@@ -1,4 +1,4 @@
-"""What a step agrees on besides its gradient: merging is order-free, means are in slot order, bytes go both ways."""
+"""Tests for the per-step agreement on metrics and requests: merging, decisions and serialization."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ RING = ("w0", "w1", "w2")
 OWNERS = (Range(worker="w0", first=0, end=3), Range(worker="w1", first=3, end=6), Range(worker="w2", first=6, end=8))
 
 
-def settle(wishes: StepRequests, generation: int = 4) -> Settled:
-    return step_agreement.settle(wishes, OWNERS, 8, generation=generation, ring=RING, current=RING)
+def settle(requests: StepRequests, generation: int = 4) -> Settled:
+    return step_agreement.settle(requests, OWNERS, 8, generation=generation, ring=RING, current=RING)
 
 
-def test_means_are_the_same_bits_for_every_split_and_order_of_merging() -> None:
+def test_metric_means_are_identical_for_any_split_and_merge_order() -> None:
     rng = random.Random(3)
     notes = [SlotNote(s, {"loss": (rng.uniform(-1e3, 1e-3), 32.0), "hits": (float(s), 32.0)}) for s in range(8)]
     total = weight = 0.0
@@ -36,14 +36,14 @@ def test_means_are_the_same_bits_for_every_split_and_order_of_merging() -> None:
         assert settle(merged).metrics == {"hits": 28.0 / 256.0, "loss": total / weight}
 
 
-def test_a_metric_counts_where_it_was_given() -> None:
+def test_metric_is_averaged_over_slots_that_report_it() -> None:
     notes = (SlotNote(0, {"a": (2.0, 1.0)}), SlotNote(1, {"b": (3.0, 2.0)}), SlotNote(2, {"c": (0.0, 0.0)}))
     means = ordered_means(note.metrics for note in notes)
     assert (means["a"], means["b"]) == (2.0, 1.5)
     assert math.isnan(means["c"])
 
 
-def test_slots_that_are_not_finite_are_named() -> None:
+def test_nonfinite_slots_are_reported() -> None:
     merged = step_agreement.merge(
         StepRequests(notes=(SlotNote(5, nonfinite=(9, 8)),)), StepRequests(notes=(SlotNote(1),))
     )
@@ -51,52 +51,59 @@ def test_slots_that_are_not_finite_are_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("heard", "generation", "switch"),
+    ("known", "generation", "switch"),
     [((5, 5), 4, 5), ((5, 0), 4, 0), ((5, 6), 4, 5), ((4, 4), 4, 0), ((0, 0), 4, 0)],
 )
-def test_the_ring_switches_to_a_planned_world_that_all_actives_heard_of(
-    heard: tuple[int, int], generation: int, switch: int
+def test_ring_switches_to_generation_known_to_all_active_workers(
+    known: tuple[int, int], generation: int, switch: int
 ) -> None:
-    merged = step_agreement.merge(StepRequests(switch=heard[0]), StepRequests(switch=heard[1]))
+    merged = step_agreement.merge(StepRequests(switch=known[0]), StepRequests(switch=known[1]))
     assert settle(merged, generation).switch == switch
 
 
-def test_a_run_that_stops_does_not_switch() -> None:
-    wishes = StepRequests(leaving=frozenset(RING), switch=9)
-    settled = settle(wishes)
+def test_stopping_run_does_not_switch_generation() -> None:
+    requests = StepRequests(leaving=frozenset(RING), switch=9)
+    settled = settle(requests)
     assert settled.stop
     assert settled.switch == 0
 
 
-def test_the_last_who_have_the_state_stay_while_somebody_learns_outside() -> None:
+def test_last_workers_with_state_stay_while_worker_catches_up() -> None:
     all_leave = step_agreement.merge(StepRequests(leaving=frozenset(RING)), StepRequests(fed=True, switch=0))
     settled = settle(all_leave)
     assert (settled.stop, settled.owners, settled.leaving) == (False, OWNERS, frozenset())
     some = settle(step_agreement.merge(StepRequests(leaving=frozenset({"w1"})), StepRequests(fed=True)))
-    assert (some.leaving, [r.worker for r in some.owners]) == ({"w1"}, ["w0", "w2"]), "others stay"
+    assert (some.leaving, [r.worker for r in some.owners]) == ({"w1"}, ["w0", "w2"]), (
+        "a worker may leave if others stay"
+    )
     assert settle(step_agreement.merge(all_leave, StepRequests(switch=9, fed=True))).switch == 0
 
 
-def test_the_last_who_have_the_state_stay_while_somebody_learns_in_the_ring() -> None:
+def test_last_workers_with_state_stay_while_member_syncs() -> None:
     def settled(*leaving: str) -> Settled:
-        wishes = StepRequests(leaving=frozenset(leaving))
-        return step_agreement.settle(wishes, OWNERS[:2], 6, generation=4, ring=RING, current=RING[:2])
+        requests = StepRequests(leaving=frozenset(leaving))
+        return step_agreement.settle(requests, OWNERS[:2], 6, generation=4, ring=RING, current=RING[:2])
 
     assert (settled("w0", "w1").stop, settled("w0", "w1").owners) == (False, OWNERS[:2])
-    assert settled("w0", "w1", "w2").stop, "the learner leaves too: nobody is waited for"
+    assert settled("w0", "w1", "w2").stop, "the run must stop if the syncing worker leaves too"
     assert not settled("w0").stop
 
 
 @pytest.mark.parametrize("who", [0, 1])
-def test_a_job_that_is_to_stop_waits_for_nobody_who_learns(who: int) -> None:
-    asked = [StepRequests(leaving=frozenset(RING[:2]), fed=True), StepRequests(stopping=True)]
+def test_stopping_job_does_not_wait_for_syncing_workers(who: int) -> None:
+    requested = [StepRequests(leaving=frozenset(RING[:2]), fed=True), StepRequests(stopping=True)]
     settled = step_agreement.settle(
-        step_agreement.merge(asked[who], asked[1 - who]), OWNERS[:2], 6, generation=4, ring=RING, current=RING[:2]
+        step_agreement.merge(requested[who], requested[1 - who]),
+        OWNERS[:2],
+        6,
+        generation=4,
+        ring=RING,
+        current=RING[:2],
     )
     assert settled.stop
 
 
-def test_a_job_that_is_to_stop_does_not_go_on_with_its_spares() -> None:
+def test_stopping_job_does_not_continue_on_spares() -> None:
     leaving = StepRequests(leaving=frozenset(RING[:2]), checkpoint="last")
     ring = ("w0", "w1", "spare")
     goes_on = step_agreement.settle(leaving, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
@@ -106,10 +113,10 @@ def test_a_job_that_is_to_stop_does_not_go_on_with_its_spares() -> None:
     assert (stops.stop, stops.owners, stops.checkpoint) == (True, (), "last")
     one = msgspec.structs.replace(stopping, leaving=frozenset({"w0"}))
     not_yet = step_agreement.settle(one, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
-    assert (not_yet.stop, not_yet.checkpoint) == (False, ""), "it waits for the last step"
+    assert (not_yet.stop, not_yet.checkpoint) == (False, ""), "the checkpoint must wait for the last step"
 
 
-def test_the_last_who_leave_wait_for_a_last_checkpoint_to_be_asked_for() -> None:
+def test_last_leaving_workers_wait_for_final_checkpoint_request() -> None:
     ring = ("w0", "w1")
     both = step_agreement.merge(
         StepRequests(leaving=frozenset({"w0"}), unsaved=True), StepRequests(leaving=frozenset({"w1"}))
@@ -118,16 +125,16 @@ def test_the_last_who_leave_wait_for_a_last_checkpoint_to_be_asked_for() -> None
         StepRequests(leaving=frozenset({"w1"})), StepRequests(leaving=frozenset({"w0"}), unsaved=True)
     )
 
-    def settled(wishes: StepRequests) -> Settled:
-        return step_agreement.settle(wishes, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
+    def settled(requests: StepRequests) -> Settled:
+        return step_agreement.settle(requests, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
 
     waits = settled(both)
     assert (waits.stop, waits.owners, waits.leaving) == (False, OWNERS[:2], frozenset())
-    asked = settled(msgspec.structs.replace(both, checkpoint="last"))
-    assert (asked.stop, asked.owners, asked.checkpoint) == (True, (), "last")
-    assert settled(msgspec.structs.replace(both, unsaved=False)).stop, "nobody waits for ever"
+    requested = settled(msgspec.structs.replace(both, checkpoint="last"))
+    assert (requested.stop, requested.owners, requested.checkpoint) == (True, (), "last")
+    assert settled(msgspec.structs.replace(both, unsaved=False)).stop, "the wait must be bounded"
     one = settled(StepRequests(leaving=frozenset({"w0"}), unsaved=True))
-    assert (one.leaving, [r.worker for r in one.owners]) == (frozenset({"w0"}), ["w1"]), "whoever is not the last goes"
+    assert (one.leaving, [r.worker for r in one.owners]) == (frozenset({"w0"}), ["w1"]), "only the last workers wait"
 
 
 @pytest.mark.parametrize(
@@ -151,19 +158,19 @@ def test_the_last_who_leave_wait_for_a_last_checkpoint_to_be_asked_for() -> None
         Settled((), frozenset({"w0"}), "c", 1, True, 5, 6, 7, {"loss": math.inf}, ((3, (1, 2)), (4, ()))),
     ],
 )
-def test_bytes_go_both_ways(piece: StepRequests | Settled) -> None:
+def test_control_message_round_trips(piece: StepRequests | Settled) -> None:
     again = step_agreement.decode(step_agreement.encode(piece))
     assert repr(again) == repr(piece)
 
 
 @pytest.mark.parametrize("plain", [[], ["wishes"], ["settled", 1], ["wishes", 1, 2, 3, 4, 5, 6, 7, 8, 9, 10], ["x"]])
-def test_other_bytes_are_refused(plain: list[object]) -> None:
+def test_malformed_control_message_is_rejected(plain: list[object]) -> None:
     with pytest.raises(WireError):
         step_agreement.decode(msgpack_codec.pack(plain))
 
 
-def test_in_the_middle_of_an_optimizers_step_nothing_is_saved_and_nobody_stops() -> None:
-    """Its gradient so far is in no weights yet; one of several workers may leave all the same."""
+def test_no_checkpoint_or_stop_during_gradient_accumulation() -> None:
+    """The accumulated gradient is not in the weights yet. Individual workers may still leave."""
     inner = StepRequests(notes=(SlotNote(3, goes_on=True),))
     all_leave = step_agreement.merge(StepRequests(leaving=frozenset(RING), stopping=True, checkpoint="last"), inner)
     settled = settle(all_leave)

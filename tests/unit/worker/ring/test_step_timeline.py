@@ -1,4 +1,4 @@
-"""What a worker tells of a step: which steps, and which phases."""
+"""Tests for which steps a worker traces and which phases the traces contain."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ import torch
 from reknit.worker.ring.step_timeline import StepTrace, Timeline, is_traced
 
 
-def test_few_steps_are_told_and_the_newest_is_never_long_ago() -> None:
-    told = [step for step in range(20_000) if is_traced(step)]
-    assert told[:11] == [10, 20, 30, 40, 50, 60, 70, 80, 90, 100, 120]
-    assert {1000, 1200, 10_000, 12_000} <= set(told)
-    assert 1020 not in told
-    assert len(told) == 9 + 45 + 45 + 5
-    assert all(after <= 1.2 * before for before, after in pairwise(told[9:]))
+def test_traced_steps_become_sparser_with_bounded_gaps() -> None:
+    traced = [step for step in range(20_000) if is_traced(step)]
+    assert traced[:11] == [10, 20, 30, 40, 50, 60, 70, 80, 90, 100, 120]
+    assert {1000, 1200, 10_000, 12_000} <= set(traced)
+    assert 1020 not in traced
+    assert len(traced) == 9 + 45 + 45 + 5
+    assert all(after <= 1.2 * before for before, after in pairwise(traced[9:]))
 
 
 def step(timeline: Timeline, number: int, slots: int, *, backward: bool = True) -> None:
-    """Go through a step as the main thread does."""
+    """Record the phases of one step, as the training thread does."""
     timeline.mark("step.script")
     for slot in range(slots):
         timeline.fetched(slot)
@@ -30,16 +30,16 @@ def step(timeline: Timeline, number: int, slots: int, *, backward: bool = True) 
     timeline.result(number, 1, opens=True)
 
 
-def test_a_told_step_has_its_phases_one_after_the_other_and_the_optimizer_within() -> None:
-    told: list[StepTrace] = []
+def test_trace_has_consecutive_phases_with_nested_optimizer_phase() -> None:
+    traced: list[StepTrace] = []
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
-    timeline = Timeline(told.append, [optimizer])
+    timeline = Timeline(traced.append, [optimizer])
     for number in range(30):
         optimizer.step()
         step(timeline, number, 2, backward=number < 15)
     timeline.close()
     optimizer.step()
-    first, second = told
+    first, second = traced
     assert (first.step, second.step) == (10, 20)
     slot = ["data", "forward", "backward"]
     assert [p.name for p in first.phases] == [
@@ -52,15 +52,15 @@ def test_a_told_step_has_its_phases_one_after_the_other_and_the_optimizer_within
         ("step.compute", 1),
     ]
     optimized, *phases = first.phases
-    assert first.began <= phases[0].began <= optimized.began <= optimized.ended <= phases[0].ended
-    assert [p.began for p in phases[1:]] == [p.ended for p in phases[:-1]]
+    assert first.started <= phases[0].started <= optimized.started <= optimized.ended <= phases[0].ended
+    assert [p.started for p in phases[1:]] == [p.ended for p in phases[:-1]]
 
 
-def test_a_worker_that_computed_nothing_or_missed_steps_tells_nothing() -> None:
-    told: list[StepTrace] = []
-    timeline = Timeline(told.append)
+def test_no_trace_when_worker_computed_nothing_or_skipped_steps() -> None:
+    traced: list[StepTrace] = []
+    timeline = Timeline(traced.append)
     for number in range(15):
         step(timeline, number, 0)
     step(timeline, 19, 1)
     step(timeline, 25, 1)
-    assert told == []
+    assert traced == []

@@ -1,4 +1,4 @@
-"""The digest of the weights: every bit of every tensor counts, whatever its form."""
+"""Tests that the weights digest covers every bit of every tensor, whatever its dtype and layout."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from reknit.worker.state.tracked import Tracked
 from support.worker import flat_state
 
 
-class Odd(torch.nn.Module):
-    """Parameters and buffers of every form that can be trained."""
+class MixedTensors(torch.nn.Module):
+    """A module with parameters and buffers of many dtypes and layouts."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -38,13 +38,13 @@ def digest_of(tracked: Tracked) -> WeightsDigest:
 
 
 def _storage(tensor: torch.Tensor) -> memoryview:
-    """The storage's own bytes: torch does not see what is written there."""
+    """Return the storage's raw bytes. Writes to them bypass PyTorch's version counters."""
     flat = torch.empty(0, dtype=torch.uint8).set_(tensor.detach().untyped_storage())
     return flat.numpy().data
 
 
 def flip(tensor: torch.Tensor, index: int, bit: int) -> None:
-    """Change one bit of one element, where it lies."""
+    """Flip one bit of one element in place."""
     size = tensor.element_size()
     at = [0] * tensor.dim()
     rest = index
@@ -55,15 +55,15 @@ def flip(tensor: torch.Tensor, index: int, bit: int) -> None:
 
 
 def test_equal_weights_have_equal_digests() -> None:
-    a, b = digest_of(Tracked(model=Odd())), digest_of(Tracked(model=Odd()))
+    a, b = digest_of(Tracked(model=MixedTensors())), digest_of(Tracked(model=MixedTensors()))
     assert a.take() == a.take() == b.take() != 0
 
 
-def test_every_bit_counts() -> None:
-    model = Odd()
+def test_digest_covers_every_element() -> None:
+    model = MixedTensors()
     weights = digest_of(Tracked(model=model))
-    right = weights.take()
-    seen = {right}
+    expected = weights.take()
+    seen = {expected}
     tensors = [*model.parameters(), *(b for _, b in model.named_buffers())]
     for tensor in tensors:
         for index in range(tensor.numel()):
@@ -71,12 +71,12 @@ def test_every_bit_counts() -> None:
                 flip(tensor, index, bit)
                 seen.add(weights.take())
                 flip(tensor, index, bit)
-        assert weights.take() == right
+        assert weights.take() == expected
     assert len(seen) > sum(t.numel() for t in tensors)
 
 
-def test_a_copied_state_has_the_digest_of_the_live_one() -> None:
-    tracked = Tracked(model=Odd())
+def test_serialized_state_has_same_digest_as_live_state() -> None:
+    tracked = Tracked(model=MixedTensors())
     weights = digest_of(tracked)
     layout = flat_state.describe(tracked)
     memory = bytearray(layout.total)
@@ -87,7 +87,7 @@ def test_a_copied_state_has_the_digest_of_the_live_one() -> None:
     assert weights.of(layout, memoryview(memory)) != weights.take()
 
 
-def test_a_parameter_that_got_other_memory_is_read_there() -> None:
+def test_digest_follows_reassigned_parameter_data() -> None:
     model = torch.nn.Linear(3, 2)
     weights = digest_of(Tracked(model=model))
     before = weights.take()
@@ -97,7 +97,7 @@ def test_a_parameter_that_got_other_memory_is_read_there() -> None:
     assert weights.take() != before
 
 
-def test_tensors_are_read_where_they_lie() -> None:
+def test_tensors_are_hashed_without_copying() -> None:
     model = torch.nn.Linear(1000, 4000, bias=False)
     weights = digest_of(Tracked(model=model))
     weights.take()
@@ -108,7 +108,7 @@ def test_tensors_are_read_where_they_lie() -> None:
 
 @settings(max_examples=30, deadline=None)
 @given(st.integers(0, 599), st.integers(0, 31))
-def test_any_flip_is_seen(index: int, bit: int) -> None:
+def test_any_bit_flip_changes_digest(index: int, bit: int) -> None:
     model = torch.nn.Linear(30, 20, bias=False)
     weights = digest_of(Tracked(model=model))
     before = weights.take()

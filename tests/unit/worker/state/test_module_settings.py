@@ -1,4 +1,4 @@
-"""Settings of modules that a script changes in mid run, and those that forward keeps for itself."""
+"""Tests for transferring module attributes that the script changes, but not those that forward changes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch import nn
 from reknit.worker.state.module_settings import ModuleSettings
 
 
-class Own(nn.Module):
+class Custom(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.heat, self.calls, self.longest, self.name = 1.0, 0, 4, "own"
@@ -21,13 +21,13 @@ class Own(nn.Module):
         return x * self.heat
 
 
-class Masked(Own):
+class Masked(Custom):
     def __init__(self) -> None:
         super().__init__()
         self.mask = torch.ones(4, 4)
 
 
-def made(kind: type[nn.Module] = Own) -> tuple[nn.Module, ModuleSettings]:
+def make_model(kind: type[nn.Module] = Custom) -> tuple[nn.Module, ModuleSettings]:
     model = nn.Sequential(nn.Dropout(0.1), kind(), nn.BatchNorm1d(3))
     settings = ModuleSettings(lambda: {"model": model}, lambda: 1, set())
     settings.begin()
@@ -40,8 +40,8 @@ def step(model: Any, settings: ModuleSettings, rows: int = 5) -> None:
     settings.after_micro_batches()
 
 
-def test_what_the_script_has_changed_travels_and_what_forward_changes_stays() -> None:
-    model, settings = made()
+def test_script_changes_are_transferred_and_forward_changes_are_not() -> None:
+    model, settings = make_model()
     step(model, settings)
     assert settings.changed() == {}
     model[0].p, model[1].heat = 0.5, 2.0
@@ -52,43 +52,43 @@ def test_what_the_script_has_changed_travels_and_what_forward_changes_stays() ->
         "model.1": {"heat": (1.0, 2.0)},
         "model.2": {"training": (True, False)},
     }
-    newcomer, its_own = made()
-    its_own.take(settings.changed())
-    assert (newcomer[0].p, newcomer[1].heat, newcomer[1].calls, newcomer[2].training) == (0.5, 2.0, 0, False)
-    assert its_own.changed() == settings.changed(), "it teaches others"
+    receiver, receiver_settings = make_model()
+    receiver_settings.take(settings.changed())
+    assert (receiver[0].p, receiver[1].heat, receiver[1].calls, receiver[2].training) == (0.5, 2.0, 0, False)
+    assert receiver_settings.changed() == settings.changed(), "the receiver must pass the changes on"
 
 
-def test_what_was_put_back_is_put_back_also_where_it_was_changed_before() -> None:
-    model, settings = made()
-    frozen, its_own = made()
+def test_loading_resets_attributes_that_source_has_not_changed() -> None:
+    model, settings = make_model()
+    frozen, receiver_settings = make_model()
     frozen[0].p = 0.9
-    its_own.take(settings.changed())
+    receiver_settings.take(settings.changed())
     assert frozen[0].p == model[0].p == 0.1
 
 
-def test_a_script_that_begins_otherwise_means_it() -> None:
-    model, settings = made()
+def test_different_initial_value_is_kept() -> None:
+    model, settings = make_model()
     model[0].p = 0.5
     changed = settings.changed()
-    other, its_own = made()
+    other, receiver_settings = make_model()
     other[0].p = 0.2
-    its_own.begin()
-    its_own.take(changed)
+    receiver_settings.begin()
+    receiver_settings.take(changed)
     assert other[0].p == 0.2
 
 
-def test_numbers_beside_a_tensor_that_is_kept_describe_it() -> None:
-    """An evaluation with longer texts makes a longer mask: its length alone would be wrong elsewhere."""
-    model, settings = made(Masked)
+def test_numbers_beside_cached_tensor_are_not_transferred() -> None:
+    """A length attribute may describe a cached mask, and would be wrong on a worker without that mask."""
+    model, settings = make_model(Masked)
     model(torch.zeros(9, 3))
     assert settings.changed() == {}
 
 
-def test_an_attribute_that_comes_later_travels_too() -> None:
-    model, settings = made()
+def test_attribute_added_later_is_transferred() -> None:
+    model, settings = make_model()
     step(model, settings)
     model[1].sharp = True
     assert settings.changed() == {"model.1": {"sharp": (None, True)}}
-    newcomer, its_own = made()
-    its_own.take(settings.changed())
-    assert newcomer[1].sharp is True
+    receiver, receiver_settings = make_model()
+    receiver_settings.take(settings.changed())
+    assert receiver[1].sharp is True

@@ -1,4 +1,4 @@
-"""Every optimizer and every scheduler of torch: put into fresh ones, their state goes on in the same way."""
+"""Tests that every PyTorch optimizer and scheduler continues identically after its state is transferred."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OPTIMIZERS = [
 
 
 class Decay:
-    """A rule of one's own, an object: LambdaLR keeps its attributes."""
+    """A callable schedule object, whose attributes LambdaLR saves in its state."""
 
     def __init__(self) -> None:
         self.by = 0.9
@@ -56,15 +56,15 @@ SCHEDULERS: dict[str, Callable[[torch.optim.Optimizer], Any]] = {
 }
 
 
-def travel(here: dict[str, Any], there: dict[str, Any]) -> None:
-    tracked = Tracked(**here)
+def transfer(source: dict[str, Any], target: dict[str, Any]) -> None:
+    tracked = Tracked(**source)
     layout = describe(tracked)
     memory = bytearray(layout.total)
     copy_out(tracked, layout, memory)
-    load(Tracked(**there), layout, memory)
+    load(Tracked(**target), layout, memory)
 
 
-def learn(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> None:
+def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> None:
     for step in range(steps):
         for p in model.parameters():
             p.grad = torch.full_like(p, 0.1 * step - 0.2)
@@ -78,7 +78,7 @@ def bits(model: torch.nn.Module) -> list[float]:
 @pytest.mark.parametrize(
     ("name", "tensor_lr"), [*((name, False) for name in OPTIMIZERS), *((n, True) for n in ("SGD", "Adam", "AdamW"))]
 )
-def test_an_optimizer_goes_on_where_the_other_was(name: str, tensor_lr: bool) -> None:
+def test_optimizer_continues_identically_after_transfer(name: str, tensor_lr: bool) -> None:
     kind = getattr(torch.optim, name)
     models = [torch.nn.Linear(3, 2) for _ in range(2)]
     pair = [
@@ -92,16 +92,16 @@ def test_an_optimizer_goes_on_where_the_other_was(name: str, tensor_lr: bool) ->
         else (m, kind(m.parameters(), lr=0.1))
         for m in models
     ]
-    learn(*pair[0], 3)
-    travel(*({"model": m, "optimizer": o} for m, o in pair))
+    train(*pair[0], 3)
+    transfer(*({"model": m, "optimizer": o} for m, o in pair))
     for model, optimizer in pair:
-        learn(model, optimizer, 3)
+        train(model, optimizer, 3)
     assert bits(models[0]) == bits(models[1])
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("name", SCHEDULERS)
-def test_a_scheduler_goes_on_where_the_other_was(name: str) -> None:
+def test_scheduler_continues_identically_after_transfer(name: str) -> None:
     pair = []
     for _ in range(2):
         model = torch.nn.Linear(3, 2)
@@ -111,13 +111,15 @@ def test_a_scheduler_goes_on_where_the_other_was(name: str) -> None:
     def rates(objects: dict[str, Any], steps: int) -> list[float]:
         found = []
         for _ in range(steps):
-            learn(objects["model"], objects["optimizer"], 1)
+            train(objects["model"], objects["optimizer"], 1)
             objects["scheduler"].step(*([1.0] if name == "ReduceLROnPlateau" else []))
             found.append(objects["optimizer"].param_groups[0]["lr"])
         return found
 
     rates(pair[0], 3)
-    travel(*pair)
+    transfer(*pair)
     first, second = rates(pair[0], 6), rates(pair[1], 6)
     assert first == second
-    assert len(set(first)) > 1 or name in ("ConstantLR", "SWALR"), "a rate that never changes shows nothing"
+    assert len(set(first)) > 1 or name in ("ConstantLR", "SWALR"), (
+        "the learning rate must change for this test to be meaningful"
+    )

@@ -1,4 +1,4 @@
-"""State that travels is the same state: bits, names, containers, and how training goes on from it."""
+"""Tests that serialization preserves the bits, names and containers of tracked state."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from reknit.worker.state.tracked import Tracked
 from support.worker.flat_state import copy_out, describe
 from support.worker.sent_state import flat, send, small, train, two_groups
 
-# --------------------------------------------------------------------------------------------------------- modules
+# Modules
 
 
 class EveryTensor(nn.Module):
@@ -46,7 +46,7 @@ def raw(tensor: torch.Tensor) -> bytes:
 
 
 @pytest.mark.filterwarnings("ignore:ComplexHalf")
-def test_every_dtype_and_form_keeps_its_bits() -> None:
+def test_every_dtype_and_layout_round_trips_bitwise() -> None:
     donor, receiver = EveryTensor(1), EveryTensor(2)
     layout = send(Tracked(model=donor), Tracked(model=receiver))
     theirs = {**dict(donor.named_parameters()), **dict(donor.named_buffers())}
@@ -60,7 +60,7 @@ def test_every_dtype_and_form_keeps_its_bits() -> None:
     assert all(entry.offset % 64 == 0 for entry in layout.entries)
 
 
-def test_the_flat_bytes_do_not_depend_on_what_the_memory_held() -> None:
+def test_serialized_bytes_do_not_depend_on_previous_memory_contents() -> None:
     tracked = Tracked(model=small(0))
     layout = describe(tracked)
     first, second = bytearray(b"\x00" * layout.total), bytearray(b"\xff" * layout.total)
@@ -81,7 +81,7 @@ def test_parameters_are_changed_in_place_and_keep_their_gradients() -> None:
 
 
 class Counting(nn.Module):
-    """Assigns its buffers anew in forward, as many models do."""
+    """A module that reassigns its buffers in forward, as many models do."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -99,7 +99,7 @@ class Counting(nn.Module):
         return self.norm(x)
 
 
-def test_buffers_assigned_in_forward_reach_a_joiner() -> None:
+def test_buffers_assigned_in_forward_are_transferred() -> None:
     donor, receiver = Counting(), Counting()
     for i in range(30):
         torch.manual_seed(i)
@@ -113,7 +113,7 @@ def test_buffers_assigned_in_forward_reach_a_joiner() -> None:
     receiver(torch.randn(4, 3))
 
 
-def test_tied_weights_travel_once_and_stay_tied() -> None:
+def test_tied_weights_are_serialized_once_and_stay_tied() -> None:
     def tied() -> nn.Module:
         model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
         model[1].weight = model[0].weight
@@ -131,7 +131,7 @@ def test_tied_weights_travel_once_and_stay_tied() -> None:
     )
 
 
-def test_a_tie_that_only_the_receiver_has_is_refused() -> None:
+def test_weights_tied_only_in_receiver_are_rejected() -> None:
     donor = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     receiver = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     receiver[1].weight = receiver[0].weight
@@ -152,7 +152,7 @@ class Remembering(nn.Linear):
         assert torch.equal(state["tensor"], torch.arange(3))
 
 
-def test_extra_state_of_modules_travels() -> None:
+def test_extra_state_of_modules_is_transferred() -> None:
     donor, receiver = nn.Sequential(Remembering()), nn.Sequential(Remembering())
     donor[0].seen = {"words": ("a", 2**70)}
     send(Tracked(model=donor), Tracked(model=receiver))
@@ -162,52 +162,52 @@ def test_extra_state_of_modules_travels() -> None:
 @pytest.mark.parametrize(
     ("donor", "receiver", "text"),
     [
-        (nn.Linear(2, 3), nn.Linear(3, 2), r"model\.weight is float32 \(2, 3\) here and float32 \(3, 2\)"),
+        (nn.Linear(2, 3), nn.Linear(3, 2), r"model\.weight is float32 \(2, 3\) .* but float32 \(3, 2\)"),
         (nn.Linear(2, 3), nn.Linear(2, 3).bfloat16(), r"model\.weight is bfloat16"),
-        (nn.Linear(2, 3), nn.Linear(2, 3, bias=False), r"model\.bias is None here only"),
-        (nn.Linear(2, 3, bias=False), nn.Linear(2, 3), r"model\.bias is None in the state only"),
-        (nn.Sequential(nn.Linear(2, 3)), nn.Linear(2, 3), r"the state has no model\.weight"),
-        (nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1)), nn.Sequential(nn.Linear(2, 3)), r"has model\.1\.weight"),
+        (nn.Linear(2, 3), nn.Linear(2, 3, bias=False), r"model\.bias is None only in the model"),
+        (nn.Linear(2, 3, bias=False), nn.Linear(2, 3), r"model\.bias is None only in the saved state"),
+        (nn.Sequential(nn.Linear(2, 3)), nn.Linear(2, 3), r"does not contain model\.weight"),
+        (nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1)), nn.Sequential(nn.Linear(2, 3)), r"contains model\.1\.weight"),
     ],
 )
-def test_another_model_is_refused_before_anything_changes(donor: nn.Module, receiver: nn.Module, text: str) -> None:
+def test_mismatched_model_is_rejected_before_any_change(donor: nn.Module, receiver: nn.Module, text: str) -> None:
     before = {name: p.clone() for name, p in receiver.named_parameters()}
     with pytest.raises(StateError, match=text):
         send(Tracked(model=donor), Tracked(model=receiver))
     assert all(torch.equal(p, before[name]) for name, p in receiver.named_parameters())
 
 
-def test_other_tracked_names_are_refused() -> None:
-    with pytest.raises(StateError, match=r"holds \['model'\], tracked here are \['net'\]"):
+def test_different_tracked_names_are_rejected() -> None:
+    with pytest.raises(StateError, match=r"contains \['model'\], .* tracks \['net'\]"):
         send(Tracked(model=small(0)), Tracked(net=small(0)))
 
 
-def test_lazy_and_meta_modules_are_refused_by_name() -> None:
-    with pytest.raises(StateError, match=r"model\.weight has no shape yet"):
+def test_lazy_and_meta_parameters_are_named_in_error() -> None:
+    with pytest.raises(StateError, match=r"model\.weight is an uninitialized parameter"):
         describe(Tracked(model=nn.LazyLinear(3)))
     with pytest.raises(StateError, match=r"model\.weight is on the meta device"):
         describe(Tracked(model=nn.Linear(2, 2, device="meta")))
 
 
-def test_what_cannot_be_tracked_is_refused() -> None:
+def test_invalid_tracked_object_or_name_is_rejected() -> None:
     with pytest.raises(StateError, match="history is a list"):
         Tracked(history=[])
     tracked = Tracked(model=small(0))
-    with pytest.raises(StateError, match="model is tracked already"):
+    with pytest.raises(StateError, match="already tracked as model"):
         tracked.add(model=small(1))
-    with pytest.raises(StateError, match="not a name"):
+    with pytest.raises(StateError, match="invalid name"):
         tracked.add(**{"a.b": small(1)})
 
 
-def test_an_optimizer_over_untracked_tensors_is_refused() -> None:
+def test_optimizer_over_untracked_tensors_is_rejected() -> None:
     model, hidden = small(0), nn.Linear(2, 5)
     optimizer = torch.optim.SGD([*model.parameters(), *hidden.parameters()], lr=0.1)
-    with pytest.raises(StateError, match=r"no tracked module: group 0, number 6, float32 \(5, 2\)"):
+    with pytest.raises(StateError, match=r"no tracked module: group 0, index 6, float32 \(5, 2\)"):
         describe(Tracked(model=model, optimizer=optimizer))
 
 
 class Custom:
-    """An object of the user's own, with tensors and containers in it."""
+    """A user-defined stateful object with tensors and containers."""
 
     def __init__(self, value: int) -> None:
         self.value = value
@@ -226,24 +226,24 @@ class Broken(Custom):
         raise KeyError("nope")
 
 
-def test_custom_objects_travel_and_their_errors_are_named() -> None:
+def test_custom_objects_are_transferred_and_load_errors_name_them() -> None:
     receiver = Custom(2)
     send(Tracked(thing=Custom(7)), Tracked(thing=receiver))
     assert receiver.value == 7
     assert torch.equal(receiver.tensor, torch.full((2, 2), 7.0))
-    with pytest.raises(StateError, match=r"thing did not take its state \(KeyError: 'nope'\)"):
+    with pytest.raises(StateError, match=r"failed to load the state of thing \(KeyError: 'nope'\)"):
         send(Tracked(thing=Custom(7)), Tracked(thing=Broken(1)))
 
 
-def test_nothing_tracked_is_a_state_too() -> None:
+def test_empty_state_round_trips() -> None:
     layout = send(Tracked(), Tracked())
     assert layout.total == 0
 
 
-# ---------------------------------------------------------------------------------------------------- the contract
+# Layouts
 
 
-def test_only_what_an_optimizer_step_changes_is_steady() -> None:
+def test_only_parameters_and_optimizer_state_are_steady() -> None:
     model = small(0)
     optimizer = two_groups(model)
     train(model, optimizer, 1)
@@ -254,27 +254,27 @@ def test_only_what_an_optimizer_step_changes_is_steady() -> None:
     assert rest == {"m.1.running_mean", "m.1.running_var", "m.1.num_batches_tracked", "c.tensor"}
 
 
-def test_a_state_that_changed_its_form_is_not_copied() -> None:
+def test_copy_rejects_changed_layout_or_small_memory() -> None:
     model = small(0)
     optimizer = two_groups(model)
     tracked = Tracked(m=model, o=optimizer)
     layout = describe(tracked)
     train(model, optimizer, 1)
-    with pytest.raises(StateError, match="changed its form"):
+    with pytest.raises(StateError, match="changed its layout"):
         copy_out(tracked, layout, bytearray(layout.total))
-    with pytest.raises(StateError, match="memory holds 10 bytes"):
+    with pytest.raises(StateError, match="buffer has 10 bytes"):
         copy_out(tracked, describe(tracked), bytearray(10))
 
 
-def test_damaged_layouts_are_named_errors() -> None:
+def test_corrupted_layout_is_rejected() -> None:
     tracked = Tracked(m=small(0))
     layout, data = flat(tracked)
     with pytest.raises(WireError):
         Layout.decode(layout.encode()[:-3])
     first = layout.entries[0]
     for entry, text in [
-        (_moved(first, 64), "outside its place"),
-        (_moved(first, 32), "outside its place"),
+        (_moved(first, 64), "invalid offset"),
+        (_moved(first, 32), "invalid offset"),
     ]:
         bad = Layout(
             entries=(entry, *layout.entries[1:]),
@@ -292,7 +292,7 @@ def _moved(entry: Any, offset: int) -> Any:
     return type(entry)(entry.path, entry.dtype, entry.shape, offset, entry.size)
 
 
-def test_parameters_and_buffers_are_listed_in_the_layouts_order() -> None:
+def test_parameters_and_buffers_are_listed_in_layout_order() -> None:
     model = small(0)
     tracked = Tracked(model=model)
     names = [name for name, _ in (*tracked.parameters(), *tracked.buffers())]

@@ -1,4 +1,4 @@
-"""Optimizers, schedulers and scalers that have travelled go on bit for bit."""
+"""Tests that optimizers, schedulers and scalers continue bitwise identically after a state transfer."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ OPTIMIZERS: dict[str, Callable[[nn.Module], torch.optim.Optimizer]] = {
 @pytest.mark.parametrize("receiver_steps", [0, 3], ids=["fresh", "used"])
 @pytest.mark.parametrize("steps", [0, 1, 10])
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_training_goes_on_bit_for_bit(name: str, steps: int, receiver_steps: int) -> None:
+def test_training_continues_identically_after_transfer(name: str, steps: int, receiver_steps: int) -> None:
     donor, receiver = small(1), small(2)
     theirs, ours = OPTIMIZERS[name](donor), OPTIMIZERS[name](receiver)
     train(donor, theirs, steps)
@@ -57,7 +57,7 @@ def test_training_goes_on_bit_for_bit(name: str, steps: int, receiver_steps: int
         assert digest(a) == digest(b)
 
 
-def test_options_of_the_groups_travel() -> None:
+def test_parameter_group_options_are_transferred() -> None:
     donor, receiver = small(1), small(1)
     theirs, ours = two_groups(donor), two_groups(receiver)
     theirs.param_groups[0].update(lr=0.3, weight_decay=0.7, betas=(0.1, 0.2))
@@ -65,7 +65,7 @@ def test_options_of_the_groups_travel() -> None:
     assert ours.state_dict()["param_groups"] == theirs.state_dict()["param_groups"]
 
 
-def test_full_precision_state_of_half_parameters_keeps_its_bits() -> None:
+def test_fp32_state_of_half_precision_parameters_is_preserved() -> None:
     def build(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
         torch.manual_seed(seed)
         model = nn.Linear(4, 4).bfloat16()
@@ -81,7 +81,7 @@ def test_full_precision_state_of_half_parameters_keeps_its_bits() -> None:
         assert torch.equal(ours.state[b]["master"], theirs.state[a]["master"])
 
 
-def test_loaded_optimizer_state_does_not_hang_on_the_memory() -> None:
+def test_loaded_optimizer_state_does_not_alias_source_memory() -> None:
     donor, receiver = small(1), small(2)
     theirs, ours = two_groups(donor), two_groups(receiver)
     train(donor, theirs, 2)
@@ -93,9 +93,9 @@ def test_loaded_optimizer_state_does_not_hang_on_the_memory() -> None:
     assert digest(a) == digest(b)
 
 
-def test_an_optimizer_with_other_groups_is_refused() -> None:
+def test_optimizer_with_different_groups_is_rejected() -> None:
     donor, receiver = small(1), small(2)
-    with pytest.raises(StateError, match="o did not take its state"):
+    with pytest.raises(StateError, match="failed to load the state of o"):
         send(
             Tracked(m=donor, o=two_groups(donor)),
             Tracked(m=receiver, o=torch.optim.AdamW(receiver.parameters())),
@@ -124,7 +124,7 @@ SCHEDULERS: dict[str, Callable[[torch.optim.Optimizer], Any]] = {
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("name", SCHEDULERS)
-def test_schedulers_go_on_alike(name: str) -> None:
+def test_schedulers_continue_identically_after_transfer(name: str) -> None:
     donor, receiver = small(1), small(2)
     theirs, ours = two_groups(donor), two_groups(receiver)
     their_schedule, our_schedule = SCHEDULERS[name](theirs), SCHEDULERS[name](ours)
@@ -139,7 +139,7 @@ def test_schedulers_go_on_alike(name: str) -> None:
         assert flat(a)[1] == flat(b)[1]
 
 
-def test_plateau_scheduler_and_scaler_travel() -> None:
+def test_plateau_scheduler_and_scaler_are_transferred() -> None:
     donor, receiver = small(1), small(1)
     theirs, ours = two_groups(donor), two_groups(receiver)
     plateau, other = lr_scheduler.ReduceLROnPlateau(theirs, patience=1), lr_scheduler.ReduceLROnPlateau(ours)
@@ -155,7 +155,7 @@ def test_plateau_scheduler_and_scaler_travel() -> None:
     assert other_scaler.get_scale() == 512.0
 
 
-def test_averaged_model_travels() -> None:
+def test_averaged_model_is_transferred() -> None:
     def build(seed: int) -> tuple[nn.Module, torch.optim.swa_utils.AveragedModel]:
         model = small(seed)
         return model, torch.optim.swa_utils.AveragedModel(
@@ -175,16 +175,16 @@ def test_averaged_model_travels() -> None:
     assert digest(a) == digest(b)
 
 
-def of_a_set(seed: int, order: list[int]) -> tuple[nn.Module, torch.optim.Optimizer]:
-    """An optimizer whose group was made of a set: its order is another one in each process."""
+def with_parameter_order(seed: int, order: list[int]) -> tuple[nn.Module, torch.optim.Optimizer]:
+    """Create an optimizer with the given parameter order, as if it were built from a set."""
     torch.manual_seed(seed)
     model = nn.Sequential(*(nn.Linear(3, 3, bias=False) for _ in range(4)))
     parameters = list(model.parameters())
     return model, torch.optim.AdamW([parameters[n] for n in order], lr=0.1)
 
 
-def test_moments_stay_with_their_parameters_whatever_order_the_optimizer_was_made_in() -> None:
-    made = [of_a_set(0, [2, 0, 3, 1]), of_a_set(1, [1, 3, 0, 2])]
+def test_moments_follow_parameters_regardless_of_optimizer_order() -> None:
+    made = [with_parameter_order(0, [2, 0, 3, 1]), with_parameter_order(1, [1, 3, 0, 2])]
     tracked = [Tracked(model=model, optimizer=optimizer) for model, optimizer in made]
     for one in tracked:
         one.begin()
@@ -195,8 +195,8 @@ def test_moments_stay_with_their_parameters_whatever_order_the_optimizer_was_mad
     assert digest(tracked[0]) == digest(tracked[1])
 
 
-def test_moments_in_an_order_that_is_another_one_are_refused() -> None:
-    donor, receiver = of_a_set(0, [2, 0, 3, 1]), of_a_set(1, [1, 3, 0, 2])
+def test_different_parameter_order_is_rejected_when_not_normalized() -> None:
+    donor, receiver = with_parameter_order(0, [2, 0, 3, 1]), with_parameter_order(1, [1, 3, 0, 2])
     train(*donor, 3)
-    with pytest.raises(StateError, match=r"in another order here: model\.1\.weight where the state has"):
+    with pytest.raises(StateError, match=r"different order .*: found model\.1\.weight"):
         send(*(Tracked(model=model, optimizer=optimizer) for model, optimizer in (donor, receiver)))

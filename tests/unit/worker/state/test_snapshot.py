@@ -1,4 +1,4 @@
-"""A snapshot is the state of its step, whatever happens to the model while it is copied and after it."""
+"""Tests that a snapshot holds the state of its step, even if the model changes during or after the copy."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.checkpoints import Model
 def restored(snapshot: Snapshot) -> int:
     model = Model(-1)
     load(Tracked(model=model), snapshot.layout, snapshot.memory)
-    return model.says()
+    return model.encoded_step()
 
 
 def take(snapshotter: Snapshotter, step: int) -> Snapshot:
@@ -32,7 +32,7 @@ def take(snapshotter: Snapshotter, step: int) -> Snapshot:
 
 
 class Gate:
-    """Holds copies back until it is opened."""
+    """Blocks snapshot copies until `open` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.open = threading.Event()
@@ -45,7 +45,7 @@ class Gate:
         monkeypatch.setattr(module, "write", write)
 
 
-def test_a_snapshot_holds_the_state_of_its_step() -> None:
+def test_snapshot_holds_state_of_its_step() -> None:
     model = Model(3)
     snapshot = take(Snapshotter(Tracked(model=model)), 3)
     model.set(4)
@@ -53,7 +53,7 @@ def test_a_snapshot_holds_the_state_of_its_step() -> None:
     assert (snapshot.step, snapshot.chain, snapshot.generation) == (3, 1, 2)
 
 
-def test_buffers_are_those_of_begin_even_if_forward_changes_them_during_the_copy(
+def test_snapshot_is_unaffected_by_buffer_changes_during_copy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     gate = Gate(monkeypatch)
@@ -92,7 +92,7 @@ def address(snapshot: Snapshot) -> int:
     return torch.frombuffer(snapshot.memory, dtype=torch.uint8).data_ptr()
 
 
-def test_memory_is_used_again_when_nobody_refers_to_it_and_not_before() -> None:
+def test_memory_is_reused_only_when_unreferenced() -> None:
     model = Model(1)
     snapshotter = Snapshotter(Tracked(model=model))
     first = take(snapshotter, 1)
@@ -111,7 +111,7 @@ def test_memory_is_used_again_when_nobody_refers_to_it_and_not_before() -> None:
     assert [restored(s) for s in (second, third, fourth)] == [2, 3, 4]
 
 
-def test_a_copy_that_nobody_refers_to_gives_its_memory_back() -> None:
+def test_memory_is_not_reused_while_slice_is_referenced() -> None:
     model = Model(1)
     snapshotter = Snapshotter(Tracked(model=model))
     snapshot = take(snapshotter, 1)
@@ -120,13 +120,13 @@ def test_a_copy_that_nobody_refers_to_gives_its_memory_back() -> None:
     gc.collect()
     model.set(2)
     second = take(snapshotter, 2)
-    assert address(second) != place  # a part of it is still being sent
+    assert address(second) != place  # A slice is still being sent.
     del sent
     gc.collect()
     assert address(take(snapshotter, 3)) == place
 
 
-def test_prepared_memory_is_the_one_that_is_used() -> None:
+def test_prepared_memory_is_used() -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)))
     snapshotter.prepare()
     snapshotter.prepare()
@@ -135,14 +135,14 @@ def test_prepared_memory_is_the_one_that_is_used() -> None:
     assert len(snapshotter._idle) == 0
 
 
-def test_a_learners_copy_lies_in_memory_that_was_made_ready_for_it_and_is_given_back_after_it() -> None:
+def test_copy_for_joining_worker_uses_and_releases_reserved_memory() -> None:
     model = Model(1)
     snapshotter = Snapshotter(Tracked(model=model))
     whole = bytes(take(snapshotter, 1).memory)
     held = snapshotter.ready()
     assert isinstance(held, SnapshotMemory)
     place = torch.frombuffer(held.reserve(1), dtype=torch.uint8).data_ptr()
-    future = snapshotter.begin(1, chain=1, generation=2, for_learners=True)
+    future = snapshotter.begin(1, chain=1, generation=2, for_joining_workers=True)
     snapshotter.wait()
     copy = future.result(0)
     assert bytes(copy.memory) == whole
@@ -151,13 +151,13 @@ def test_a_learners_copy_lies_in_memory_that_was_made_ready_for_it_and_is_given_
     assert held.size == 0
 
 
-def test_memory_made_ready_for_nothing_is_gone_with_its_learner() -> None:
+def test_unused_reserved_memory_is_freed() -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)))
     snapshotter.measure()
     gone = weakref.ref(snapshotter.ready())
     gc.collect()
     assert gone() is None
-    future = snapshotter.begin(1, chain=1, generation=2, for_learners=True)
+    future = snapshotter.begin(1, chain=1, generation=2, for_joining_workers=True)
     snapshotter.wait()
     assert restored(future.result(0)) == 1
 
@@ -174,21 +174,21 @@ def test_memory_grows_with_the_state() -> None:
     assert len(second.memory) == second.layout.total
 
 
-def test_state_that_cannot_travel_is_an_error_of_begin() -> None:
-    class Odd:
+def test_begin_raises_for_unserializable_state() -> None:
+    class Unserializable:
         def state_dict(self) -> Any:
             return {"f": print}
 
         def load_state_dict(self, state: Any) -> None: ...
 
     with pytest.raises(StateError, match=r"odd\.f"):
-        Snapshotter(Tracked(odd=Odd())).begin(0, chain=0, generation=0)
+        Snapshotter(Tracked(odd=Unserializable())).begin(0, chain=0, generation=0)
 
 
-# ------------------------------------------------------------------------------------------------ short of memory
+# Low memory
 
 
-def test_too_little_memory_goes_to_a_file_and_works_as_well(tmp_path: Path) -> None:
+def test_snapshot_spills_to_file_when_memory_is_low(tmp_path: Path) -> None:
     memory = SnapshotMemory(tmp_path, free=lambda: 0)
     array = memory.reserve(100_000)
     assert memory.spilled
@@ -198,7 +198,7 @@ def test_too_little_memory_goes_to_a_file_and_works_as_well(tmp_path: Path) -> N
     assert list(tmp_path.iterdir()) == []
 
 
-def test_no_room_anywhere_is_said_by_the_future_and_the_next_one_works(
+def test_future_fails_without_memory_or_disk_and_next_snapshot_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)), spill=tmp_path / "missing")
@@ -213,5 +213,5 @@ def test_no_room_anywhere_is_said_by_the_future_and_the_next_one_works(
     assert restored(take(snapshotter, 2)) == 1
 
 
-def test_free_memory_is_a_plausible_number() -> None:
+def test_free_memory_is_plausible() -> None:
     assert 0 < free_memory() < 1 << 50

@@ -1,4 +1,4 @@
-"""A world of one against the same arithmetic written down in plain torch: bit for bit, for awkward models."""
+"""Tests that a single worker matches a plain PyTorch reference bitwise, including for unusual models."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def data(dtype=torch.float32) -> TensorDataset:
 
 
 class Counting(nn.Module):
-    """Buffers of several kinds, one of them assigned anew in forward."""
+    """A module with several kinds of buffers, one of which is reassigned in forward."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -75,17 +75,17 @@ def seed_all(seed: int) -> None:
 
 
 def reference(model, make_optimizer, dataset) -> nn.Module:
-    """Slot by slot: gradients kept apart in fp32, summed in slot order, divided once; buffers averaged likewise."""
+    """Train in plain PyTorch: sum per-slot gradients and buffers in fp32 in slot order, and divide once."""
     optimizer = make_optimizer(model)
-    course = SampleSchedule(len(dataset), MICRO, SLOTS, EPOCHS, 3)
-    for t in range(course.steps):
-        first, end = course.span(t)
+    schedule = SampleSchedule(len(dataset), MICRO, SLOTS, EPOCHS, 3)
+    for t in range(schedule.steps):
+        first, end = schedule.span(t)
         total, divisor = None, (end - first) / MICRO
         then = [b.clone() for b in model.buffers()]
         changed = [False] * len(then)
         ints: list = []
         for s in range(SLOTS):
-            ids = course.slot_samples(t, s)
+            ids = schedule.slot_samples(t, s)
             if not len(ids):
                 continue
             model.zero_grad(set_to_none=True)
@@ -131,7 +131,7 @@ def adamw(m):
 
 
 @pytest.mark.parametrize("make", [mlp, Tied], ids=["batchnorm-dropout-buffers", "tied-frozen-unused"])
-def test_the_same_bits_as_plain_torch(make):
+def test_training_matches_plain_torch_bitwise(make):
     torch.manual_seed(0)
     model = make()
     twin = copy.deepcopy(model)
@@ -142,7 +142,7 @@ def test_the_same_bits_as_plain_torch(make):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
-def test_other_dtypes(dtype):
+def test_training_supports_other_dtypes(dtype):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 2)).to(dtype)
     start = copy.deepcopy(model.state_dict())
@@ -152,15 +152,15 @@ def test_other_dtypes(dtype):
     assert all(torch.isfinite(t).all() for t in trained.values())
 
 
-def test_a_parameter_that_nobody_used_has_no_gradient():
+def test_unused_parameter_has_no_gradient():
     torch.manual_seed(0)
     model = Tied()
     through_reknit(model, adamw, data())
     assert model.unused.grad is None
-    assert torch.equal(model.unused, torch.ones(3)), "weight decay must not touch it"
+    assert torch.equal(model.unused, torch.ones(3)), "weight decay must not change an unused parameter"
 
 
-def test_a_constant_buffer_keeps_its_bits():
+def test_constant_buffer_is_unchanged():
     torch.manual_seed(0)
     model = mlp()
     table = model[0].table.clone()
@@ -240,14 +240,14 @@ def test_fewer_samples_than_slots():
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"micro_batch": 0}, "micro_batch is 0"),
-        ({"micro_batch": 4, "slots": 0}, "slots is 0"),
-        ({"micro_batch": 4, "epochs": 0}, "epochs is 0"),
+        ({"micro_batch": 0}, r"micro_batch .*at least 1"),
+        ({"micro_batch": 4, "slots": 0}, r"slots .*at least 1"),
+        ({"micro_batch": 4, "epochs": 0}, r"epochs .*at least 1"),
         ({"micro_batch": 4, "dataset": []}, "empty"),
         ({"micro_batch": 4, "dataset": iter([1])}, "only once"),
     ],
 )
-def test_bad_numbers_are_named(options, why):
+def test_invalid_steps_arguments_are_named_in_error(options, why):
     options = {"dataset": data()} | options
     with reknit.join() as ring:
         ring.track(model=nn.Linear(8, 2))
@@ -255,11 +255,11 @@ def test_bad_numbers_are_named(options, why):
             ring.steps(options.pop("dataset"), **options)
 
 
-def test_wrong_use_is_named():
+def test_api_misuse_raises_specific_errors():
     with reknit.join() as ring:
-        with pytest.raises(StateError, match="joined already"):
+        with pytest.raises(StateError, match="already called"):
             reknit.join()
-        with pytest.raises(UsageError, match="nothing to train"):
+        with pytest.raises(UsageError, match="no trainable parameters"):
             ring.steps(data(), micro_batch=4)
         with pytest.raises(StateError, match="state_dict"):
             ring.track(model=3)
@@ -276,7 +276,7 @@ def test_wrong_use_is_named():
             next(steps)
 
 
-def test_nothing_is_left_after_a_session():
+def test_session_leaves_no_threads():
     import threading
 
     before = set(threading.enumerate())
@@ -286,10 +286,10 @@ def test_nothing_is_left_after_a_session():
         pass
 
 
-def test_a_script_trains_once_and_is_told_how_to_train_folds(monkeypatch):
-    """https://github.com/Lightning-AI/pytorch-lightning/issues/2940: of three folds only the first would be trained."""
+def test_second_join_raises_with_cross_validation_hint(monkeypatch):
+    """Otherwise only the first fold would be trained (Lightning-AI/pytorch-lightning#2940)."""
     through_reknit(nn.Linear(8, 2), adamw, data())
     monkeypatch.setattr("reknit.worker.training.ring_api._is_a_script", lambda: True)
-    with pytest.raises(UsageError, match="again after a training that is over") as error:
+    with pytest.raises(UsageError, match="again after training") as error:
         reknit.join()
     assert "reknit run --job fold$fold" in error.value.hint

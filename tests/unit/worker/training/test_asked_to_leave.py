@@ -1,4 +1,4 @@
-"""A worker that is told to leave before it has joined."""
+"""Tests for a worker that is asked to leave before it has joined."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import reknit
 from reknit.worker.training import current_session, process_main
 
 
-def test_a_signal_whose_exception_an_import_has_swallowed_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else the others would wait for this worker, which they take for one that still learns."""
+def test_drain_signal_is_not_lost_when_import_swallows_exception(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the other workers would wait for this worker, assuming that it is still syncing."""
     monkeypatch.setattr(current_session, "_asked_to_leave", False)
     with contextlib.suppress(SystemExit):
         process_main._drain()

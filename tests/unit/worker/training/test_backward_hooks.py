@@ -1,4 +1,4 @@
-"""Gradients copied during backward: the same bytes as after it for awkward models, and never trusted too early."""
+"""Tests that gradients copied during the backward pass equal those copied afterward and are never used too early."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch import nn
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.flat_buffer import FlatLayout
 from reknit.worker.training.overlap import STABLE_SLOTS
-from support.worker.hooked_model import LEARNING, WIDTH, Desk, expected, plain, tower, twice
+from support.worker.hooked_model import WARMUP_SLOTS, WIDTH, OverlapHarness, expected, plain, tower, twice
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +40,7 @@ class Tied(nn.Module):
 
 
 class Complicated(nn.Module):
-    """Complex, double and half parameters, buffers, an embedding."""
+    """A model with complex, double and half parameters, buffers and an embedding."""
 
     def __init__(self, *, sparse: bool) -> None:
         super().__init__()
@@ -60,8 +60,8 @@ class Complicated(nn.Module):
         return self.head(self.short(x).float())
 
 
-class Scarce(nn.Module):
-    """One of its layers, in the middle, is used now and then."""
+class SometimesUsed(nn.Module):
+    """A model whose middle layer is used only in some steps."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -99,57 +99,59 @@ def nan(model: nn.Module, step: int) -> None:
     ids=["float", "bfloat16", "complex", "double", "two-backwards", "nan", "tied", "mixed", "sparse", "small"],
 )
 @pytest.mark.filterwarnings("ignore:Complex modules")
-def test_the_same_bytes_and_many_pieces_early(make, script, early):
-    steps = LEARNING + 3
+def test_overlap_gives_identical_bytes_and_early_chunks(make, script, early):
+    steps = WARMUP_SLOTS + 3
     torch.manual_seed(2)
     model = make()
-    desk = Desk(copy.deepcopy(model))
-    for step, right in enumerate(expected(model, script, steps)):
-        desk.begin()
-        assert desk.slot(script).tobytes() == right, step
-    assert desk.given[:LEARNING] == [0] * LEARNING, "nothing before it was learned and verified"
-    assert desk.given[LEARNING:] == [early] * 3
-    assert all(given < len(desk.cut) for given in desk.given), "the last ones only when the slot was handed in"
-    assert desk.broken == []
+    harness = OverlapHarness(copy.deepcopy(model))
+    for step, reference in enumerate(expected(model, script, steps)):
+        harness.begin()
+        assert harness.slot(script).tobytes() == reference, step
+    assert harness.early_chunks[:WARMUP_SLOTS] == [0] * WARMUP_SLOTS, "no chunk may be early during the warm-up"
+    assert harness.early_chunks[WARMUP_SLOTS:] == [early] * 3
+    assert all(early_chunks < len(harness.cut) for early_chunks in harness.early_chunks), (
+        "the last chunks must wait until the slot is submitted"
+    )
+    assert harness.broken == []
 
 
-def test_only_the_last_of_several_slots_goes_early():
-    desk = Desk(tower(), slots=3)
-    for _ in range(LEARNING + 2):
-        desk.begin()
+def test_only_last_slot_is_overlapped():
+    harness = OverlapHarness(tower(), slots=3)
+    for _ in range(WARMUP_SLOTS + 2):
+        harness.begin()
         for slot in range(3):
-            desk.slot(plain, slot)
-    assert desk.given[-3:-1] == [0, 0]
-    assert desk.given[-1] > 0
+            harness.slot(plain, slot)
+    assert harness.early_chunks[-3:-1] == [0, 0]
+    assert harness.early_chunks[-1] > 0
 
 
-def test_the_last_slot_is_the_last_to_be_computed():
-    """After a death slots come in another order: what counts is that all others are there."""
-    desk = Desk(tower(), slots=3)
-    for _ in range(LEARNING):
-        desk.begin()
+def test_last_computed_slot_is_overlapped_regardless_of_index():
+    """After a failure, slots can be computed out of order."""
+    harness = OverlapHarness(tower(), slots=3)
+    for _ in range(WARMUP_SLOTS):
+        harness.begin()
         for slot in range(3):
-            desk.slot(plain, slot)
-    desk.begin()
-    desk.slot(plain, 1)
-    desk.slot(plain, 2)
-    desk.slot(plain, 0)
-    assert desk.given[-3:-1] == [0, 0]
-    assert desk.given[-1] > 0
+            harness.slot(plain, slot)
+    harness.begin()
+    harness.slot(plain, 1)
+    harness.slot(plain, 2)
+    harness.slot(plain, 0)
+    assert harness.early_chunks[-3:-1] == [0, 0]
+    assert harness.early_chunks[-1] > 0
 
 
-def test_a_slot_of_an_uneven_tail_is_weighted_and_does_not_go_early():
-    desk = Desk(tower())
-    model = copy.deepcopy(desk.model)
-    for _ in range(LEARNING + 1):
-        desk.begin()
-        desk.slot(plain)
-    assert desk.given[-1] > 0
-    desk.begin()
-    submitted = desk.slot(plain, full=False)
-    assert desk.given[-1] == 0
+def test_partial_slot_is_weighted_and_not_overlapped():
+    harness = OverlapHarness(tower())
+    model = copy.deepcopy(harness.model)
+    for _ in range(WARMUP_SLOTS + 1):
+        harness.begin()
+        harness.slot(plain)
+    assert harness.early_chunks[-1] > 0
+    harness.begin()
+    submitted = harness.slot(plain, full=False)
+    assert harness.early_chunks[-1] == 0
     flat = FlatLayout(Tracked(model=model))
-    torch.manual_seed(1000 * desk.step)
+    torch.manual_seed(1000 * harness.step)
     flat.begin_slot()
     plain(model, 0)
     out = np.zeros(flat.shape.nbytes, np.uint8)
@@ -157,80 +159,82 @@ def test_a_slot_of_an_uneven_tail_is_weighted_and_does_not_go_early():
     assert submitted.tobytes() == out.tobytes()
 
 
-def test_gradients_that_come_now_and_then_are_not_given():
+def test_intermittent_gradients_prevent_early_chunks():
     def script(model: nn.Module, step: int) -> None:
         model.used = step % 3 == 0
         plain(model, step)
 
-    steps = 3 * LEARNING
-    desk = Desk(Scarce())
-    for right in expected(Scarce(), script, steps):
-        desk.begin()
-        assert desk.slot(script).tobytes() == right
-    assert desk.given == [0] * steps
-    assert desk.overlap.enabled, "it may become steady yet"
+    steps = 3 * WARMUP_SLOTS
+    harness = OverlapHarness(SometimesUsed())
+    for reference in expected(SometimesUsed(), script, steps):
+        harness.begin()
+        assert harness.slot(script).tobytes() == reference
+    assert harness.early_chunks == [0] * steps
+    assert harness.overlap.enabled, "overlap must stay enabled, since the pattern may stabilize"
 
 
-def test_a_gradient_that_stays_away_for_once_holds_up_its_piece_and_what_follows():
+def test_missing_gradient_delays_its_chunk_and_later_ones():
     def script(model: nn.Module, step: int) -> None:
-        model.used = step != LEARNING + 1
+        model.used = step != WARMUP_SLOTS + 1
         plain(model, step)
 
-    steps = 2 * LEARNING + 4
-    desk = Desk(Scarce())
-    for right in expected(Scarce(), script, steps):
-        desk.begin()
-        assert desk.slot(script).tobytes() == right
-    usual = desk.given[LEARNING]
-    assert 0 < desk.given[LEARNING + 1] < usual
-    assert desk.given[LEARNING + 2 : LEARNING + 1 + STABLE_SLOTS] == [0] * (STABLE_SLOTS - 1), "learned anew"
-    assert desk.given[-1] == usual
-    assert desk.broken == []
+    steps = 2 * WARMUP_SLOTS + 4
+    harness = OverlapHarness(SometimesUsed())
+    for reference in expected(SometimesUsed(), script, steps):
+        harness.begin()
+        assert harness.slot(script).tobytes() == reference
+    usual = harness.early_chunks[WARMUP_SLOTS]
+    assert 0 < harness.early_chunks[WARMUP_SLOTS + 1] < usual
+    assert harness.early_chunks[WARMUP_SLOTS + 2 : WARMUP_SLOTS + 1 + STABLE_SLOTS] == [0] * (STABLE_SLOTS - 1), (
+        "the warm-up must be repeated"
+    )
+    assert harness.early_chunks[-1] == usual
+    assert harness.broken == []
 
 
-def test_one_that_never_came_and_comes_is_noticed():
+def test_unexpected_gradient_invalidates_early_chunks():
     def script(model: nn.Module, step: int) -> None:
-        model.used = step == LEARNING + 1
+        model.used = step == WARMUP_SLOTS + 1
         plain(model, step)
 
-    desk = Desk(Scarce())
-    rights = expected(Scarce(), script, LEARNING + 3)
-    for step, right in enumerate(rights):
-        desk.begin()
-        if step == LEARNING + 1:
-            desk.model.layers[0].weight.register_post_accumulate_grad_hook(desk.look)
-        assert desk.slot(script).tobytes() == right
-    assert desk.broken == [7]
-    assert not desk.overlap.enabled
+    harness = OverlapHarness(SometimesUsed())
+    references = expected(SometimesUsed(), script, WARMUP_SLOTS + 3)
+    for step, reference in enumerate(references):
+        harness.begin()
+        if step == WARMUP_SLOTS + 1:
+            harness.model.layers[0].weight.register_post_accumulate_grad_hook(harness.poll_hook)
+        assert harness.slot(script).tobytes() == reference
+    assert harness.broken == [7]
+    assert not harness.overlap.enabled
 
 
-def test_no_hook_is_left_and_none_is_there_without_need():
-    desk = Desk(tower(), enabled=False)
-    desk.begin()
-    desk.slot(plain)
-    assert not desk.overlap._hooks
-    desk = Desk(tower())
-    desk.begin()
-    desk.slot(plain)
-    assert len(desk.overlap._hooks) == 12
-    parameter = desk.model[0].weight
+def test_hooks_are_registered_only_when_enabled_and_removed_on_close():
+    harness = OverlapHarness(tower(), enabled=False)
+    harness.begin()
+    harness.slot(plain)
+    assert not harness.overlap._hooks
+    harness = OverlapHarness(tower())
+    harness.begin()
+    harness.slot(plain)
+    assert len(harness.overlap._hooks) == 12
+    parameter = harness.model[0].weight
     assert parameter._post_accumulate_grad_hooks
-    desk.overlap.close()
+    harness.overlap.close()
     assert not parameter._post_accumulate_grad_hooks
 
 
 @pytest.mark.parametrize("inside", [False, True])
-def test_a_parameter_frozen_meanwhile_is_no_trouble(inside):
+def test_parameter_can_be_frozen_mid_run(inside):
     def script(model: nn.Module, step: int) -> None:
-        model[3].requires_grad_(step < LEARNING + 1)
+        model[3].requires_grad_(step < WARMUP_SLOTS + 1)
         plain(model, step)
 
-    steps = 2 * LEARNING + 4
-    desk = Desk(tower())
-    for step, right in enumerate(expected(tower(), script, steps)):
-        desk.begin()
+    steps = 2 * WARMUP_SLOTS + 4
+    harness = OverlapHarness(tower())
+    for step, reference in enumerate(expected(tower(), script, steps)):
+        harness.begin()
         if not inside:
-            desk.model[3].requires_grad_(step < LEARNING + 1)
-        assert desk.slot(script).tobytes() == right
-    assert len(desk.broken) == inside  # frozen in the middle of a slot: what was given of that slot is void
-    assert desk.given[-1] > 0
+            harness.model[3].requires_grad_(step < WARMUP_SLOTS + 1)
+        assert harness.slot(script).tobytes() == reference
+    assert len(harness.broken) == inside  # Freezing inside a slot invalidates that slot's early chunks.
+    assert harness.early_chunks[-1] > 0

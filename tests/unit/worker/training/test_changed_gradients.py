@@ -1,4 +1,4 @@
-"""A script changes gradients that were copied during backward: the ring never sums the old ones."""
+"""Tests that the ring never sums stale gradients when the script changes them after they were copied."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from reknit.worker.links.link import LinkBroken
-from support.worker.hooked_model import LEARNING, WIDTH, Desk, expected, plain, tower, twice
+from support.worker.hooked_model import WARMUP_SLOTS, WIDTH, OverlapHarness, expected, plain, tower, twice
 
 
 @pytest.fixture(autouse=True)
@@ -23,9 +23,9 @@ def clipped(model: nn.Module, step: int) -> None:
     nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
 
 
-def scaled_behind_the_back(model: nn.Module, step: int) -> None:
+def scaled_through_data(model: nn.Module, step: int) -> None:
     plain(model, step)
-    model[2].weight.grad.data.mul_(0.5)  # bumps no version counter
+    model[2].weight.grad.data.mul_(0.5)  # This does not increment the version counter.
 
 
 def one_bit(model: nn.Module, step: int) -> None:
@@ -65,66 +65,68 @@ def negative_zero(model: nn.Module, step: int) -> None:
     model[3].bias.grad.zero_().neg_()
 
 
-CHANGES = [clipped, scaled_behind_the_back, one_bit, dropped, replaced, unscaled, negative_zero]
+CHANGES = [clipped, scaled_through_data, one_bit, dropped, replaced, unscaled, negative_zero]
 
 
 @pytest.mark.parametrize("script", [*CHANGES, hooked], ids=lambda script: script.__name__)
-def test_a_script_that_changes_gradients_in_every_slot_is_found_out_in_the_dry_runs(script):
-    steps = LEARNING + 2
-    desk = Desk(tower())
-    for right in expected(tower(), script, steps):
-        desk.begin()
-        assert desk.slot(script).tobytes() == right
-    assert desk.given == [0] * steps
-    assert not desk.overlap.enabled
-    (said,) = desk.said
-    assert "after backward has finished it" in said
-    assert desk.broken == []
+def test_gradient_changes_in_every_slot_are_detected_in_dry_runs(script):
+    steps = WARMUP_SLOTS + 2
+    harness = OverlapHarness(tower())
+    for reference in expected(tower(), script, steps):
+        harness.begin()
+        assert harness.slot(script).tobytes() == reference
+    assert harness.early_chunks == [0] * steps
+    assert not harness.overlap.enabled
+    (message,) = harness.warnings
+    assert "after backward has finished it" in message
+    assert harness.broken == []
 
 
 @pytest.mark.parametrize("script", [*CHANGES, twice], ids=lambda script: script.__name__)
-def test_a_change_after_pieces_were_given_breaks_the_ring_and_ends_overlap(script):
-    steps = LEARNING + 4
-    changed = LEARNING + 1
+def test_change_after_early_chunks_breaks_ring_and_disables_overlap(script):
+    steps = WARMUP_SLOTS + 4
+    changed = WARMUP_SLOTS + 1
 
     def sometimes(model: nn.Module, step: int) -> None:
         if step == changed:
-            desk_looks.append(True)
+            changes.append(True)
             script(model, step)
         else:
             plain(model, step)
 
-    desk_looks: list[bool] = []
-    desk = Desk(tower())
-    for step, right in enumerate(expected(tower(), sometimes, steps)):
-        desk.begin()
+    changes: list[bool] = []
+    harness = OverlapHarness(tower())
+    for step, reference in enumerate(expected(tower(), sometimes, steps)):
+        harness.begin()
         if step != changed:
-            assert desk.slot(sometimes).tobytes() == right
+            assert harness.slot(sometimes).tobytes() == reference
             continue
-        # the engine takes its pieces during the backward, as soon as they are there
-        hook = desk.model[0].weight.register_post_accumulate_grad_hook(desk.look)
-        held = desk.shared.partial_slot._buffer
-        submitted = desk.slot(sometimes)
+        # The ring thread takes chunks during the backward pass, as soon as they are ready.
+        hook = harness.model[0].weight.register_post_accumulate_grad_hook(harness.poll_hook)
+        held = harness.shared.partial_slot._buffer
+        submitted = harness.slot(sometimes)
         hook.remove()
         assert submitted is not held
-        assert submitted.tobytes() == right, "what is reduced again is right"
-        assert desk.broken == [7], "the links of that reduction's generation"
-        assert "after backward has finished it" in desk.shared.partial_slot.invalidated
-        with pytest.raises(LinkBroken, match="reduced again without"):
-            desk.shared.partial_slot.ready(0)
-    assert desk.given[LEARNING] > 0
-    assert desk.given[changed + 1 :] == [0] * (steps - changed - 1)
-    assert not desk.overlap.enabled
-    assert len(desk.said) == 1
+        assert submitted.tobytes() == reference, "the resubmitted buffer must be correct"
+        assert harness.broken == [7], "the links of the reduction's generation must be aborted"
+        assert "after backward has finished it" in harness.shared.partial_slot.invalidated
+        with pytest.raises(LinkBroken, match="without overlap"):
+            harness.shared.partial_slot.ready(0)
+    assert harness.early_chunks[WARMUP_SLOTS] > 0
+    assert harness.early_chunks[changed + 1 :] == [0] * (steps - changed - 1)
+    assert not harness.overlap.enabled
+    assert len(harness.warnings) == 1
 
 
-def test_a_change_before_any_piece_was_taken_breaks_nothing():
-    desk = Desk(tower())
-    rights = expected(tower(), lambda model, step: (clipped if step == LEARNING else plain)(model, step), LEARNING + 2)
-    desk.looked = lambda: 0  # the engine is busy elsewhere
-    for step, right in enumerate(rights):
-        desk.begin()
-        assert desk.slot(clipped if step == LEARNING else plain).tobytes() == right
-    assert desk.broken == []
-    assert desk.shared.partial_slot.invalidated == ""
-    assert not desk.overlap.enabled
+def test_change_before_any_chunk_is_taken_does_not_break_ring():
+    harness = OverlapHarness(tower())
+    references = expected(
+        tower(), lambda model, step: (clipped if step == WARMUP_SLOTS else plain)(model, step), WARMUP_SLOTS + 2
+    )
+    harness.ready_chunks = lambda: 0  # The ring thread takes no chunks.
+    for step, reference in enumerate(references):
+        harness.begin()
+        assert harness.slot(clipped if step == WARMUP_SLOTS else plain).tobytes() == reference
+    assert harness.broken == []
+    assert harness.shared.partial_slot.invalidated == ""
+    assert not harness.overlap.enabled

@@ -1,4 +1,4 @@
-"""Where a script may clip, and that it clips as torch does."""
+"""Tests for where `ring.clip_grad_norm_` may be called and that it behaves like PyTorch's function."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def norm_of(model: nn.Module) -> float:
     return float(nn.utils.get_total_norm([p.grad for p in model.parameters()]))
 
 
-def test_where_a_script_may_clip() -> None:
+def test_clipping_is_allowed_only_after_micro_batch_loop() -> None:
     model = nn.Linear(3, 1)
     other = nn.Linear(3, 1)
     data = TensorDataset(torch.ones(8, 3))
@@ -26,11 +26,11 @@ def test_where_a_script_may_clip() -> None:
             ring.clip_grad_norm_(1.0)
         ring.track(model=model, other=other)
         for step in ring.steps(data, micro_batch=2, slots=4):
-            with pytest.raises(UsageError, match="not in place yet"):
+            with pytest.raises(UsageError, match="not available yet"):
                 ring.clip_grad_norm_(1.0)
             for (x,) in step:
                 step.backward(model(x).sum() + 10 * other(x).sum())
-                with pytest.raises(UsageError, match="not in place yet"):
+                with pytest.raises(UsageError, match="not available yet"):
                     ring.clip_grad_norm_(1.0)
             whole = ring.clip_grad_norm_(1e9)
             assert ring.clip_grad_norm_(0.5, parameters=model.parameters()) < whole
@@ -39,7 +39,7 @@ def test_where_a_script_may_clip() -> None:
             assert ring.clip_grad_norm_(1.0, parameters=[nn.Parameter(torch.ones(1))]) == 0.0
 
 
-def test_a_norm_that_is_not_finite_changes_nothing_if_asked() -> None:
+def test_error_if_nonfinite_leaves_gradients_unchanged() -> None:
     model = nn.Linear(1, 1)
     with reknit.join() as ring:
         ring.track(model=model)
@@ -47,6 +47,6 @@ def test_a_norm_that_is_not_finite_changes_nothing_if_asked() -> None:
             for (x,) in step:
                 step.backward(model(x).square().sum())
             before = [p.grad.clone() for p in model.parameters()]
-            with pytest.raises(NotFinite, match=r"norm of order 2 .* is (nan|inf)"):
+            with pytest.raises(NotFinite, match=r"norm of order 2 is (nan|inf)"):
                 ring.clip_grad_norm_(1.0, error_if_nonfinite=True)
             torch.testing.assert_close([p.grad for p in model.parameters()], before, equal_nan=True)

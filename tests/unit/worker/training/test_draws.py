@@ -1,4 +1,4 @@
-"""Steps without a dataset: a draw for each slot, with random numbers of its own."""
+"""Tests for steps without a dataset, where each slot receives its own random generators."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reknit.runtime.errors import UsageError
 from reknit.sampling.sample_order import SampleSchedule
 
 
-def test_each_draw_is_there_once_and_has_its_own_numbers() -> None:
+def test_each_draw_occurs_once_with_distinct_random_numbers() -> None:
     drawn: list[Any] = []
     model = nn.Linear(2, 1)
     with reknit.join() as ring:
@@ -32,22 +32,22 @@ def test_each_draw_is_there_once_and_has_its_own_numbers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "what"),
+    ("options", "message"),
     [
-        ({}, "how many steps"),
-        ({"steps": 3, "epochs": 2}, "no epochs"),
-        ({"steps": 3, "micro_batch": 2}, "no samples to cut"),
+        ({}, "number of steps"),
+        ({"steps": 3, "epochs": 2}, "does not accept epochs"),
+        ({"steps": 3, "micro_batch": 2}, "without a dataset"),
         ({"steps": 0}, "must be at least 1"),
     ],
 )
-def test_what_does_not_fit(said: dict[str, Any], what: str) -> None:
+def test_invalid_options_without_dataset_are_rejected(options: dict[str, Any], message: str) -> None:
     with reknit.join() as ring:
         ring.track(model=nn.Linear(1, 1))
-        with pytest.raises(UsageError, match=what):
-            ring.steps(None, **said)
+        with pytest.raises(UsageError, match=message):
+            ring.steps(None, **options)
 
 
-def test_a_dataset_for_so_many_steps() -> None:
+def test_steps_limit_can_end_run_mid_epoch() -> None:
     seen = []
     with reknit.join() as ring:
         ring.track(model=nn.Linear(1, 1))
@@ -59,6 +59,6 @@ def test_a_dataset_for_so_many_steps() -> None:
     assert len(set(seen[10:])) == len(seen[10:]) == 8
 
 
-def test_a_run_may_go_on_for_more_steps() -> None:
+def test_run_without_dataset_can_be_extended() -> None:
     earlier, longer = (SampleSchedule(steps * 4, 1, 4, 1, 0, order="draws") for steps in (10, 20))
     assert longer.after(earlier, 10) == 10

@@ -1,4 +1,4 @@
-"""What a loss counts for: tokens, filtered batches, parts of a micro-batch; against the mean over all of it at once."""
+"""Tests that weighted losses (tokens, filtered batches, partial micro-batches) match the mean over the whole step."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Whole = Callable[[nn.Module, list[Any]], torch.Tensor]
 
 
 def compare(dataset: Any, in_slot: InSlot, whole: Whole, **more: Any) -> None:
-    """Train; in each step compare gradient and loss with those of the whole step at once."""
+    """Train, and compare each step's gradient and loss with those computed from the whole step at once."""
     torch.manual_seed(0)
     model = nn.Linear(4, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -70,7 +70,7 @@ def plain(step: Any, model: nn.Module, batch: Any) -> None:
 
 
 def counted(step: Any, model: nn.Module, batch: Any) -> None:
-    """Only labels of rows whose first number is positive count, as padding does not."""
+    """Mask the labels of rows whose first value is negative, like padding."""
     x, y = batch
     y = y.masked_fill(x[:, 0] < 0, -100)
     step.backward(F.cross_entropy(model(x), y), weight=(y >= 0).sum())
@@ -82,11 +82,11 @@ def counted_together(model: nn.Module, seen: list[Any]) -> torch.Tensor:
     return F.cross_entropy(model(x), y.masked_fill(x[:, 0] < 0, -100))
 
 
-def test_a_mean_over_something_else_than_samples() -> None:
+def test_weighted_loss_matches_mean_over_tokens() -> None:
     compare(Rows(), counted, counted_together)
 
 
-def test_metrics_count_as_the_loss_does_or_by_a_count_of_their_own() -> None:
+def test_metrics_use_loss_weight_or_their_own_count() -> None:
     model = nn.Linear(4, 2)
     with reknit.join() as ring:
         ring.track(model=model)
@@ -102,16 +102,16 @@ def test_metrics_count_as_the_loss_does_or_by_a_count_of_their_own() -> None:
             assert step.metrics["first"] == pytest.approx(float(x[:, 0].mean()), rel=1e-5)
 
 
-def test_parts_of_a_micro_batch_with_a_weight_each() -> None:
+def test_micro_batch_can_be_split_into_weighted_parts() -> None:
     def parts(step: Any, model: nn.Module, batch: Any) -> None:
         x, y = batch
-        for part in (slice(0, 1), slice(1, 5), slice(5, 9)):  # the last one may be empty: its loss is NaN then
+        for part in (slice(0, 1), slice(1, 5), slice(5, 9)):  # The last part can be empty, with a NaN loss.
             step.backward(F.cross_entropy(model(x[part]), y[part]), weight=len(x[part]))
 
     compare(Rows(), parts, together)
 
 
-def test_a_second_term_counts_for_the_same_things() -> None:
+def test_unweighted_second_term_uses_weight_of_first() -> None:
     def terms(step: Any, model: nn.Module, batch: Any) -> None:
         x, y = batch
         y = y.masked_fill(x[:, 0] < 0, -100)
@@ -123,16 +123,16 @@ def test_a_second_term_counts_for_the_same_things() -> None:
 
 
 @pytest.mark.parametrize("missing", [lambda i: i % 5 == 0, lambda i: i % 7 != 0], ids=["a fifth", "most"])
-def test_a_batch_that_the_collate_function_made_smaller_counts_by_what_it_holds(
+def test_batch_shrunk_by_collate_is_weighted_by_actual_size(
     missing: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also one that is left empty, which the script does not see."""
-    monkeypatch.setattr(script_misuse, "_said", set())
+    """A batch that ends up empty is not passed to the script."""
+    monkeypatch.setattr(script_misuse, "_warned", set())
     compare(Rows(missing), plain, together, collate=keep)
-    assert capsys.readouterr().err.count("and counts by what it holds") == 1
+    assert capsys.readouterr().err.count("is weighted by the number it contains") == 1
 
 
-def test_an_evaluation_counts_so_too() -> None:
+def test_evaluation_weights_batches_by_actual_size() -> None:
     model = nn.Linear(4, 2)
     with reknit.join() as ring:
         ring.track(model=model)
@@ -145,18 +145,18 @@ def test_an_evaluation_counts_so_too() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "why"),
+    ("call_backward", "why"),
     [
-        (lambda step, loss: step.backward(loss(), weight=-1), "weight of a loss is -1"),
-        (lambda step, loss: step.backward(loss(), weight=float("nan")), "weight of a loss is nan"),
+        (lambda step, loss: step.backward(loss(), weight=-1), "invalid loss weight -1"),
+        (lambda step, loss: step.backward(loss(), weight=float("nan")), "invalid loss weight nan"),
         (lambda step, loss: step.backward(loss(), weight=torch.ones(2)), "'weight' is a tensor of shape"),
-        (lambda step, loss: step.backward(loss().expand(3), weight=1), "the loss is a tensor of shape"),
-        (lambda step, loss: [step.backward(loss(), weight=w) for w in (1, 2, None)], "some have a weight"),
+        (lambda step, loss: step.backward(loss().expand(3), weight=1), "the loss must be a scalar"),
+        (lambda step, loss: [step.backward(loss(), weight=w) for w in (1, 2, None)], "with and without a weight"),
     ],
 )
-def test_what_is_no_weight_is_refused(said: Any, why: str) -> None:
+def test_invalid_weight_is_rejected(call_backward: Any, why: str) -> None:
     with pytest.raises(UsageError, match=why):
-        compare(Rows(), lambda step, model, b: said(step, lambda: model(b[0]).mean()), together)
+        compare(Rows(), lambda step, model, b: call_backward(step, lambda: model(b[0]).mean()), together)
 
 
 T = torch.zeros
@@ -168,7 +168,7 @@ T = torch.zeros
         ([T(4, 3), T(4)], [(T(3), T(()))] * 4, 4),
         ([T(2, 3), T(2)], [(T(3), T(()))] * 4, 2),
         (T(2, 4), [T(4)] * 4, 2),
-        (T(9, 4), [T(5), T(9), T(7), T(2)], 4),  # time first
+        (T(9, 4), [T(5), T(9), T(7), T(2)], 4),  # The time dimension comes first.
         ({"ids": T(3, 9), "names": ["a", "b", "c"]}, [{"ids": T(9), "names": "a"}] * 5, 3),
         (((T(3), T(4)), ({}, {})), [(T(3), {})] * 4, 2),
         (None, [None] * 4, 0),
@@ -177,11 +177,11 @@ T = torch.zeros
         (SimpleNamespace(x=T(2, 9), y=T(2), path="a"), [T(9)] * 4, 2),
     ],
 )
-def test_the_size_of_a_batch(batch: Any, items: list[Any], size: int | None) -> None:
+def test_batch_size_is_inferred(batch: Any, items: list[Any], size: int | None) -> None:
     assert size_of(batch, items) == size
 
 
-def test_samples_that_are_handed_on_as_they_are() -> None:
+def test_size_of_uncollated_list_is_its_length() -> None:
     items = [(T(3), T(2)) for _ in range(5)]
     assert size_of(items, items) == 5
     assert size_of(items[1:], items) == 4

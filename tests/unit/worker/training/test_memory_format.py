@@ -1,4 +1,4 @@
-"""Fused optimizers pair weights, gradients and their own state by the place in memory: all must be laid out alike."""
+"""Tests that weights, gradients and optimizer state keep the same memory format, which fused optimizers require."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ def backward(model: torch.nn.Module) -> None:
     model(torch.linspace(-1, 2, 48).view(1, 3, 4, 4)).sin().sum().backward()
 
 
-def test_a_step_through_the_flat_buffer_is_the_plain_one() -> None:
-    (plain, its), (model, optimizer) = built(), built()
+def test_step_through_flat_buffer_matches_plain_step() -> None:
+    (plain, plain_optimizer), (model, optimizer) = built(), built()
     flat = FlatLayout(Tracked(model=model))
     buffer = np.zeros(flat.shape.sections[-1].end, np.uint8)
     backward(plain)
     backward(model)
     flat.collect(buffer, weight=1.0, scale=1.0, loss=0.0, counts=1.0)
     flat.apply(buffer, samples=1, micro_batch=1, used=1)
-    its.step()
+    plain_optimizer.step()
     optimizer.step()
     assert torch.equal(model.weight, plain.weight)
 
 
-def test_who_has_got_the_state_steps_as_its_donor() -> None:
+def test_receiver_of_state_steps_identically_to_source() -> None:
     both = built(), built()
     backward(both[0][0])
     both[0][1].step()

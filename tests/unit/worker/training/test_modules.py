@@ -1,4 +1,4 @@
-"""Modules that touch their weights or buffers in forward: which are all right, and which are refused by name."""
+"""Tests for which modules that modify weights or buffers in forward are supported and which are rejected."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from reknit.runtime.errors import UsageError
 DATA = TensorDataset(torch.arange(48).reshape(12, 4) % 7)
 
 
-class OfWords(nn.Module):
-    """Words to numbers, and a layer that is looked at."""
+class WithEmbedding(nn.Module):
+    """An embedding followed by the layer under test."""
 
     def __init__(self, layer: nn.Module) -> None:
         super().__init__()
@@ -34,14 +34,14 @@ class Attention(nn.MultiheadAttention):
         return super().forward(x, x, x)[0]
 
 
-GOOD: dict[str, Callable[[], nn.Module]] = {
+SUPPORTED: dict[str, Callable[[], nn.Module]] = {
     "LSTM": lambda: nn.LSTM(6, 5, num_layers=2, dropout=0.1),
     "GRU": lambda: nn.GRU(6, 5),
     "attention": lambda: Attention(6, 2),
     "encoder": lambda: nn.TransformerEncoderLayer(6, 2, 8),
     "weight_norm": lambda: parametrizations.weight_norm(nn.Linear(6, 5)),
     "spectral_norm": lambda: parametrizations.spectral_norm(nn.Linear(6, 5)),
-    "spectral_norm of old": lambda: spectral_norm(nn.Linear(6, 5)),
+    "legacy spectral_norm": lambda: spectral_norm(nn.Linear(6, 5)),
     "orthogonal": lambda: parametrizations.orthogonal(nn.Linear(6, 6)),
     "in-place": lambda: nn.Sequential(nn.Linear(6, 5), nn.ReLU(inplace=True)),
     "norms": lambda: nn.Sequential(nn.LayerNorm(6), nn.BatchNorm1d(4), nn.GroupNorm(2, 4)),
@@ -62,17 +62,17 @@ def train(model: nn.Module) -> float:
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")
-@pytest.mark.parametrize("name", GOOD)
-def test_what_is_all_right(name: str) -> None:
+@pytest.mark.parametrize("name", SUPPORTED)
+def test_standard_module_is_supported(name: str) -> None:
     torch.manual_seed(0)
-    model = OfWords(GOOD[name]())
-    model(DATA[:2][0])  # lazy ones take their shape
+    model = WithEmbedding(SUPPORTED[name]())
+    model(DATA[:2][0])  # Initialize lazy modules.
     assert train(model) < 10
 
 
-def test_an_embedding_that_scales_its_rows_in_forward_is_refused_by_name() -> None:
-    """`max_norm` changes the rows that a micro-batch uses: each worker would have changed others."""
-    model = OfWords(nn.Identity())
+def test_embedding_with_max_norm_is_rejected() -> None:
+    """`max_norm` modifies the rows that a micro-batch uses, so each worker would modify different rows."""
+    model = WithEmbedding(nn.Identity())
     model.words = nn.Embedding(7, 6, max_norm=0.5)
     with pytest.raises(UsageError, match=r"inside the loop over the micro-batches: model\.words\.weight"):
         train(model)

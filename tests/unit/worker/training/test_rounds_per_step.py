@@ -1,4 +1,4 @@
-"""How many rounds a step takes: by a schedule, and by what single gradients and their mean tell of the noise."""
+"""Tests for choosing the number of accumulation rounds per step from a schedule or from the gradient noise scale."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LARGEST = 16
 def steady(
     noise: NoiseEstimate, variance: float, signal: float, steps: int, largest: int = LARGEST
 ) -> list[NoiseEstimate]:
-    """What comes of gradients that are always as noisy: as norms are in the mean, without chance."""
+    """Return the estimates after observing the exact expected norms for a constant signal and variance."""
     found = []
     for _ in range(steps):
         count = noise.rounds * SLOTS
@@ -38,8 +38,8 @@ def steady(
     return found
 
 
-def test_the_norms_give_an_unbiased_estimate_of_spread_and_signal() -> None:
-    """Against gradients that are drawn: the smoothed estimates come to lie near what they were drawn with."""
+def test_estimates_of_variance_and_signal_are_unbiased() -> None:
+    """With sampled gradients, the smoothed estimates converge to the true values."""
     rng = np.random.default_rng(1)
     true, sigma, noise = rng.standard_normal(200), 3.0, NoiseEstimate()
     spreads, signals = [], []
@@ -54,19 +54,19 @@ def test_the_norms_give_an_unbiased_estimate_of_spread_and_signal() -> None:
 
 
 @given(scale=st.floats(0.01, 1e4), rounds=st.sampled_from([1, 2, 4, 8, 16]))
-def test_a_steady_noise_comes_to_one_size_and_stays_there(scale: float, rounds: int) -> None:
+def test_constant_noise_converges_to_stable_batch_size(scale: float, rounds: int) -> None:
     seen = steady(NoiseEstimate(rounds=rounds), variance=scale, signal=1.0, steps=12 * MIN_STEPS_BETWEEN_CHANGES)
     last = {noise.rounds for noise in seen[-6 * MIN_STEPS_BETWEEN_CHANGES :]}
-    assert len(last) == 1, "it swings"
+    assert len(last) == 1, "the batch size oscillates"
     size, wanted = last.pop(), scale / SLOTS
     assert size == LARGEST or wanted < 2 * size * (1 + 1e-9)
     assert size == 1 or wanted >= size / 2 * (1 - 1e-9)
 
 
 @given(st.lists(st.tuples(st.floats(0, 1e30), st.floats(0, 1e30)), max_size=60))
-def test_whatever_is_told_sizes_are_allowed_ones_and_change_by_one_at_a_time(told: list[tuple[float, float]]) -> None:
+def test_batch_size_stays_in_range_and_changes_one_level_at_a_time(norms: list[tuple[float, float]]) -> None:
     noise, since = NoiseEstimate(), 0
-    for each, mean in told:
+    for each, mean in norms:
         before = noise.rounds
         noise = observe(noise, each=each, mean=mean, count=SLOTS * before, slots=SLOTS, largest=4)
         since += 1
@@ -81,12 +81,12 @@ def test_whatever_is_told_sizes_are_allowed_ones_and_change_by_one_at_a_time(tol
     ("each", "mean", "count"),
     [(math.inf, 1.0, 4), (math.nan, math.nan, 4), (1.0, math.inf, 4), (1.0, 1.0, 1), (0, 0, 0)],
 )
-def test_a_step_that_tells_nothing_changes_nothing(each: float, mean: float, count: float) -> None:
+def test_uninformative_step_does_not_change_estimate(each: float, mean: float, count: float) -> None:
     noise = NoiseEstimate(2, 1.0, 2.0, 5)
     assert observe(noise, each=each, mean=mean, count=count, slots=SLOTS, largest=8) == noise
 
 
-def test_chance_alone_asks_for_the_largest_batch_and_none_for_the_smallest() -> None:
+def test_pure_noise_selects_largest_batch_and_no_noise_smallest() -> None:
     assert steady(NoiseEstimate(), variance=1.0, signal=0.0, steps=5 * MIN_STEPS_BETWEEN_CHANGES)[-1].rounds == LARGEST
     assert (
         steady(NoiseEstimate(rounds=16), variance=0.0, signal=1.0, steps=5 * MIN_STEPS_BETWEEN_CHANGES)[-1].rounds == 1
@@ -94,24 +94,24 @@ def test_chance_alone_asks_for_the_largest_batch_and_none_for_the_smallest() -> 
 
 
 @pytest.mark.parametrize(
-    ("said", "at", "rounds"),
+    ("spec", "at", "rounds"),
     [(1, 0, 1), (4, 0, 4), (4, 9, 4), ({0: 1, 10: 4}, 9, 1), ({10: 4, 0: 2}, 10, 4), ({10: 4}, 3, 1), ({}, 3, 1)],
 )
-def test_a_schedule_says_how_many_rounds_a_step_takes_that_begins_there(said: Any, at: int, rounds: int) -> None:
-    assert rounds_at(parse_schedule(said), at) == rounds
+def test_schedule_gives_rounds_for_step_starting_at_index(spec: Any, at: int, rounds: int) -> None:
+    assert rounds_at(parse_schedule(spec), at) == rounds
 
 
-def test_one_round_each_is_no_schedule() -> None:
+def test_single_round_parses_to_empty_schedule() -> None:
     assert parse_schedule(1) == parse_schedule({0: 1}) == parse_schedule({}) == {}
 
 
-@pytest.mark.parametrize("said", [0, -1, {0: 0}, {-1: 2}, {0: 1.5}, {"a": 2}, True, 2.0, "4"])
-def test_what_is_no_schedule_is_refused(said: Any) -> None:
+@pytest.mark.parametrize("spec", [0, -1, {0: 0}, {-1: 2}, {0: 1.5}, {"a": 2}, True, 2.0, "4"])
+def test_invalid_schedule_is_rejected(spec: Any) -> None:
     with pytest.raises(UsageError, match="accumulate"):
-        parse_schedule(said)
+        parse_schedule(spec)
 
 
 @pytest.mark.parametrize("largest", [0, 1, 3, 6, -2])
-def test_the_noise_chooses_from_powers_of_two(largest: int) -> None:
-    with pytest.raises(UsageError, match="1, 2, 4"):
+def test_largest_must_be_power_of_two(largest: int) -> None:
+    with pytest.raises(UsageError, match="power of two"):
         GradientNoise(largest)

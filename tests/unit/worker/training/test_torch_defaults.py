@@ -1,4 +1,4 @@
-"""torch's default dtype and device belong to the script: whatever it sets, and whenever, gradients keep their bits."""
+"""Tests that changing PyTorch's default dtype or device at any time does not affect the results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import reknit
 
 
 @pytest.fixture(autouse=True)
-def as_before():
+def restore_defaults():
     threads, dtype = torch.get_num_threads(), torch.get_default_dtype()
     torch.set_num_threads(1)
     yield
@@ -23,7 +23,7 @@ def as_before():
 
 
 def train(*, dtype: torch.dtype | None, device: str | None, at: int) -> list[torch.Tensor]:
-    """Weights and moments after some steps; from step `at` on (-1: from before `join` on) the defaults are others."""
+    """Train and return the weights and moments. The defaults change at step `at`, or before `join` if it is -1."""
     torch.manual_seed(0)
     x, held = torch.randn(64, 8), contextlib.ExitStack()
     data = TensorDataset(x, (x.sum(1) > 0).long())
@@ -54,7 +54,7 @@ def train(*, dtype: torch.dtype | None, device: str | None, at: int) -> list[tor
 
 @pytest.mark.parametrize("at", [-1, 3])
 @pytest.mark.parametrize(("dtype", "device"), [(torch.float64, None), (torch.bfloat16, None), (None, "meta")])
-def test_defaults_change_no_bit(dtype, device, at):
+def test_changing_defaults_does_not_change_results(dtype, device, at):
     usual = train(dtype=None, device=None, at=-1)
     other = train(dtype=dtype, device=device, at=at)
     assert all(torch.equal(a, b) for a, b in zip(usual, other, strict=True))

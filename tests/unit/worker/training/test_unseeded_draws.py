@@ -1,4 +1,4 @@
-"""What a script draws without a seed of its own: alike in a run, and in runs that were given the same seed."""
+"""Tests that unseeded random numbers are identical within a run and across runs with the same seed."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def drawn(run: str, seed: int = -1, first_run: str = "", worker: str = "w") -> t
     return found
 
 
-def test_all_workers_of_a_run_draw_alike_and_another_run_otherwise() -> None:
+def test_random_numbers_match_within_run_and_differ_between_runs() -> None:
     assert drawn("a") == drawn("a", worker="v") == drawn("b", first_run="a")
     assert drawn("a") != drawn("b")
 
 
-def test_runs_with_the_same_seed_draw_alike() -> None:
+def test_runs_with_same_seed_have_same_random_numbers() -> None:
     assert drawn("a", seed=7) == drawn("b", seed=7)
     assert drawn("a", seed=7) != drawn("a", seed=8)
     assert drawn("a", seed=0) == drawn("b", seed=0)

@@ -1,4 +1,4 @@
-"""Unusual ways through the loop: each comes to what plain torch comes to, or is refused early with the true reason."""
+"""Tests that unusual training loops either match plain PyTorch or are rejected early with the actual cause."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from support.worker.loop_bodies import equal, plain, train
 
 
 @pytest.fixture(autouse=True)
-def nothing_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(script_misuse, "_said", set())
+def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(script_misuse, "_warned", set())
 
 
-def follows(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer, in_place: bool = False) -> None:
-    """An average that is updated for each micro-batch, as momentum encoders do in their forward."""
+def updates_teacher(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer, in_place: bool = False) -> None:
+    """Update a moving average for each micro-batch, as momentum encoders do in forward."""
     for batch in step:
         backward(step, model, batch)
         for slow, fast in zip(step.teacher.parameters(), model.parameters(), strict=True):
@@ -37,7 +37,7 @@ def follows(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer, in_pl
     optimizer.step()
 
 
-# ------------------------------------------------------------------------------------------- works as in plain torch
+# Supported loops
 
 
 def wrapped(wrap: Callable[[Any], Iterator[Any]]) -> Callable[[Any, nn.Module, torch.optim.Optimizer], None]:
@@ -54,7 +54,7 @@ def peeks(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None
     plain(step, model, optimizer)
 
 
-def breaks_and_comes_back(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def breaks_and_restarts(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     for number, batch in enumerate(step):
         backward(step, model, batch)
         if number == 1:
@@ -70,7 +70,7 @@ def by_autograd(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -
     optimizer.step()
 
 
-def torchs_backward(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def calls_loss_backward(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     for x, y in step:
         optimizer.zero_grad()
         F.cross_entropy(model(x), y).backward()
@@ -87,27 +87,27 @@ def in_a_closure(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) 
 
 
 @pytest.mark.parametrize(
-    "way",
+    "loop_body",
     [
         wrapped(lambda step: (batch for _, batch in enumerate(step))),
         wrapped(lambda step: (batch for batch, _ in zip(step, itertools.count(), strict=False))),
         peeks,
-        breaks_and_comes_back,
+        breaks_and_restarts,
         by_autograd,
-        torchs_backward,
+        calls_loss_backward,
         in_a_closure,
     ],
     ids=["enumerate", "zip", "peek", "break and back", "autograd.grad", "loss.backward", "closure"],
 )
-def test_it_trains_the_same(way: Callable[[Any, nn.Module, torch.optim.Optimizer], None]) -> None:
-    assert equal(train(way), train(plain))
+def test_supported_loop_gives_same_weights(loop_body: Callable[[Any, nn.Module, torch.optim.Optimizer], None]) -> None:
+    assert equal(train(loop_body), train(plain))
 
 
-# ---------------------------------------------------------------------------------------------------- refused in words
+# Rejected loops
 
 
-def ahead(step: Any) -> Iterator[Any]:
-    """A prefetcher: one batch more than the script works on."""
+def prefetch(step: Any) -> Iterator[Any]:
+    """A prefetcher that reads one batch ahead of the script."""
     waiting = None
     for batch in step:
         if waiting is not None:
@@ -116,7 +116,7 @@ def ahead(step: Any) -> Iterator[Any]:
     yield waiting
 
 
-def adds_up_over_steps(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def accumulates_over_steps(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     for batch in step:
         backward(step, model, batch)
     if step.index % 2 == 1:
@@ -124,7 +124,7 @@ def adds_up_over_steps(step: Any, model: nn.Module, optimizer: torch.optim.Optim
         optimizer.zero_grad()
 
 
-def adds_up_from_the_second_on(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def accumulates_from_second_step(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     for batch in step:
         backward(step, model, batch)
     if step.index % 2 == 0:
@@ -138,7 +138,7 @@ def backward_after_the_loop(step: Any, model: nn.Module, optimizer: torch.optim.
     optimizer.zero_grad()
 
 
-def by_hand_after_the_loop(step: Any, model: nn.Module, _: torch.optim.Optimizer) -> None:
+def manual_update_after_loop(step: Any, model: nn.Module, _: torch.optim.Optimizer) -> None:
     parameters = list(model.parameters())
     for x, y in step:
         gradients = torch.autograd.grad(F.cross_entropy(model(x), y), parameters)
@@ -175,13 +175,13 @@ def leaves_early(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) 
     optimizer.step()
 
 
-def swallows_a_refusal(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    with contextlib.suppress(Exception):  # a bad batch must not end the night's run
+def suppresses_usage_error(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    with contextlib.suppress(Exception):  # Some scripts catch all errors to skip bad batches.
         steps_in_the_loop(step, model, optimizer)
 
 
-def asks_for_a_loss_nobody_told(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    torchs_backward(step, model, optimizer)
+def reads_loss_without_step_backward(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    calls_loss_backward(step, model, optimizer)
     float(step.loss)
 
 
@@ -192,31 +192,33 @@ def listed(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> Non
 
 
 @pytest.mark.parametrize(
-    ("way", "why"),
+    ("loop_body", "why"),
     [
         (listed, "had been read"),
-        (wrapped(ahead), "had been read"),
-        (adds_up_over_steps, "no optimizer has used the gradient of step 0.*not added up"),
-        (adds_up_from_the_second_on, "no optimizer has used the gradient of step 1.*not added up"),
-        (backward_after_the_loop, "weights were changed after step 0.*this worker alone"),
-        (by_hand_after_the_loop, "weights were changed after step 0.*this worker alone"),
-        (zeroes_too_early, "no tracked parameter has a gradient from the losses of step 0"),
-        (another_model, "no tracked parameter has a gradient from the losses of step 0"),
+        (wrapped(prefetch), "had been read"),
+        (accumulates_over_steps, "no optimizer used the gradient of step 0.*does not accumulate"),
+        (accumulates_from_second_step, "no optimizer used the gradient of step 1.*does not accumulate"),
+        (backward_after_the_loop, "weights changed after step 0"),
+        (manual_update_after_loop, "weights changed after step 0"),
+        (zeroes_too_early, "no tracked parameter received a gradient in step 0"),
+        (another_model, "no tracked parameter received a gradient in step 0"),
         (steps_in_the_loop, "parameters were changed inside the loop"),
         (leaves_early, "left early"),
-        (follows, r"changed inside the loop over the micro-batches: teacher\.0\.weight"),
-        (functools.partial(follows, in_place=True), r"changed inside the loop.*: teacher\.0\.weight"),
-        (asks_for_a_loss_nobody_told, "came without step.backward"),
+        (updates_teacher, r"changed inside the loop over the micro-batches: teacher\.0\.weight"),
+        (functools.partial(updates_teacher, in_place=True), r"changed inside the loop.*: teacher\.0\.weight"),
+        (reads_loss_without_step_backward, "did not call step.backward"),
     ],
 )
-def test_it_is_refused(way: Callable[[Any, nn.Module, torch.optim.Optimizer], None], why: str) -> None:
+def test_unsupported_loop_is_rejected_with_hint(
+    loop_body: Callable[[Any, nn.Module, torch.optim.Optimizer], None], why: str
+) -> None:
     with pytest.raises(UsageError, match=why) as error:
-        train(way, epochs=1)
+        train(loop_body, epochs=1)
     assert error.value.hint
 
 
-def test_an_error_that_was_caught_around_the_loop_is_named() -> None:
-    """What follows from it, a step without a result, would hide it."""
+def test_exception_caught_around_loop_is_named_as_cause() -> None:
+    """Otherwise the resulting error about an incomplete step would hide the cause."""
 
     def unreadable(many: list[Any]) -> Any:
         raise OSError("broken image")
@@ -225,14 +227,14 @@ def test_an_error_that_was_caught_around_the_loop_is_named() -> None:
         with contextlib.suppress(OSError):
             plain(step, model, optimizer)
 
-    with pytest.raises(UsageError, match="the script has caught an error: OSError: broken image") as error:
+    with pytest.raises(UsageError, match="caught an exception: OSError: broken image") as error:
         train(swallows, collate=unreadable)
     assert isinstance(error.value.__cause__, OSError)
     with pytest.raises(UsageError, match="parameters were changed inside the loop"):
-        train(swallows_a_refusal)
+        train(suppresses_usage_error)
 
 
-def test_a_run_that_has_trained_for_long_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_late_misuse_warns_once_instead_of_raising(capsys: pytest.CaptureFixture[str]) -> None:
     def skips(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         for batch in step:
             backward(step, model, batch)
@@ -240,10 +242,10 @@ def test_a_run_that_has_trained_for_long_is_told_once(capsys: pytest.CaptureFixt
             optimizer.step()
 
     train(skips, epochs=5)
-    assert capsys.readouterr().err.count("no optimizer has used the gradient of step 10") == 1
+    assert capsys.readouterr().err.count("no optimizer used the gradient of step 10") == 1
 
 
-def test_a_gradient_that_is_dropped_on_purpose_is_no_mistake(capsys: pytest.CaptureFixture[str]) -> None:
+def test_deliberately_dropped_gradient_is_allowed(capsys: pytest.CaptureFixture[str]) -> None:
     def drops(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         for batch in step:
             backward(step, model, batch)
@@ -256,7 +258,7 @@ def test_a_gradient_that_is_dropped_on_purpose_is_no_mistake(capsys: pytest.Capt
 
 
 def two_optimizers(after: Callable[[Any, Any, Any], None], **more: Any) -> None:
-    """The last layer has an optimizer of its own; `after` the loop of each step says what they do."""
+    """Train with a separate optimizer for the last layer, calling `after` at the end of each step."""
     model = net()
     first, second = (torch.optim.SGD(model[n].parameters(), lr=0.1) for n in (0, 2))  # type: ignore[index]
     with reknit.join() as ring:
@@ -297,13 +299,13 @@ def never_zeroes(step: Any, first: Any, second: Any) -> None:
 
 
 @pytest.mark.parametrize("after", [zeroes_after_its_step, zeroes_by_hand])
-def test_an_optimizer_that_counts_on_the_gradients_of_several_steps_is_refused(after: Any) -> None:
-    with pytest.raises(UsageError, match=r"second did not step in step 0, .* not in that of step 1: .* not added up"):
+def test_accumulating_gradients_across_steps_is_rejected(after: Any) -> None:
+    with pytest.raises(UsageError, match=r"second did not step in step 0, .* not included in step 1"):
         two_optimizers(after)
 
 
 @pytest.mark.parametrize("after", [zeroes_before_its_turn, never_zeroes])
-def test_optimizers_that_take_turns_are_no_mistake(after: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_alternating_optimizers_are_allowed(after: Any, capsys: pytest.CaptureFixture[str]) -> None:
     two_optimizers(after, epochs=4)
     assert capsys.readouterr().err == ""
 
@@ -329,9 +331,9 @@ def twice(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None
     optimizer.step()
 
 
-@pytest.mark.parametrize(("way", "words"), [(clips, "changes gradients"), (sums, "is a sum"), (twice, "")])
-def test_what_may_be_meant_is_said_once(way: Any, words: str, capsys: pytest.CaptureFixture[str]) -> None:
-    train(way)
-    said = capsys.readouterr().err
-    assert said.count("reknit:") == bool(words)
-    assert words in said
+@pytest.mark.parametrize(("loop_body", "words"), [(clips, "modifies gradients"), (sums, "is a sum"), (twice, "")])
+def test_suspicious_loop_warns_once(loop_body: Any, words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    train(loop_body)
+    stderr = capsys.readouterr().err
+    assert stderr.count("reknit:") == bool(words)
+    assert words in stderr

@@ -1,4 +1,4 @@
-"""Who measures what in an evaluation, and whose scores count: without any process."""
+"""Tests for splitting evaluation work among workers and merging their scores, without processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ always = lambda _member: True  # noqa: E731
 
 
 @given(st.integers(0, 50), st.integers(1, 9))
-def test_a_cut_covers_all_contiguously_and_evenly(count: int, members: int) -> None:
+def test_split_is_complete_contiguous_and_even(count: int, members: int) -> None:
     shares = split_evenly(range(count), [str(i) for i in range(members)])
     assert list(itertools.chain(*shares.values())) == list(range(count))
     sizes = [len(s) for s in shares.values()]
@@ -30,8 +30,10 @@ def test_a_cut_covers_all_contiguously_and_evenly(count: int, members: int) -> N
     dead=st.sets(st.integers(0, 3)),
     order=st.randoms(use_true_random=False),
 )
-def test_all_is_measured_whoever_never_begins(count: int, members: int, dead: set[int], order: object) -> None:
-    """Any interleaving of any members of whom at least one is alive measures everything, and ends."""
+def test_all_work_is_done_when_some_members_never_start(
+    count: int, members: int, dead: set[int], order: object
+) -> None:
+    """As long as one member is alive, any interleaving evaluates every micro-batch."""
     names = NAMES[:members]
     alive = [n for i, n in enumerate(names) if i not in dead] or names[:1]
     shares = {n: WorkSplit(range(count), names, n) for n in alive}
@@ -45,7 +47,7 @@ def test_all_is_measured_whoever_never_begins(count: int, members: int, dead: se
     assert done == set(range(count))
 
 
-def test_own_share_first_then_from_the_back_of_the_longest() -> None:
+def test_worker_takes_own_share_then_steals_from_end_of_longest() -> None:
     shares = WorkSplit(range(9), ["a", "b", "c"], "a")
     done: set[int] = set()
     taken = []
@@ -55,14 +57,14 @@ def test_own_share_first_then_from_the_back_of_the_longest() -> None:
         taken.append(number)
         done.add(number)
     assert taken[:3] == [0, 1, 2]
-    assert taken[3] == 7, "c has three left, b two; 8 is for the one that is nearer to c"
+    assert taken[3] == 7, "c has the longest queue; 8 is reserved for the worker closer to c"
     assert set(taken[3:]) == {7, 5, 8}
-    assert shares.next(done | {3}, never) is None, "what is left is being measured by those who have it"
+    assert shares.next(done | {3}, never) is None, "the owners are already evaluating the rest"
     assert shares.next(done | {3}, always) in (4, 6)
 
 
-def test_helpers_take_different_ones() -> None:
-    """Three are done, and d has ten left: they do not all take the same."""
+def test_idle_workers_steal_different_micro_batches() -> None:
+    """Three workers are idle and d has ten micro-batches left."""
     firsts = []
     for name in ("a", "b", "c"):
         shares = WorkSplit(range(10), NAMES, name)
@@ -73,7 +75,7 @@ def test_helpers_take_different_ones() -> None:
     assert len(set(firsts)) == 3
 
 
-def test_who_is_no_member_only_helps() -> None:
+def test_non_member_only_steals_work() -> None:
     shares = WorkSplit(range(4), ["a", "b"], "x")
     assert shares.next(set(), never) in (1, 3)
     assert WorkSplit(range(1), ["a"], "x").next(set(), never) is None
@@ -82,29 +84,29 @@ def test_who_is_no_member_only_helps() -> None:
 SUMS = {"loss": (1.5, 2.0), "acc": (1.0, 2.0)}
 
 
-def test_the_first_on_the_log_counts() -> None:
-    sheet = ScoreTable()
-    assert sheet.add("a", 1, [(0, SUMS), (1, SUMS)]) == []
-    assert sheet.add("b", 1, [(1, dict(SUMS))]) == []
-    (found,) = sheet.add("b", 1, [(0, {**SUMS, "loss": (1.25, 2.0)})])
+def test_first_published_score_wins() -> None:
+    table = ScoreTable()
+    assert table.add("a", 1, [(0, SUMS), (1, SUMS)]) == []
+    assert table.add("b", 1, [(1, dict(SUMS))]) == []
+    (found,) = table.add("b", 1, [(0, {**SUMS, "loss": (1.25, 2.0)})])
     assert (found.number, found.first) == (0, "a")
-    assert found.detail == "loss is 1.5 / 2.0 there, 1.25 / 2.0 here"
-    assert sheet.means(2) == {"acc": 0.5, "loss": 0.75}
+    assert found.detail == "loss was 1.5 / 2.0 the first time and 1.25 / 2.0 the second time"
+    assert table.means(2) == {"acc": 0.5, "loss": 0.75}
 
 
-def test_bits_are_compared_not_values() -> None:
+def test_scores_are_compared_bitwise() -> None:
     assert difference({"a": (math.nan, 1.0)}, {"a": (math.nan, 1.0)}) == ""
     assert difference({"a": (0.0, 1.0)}, {"a": (-0.0, 1.0)}) != ""
     assert "only the second" in difference({}, {"a": (0.0, 1.0)})
     assert "only the first" in difference({"a": (0.0, 1.0)}, {})
 
 
-def test_what_an_older_generation_measured_can_be_taken_off() -> None:
-    sheet = ScoreTable()
-    sheet.add("a", 3, [(0, SUMS)])
-    sheet.add("a", 4, [(1, SUMS)])
-    sheet.invalidate_before(4)
-    assert (0 in sheet, 1 in sheet, len(sheet), sheet.invalidations) == (False, True, 1, 1)
+def test_scores_of_older_generation_can_be_invalidated() -> None:
+    table = ScoreTable()
+    table.add("a", 3, [(0, SUMS)])
+    table.add("a", 4, [(1, SUMS)])
+    table.invalidate_before(4)
+    assert (0 in table, 1 in table, len(table), table.invalidations) == (False, True, 1, 1)
 
 
 names = st.sampled_from(["loss", "acc", "é"])
@@ -112,11 +114,11 @@ numbers = st.floats(allow_nan=False)
 
 
 @given(st.dictionaries(st.integers(0, 99), st.dictionaries(names, st.tuples(numbers, numbers))))
-def test_scores_travel_whatever_metrics_each_micro_batch_has(measured: dict) -> None:
+def test_scores_round_trip_with_different_metrics_per_micro_batch(measured: dict) -> None:
     assert dict(unpack(pack(measured))) == measured
 
 
-def test_scores_that_do_not_fit_are_refused() -> None:
+def test_scores_with_inconsistent_lengths_are_rejected() -> None:
     (scores,) = pack({0: SUMS})
     import msgspec
 

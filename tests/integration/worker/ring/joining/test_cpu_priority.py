@@ -1,4 +1,4 @@
-"""Niceness of processes and threads that nobody waits for, in real processes."""
+"""Tests for lowering and restoring the CPU priority of real processes and threads."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from pathlib import Path
 import pytest
 
 from reknit.worker.process import cpu_priority
-from reknit.worker.process.cpu_priority import BY, may_return, stand_back
+from reknit.worker.process.cpu_priority import BY, can_restore_priority, lower_thread_priority
 
 
 def run(source: str) -> str:
-    """Run it in a process of its own: niceness is a process's."""
+    """Run `source` in a subprocess, so that the test process keeps its niceness, and return the output."""
     done = subprocess.run([sys.executable, "-c", textwrap.dedent(source)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 
 
-def test_a_thread_stands_back_alone() -> None:
+def test_lowering_thread_priority_does_not_affect_other_threads() -> None:
     before = os.getpriority(os.PRIO_PROCESS, 0)
     seen = []
 
     def serve() -> None:
-        stand_back()
+        lower_thread_priority()
         seen.append(os.getpriority(os.PRIO_PROCESS, threading.get_native_id()))
 
     thread = threading.Thread(target=serve)
@@ -37,62 +37,65 @@ def test_a_thread_stands_back_alone() -> None:
     assert os.getpriority(os.PRIO_PROCESS, 0) == before
 
 
-@pytest.mark.skipif(not may_return(0), reason="this user may not lower niceness again")
-def test_a_process_stands_back_with_all_it_has_and_comes_forward_again() -> None:
-    said = run(
+@pytest.mark.skipif(not can_restore_priority(0), reason="this user may not lower niceness again")
+def test_process_priority_is_lowered_and_restored_for_threads_and_children() -> None:
+    output = run(
         """
         import os, subprocess, threading
         from reknit.worker.process import cpu_priority
         def nice(thread=0): return os.getpriority(os.PRIO_PROCESS, thread)
         os.setpriority(os.PRIO_PROCESS, 0, 0)
-        began = nice()
+        initial = nice()
         stop, ready, ids = threading.Event(), threading.Barrier(3), []
         def work(back):
-            if back: cpu_priority.stand_back()
+            if back: cpu_priority.lower_thread_priority()
             ids.append((back, threading.get_native_id()))
             ready.wait(); stop.wait()
-        assert cpu_priority.begin()
+        assert cpu_priority.lower()
         threads = [threading.Thread(target=work, args=(b,)) for b in (False, True)]
         for thread in threads: thread.start()
         child = subprocess.Popen(["sleep", "60"])
         ready.wait()
         of = dict(ids)
-        print([n - began for n in (nice(), nice(of[False]), nice(of[True]), nice(child.pid))])
-        cpu_priority.end()
-        print([n - began for n in (nice(), nice(of[False]), nice(of[True]), nice(child.pid))])
-        cpu_priority.end()
-        print(nice() - began)
+        print([n - initial for n in (nice(), nice(of[False]), nice(of[True]), nice(child.pid))])
+        cpu_priority.restore()
+        print([n - initial for n in (nice(), nice(of[False]), nice(of[True]), nice(child.pid))])
+        cpu_priority.restore()
+        print(nice() - initial)
         stop.set(); child.kill(); child.wait()
         """
     )
-    assert said.splitlines() == [
+    assert output.splitlines() == [
         str([BY, BY, min(19, 2 * BY), BY]),
         str([0, 0, min(19, 2 * BY), 0]),
         "0",
     ]
 
 
-@pytest.mark.skipif(not may_return(0), reason="this user may not lower niceness again")
-def test_a_process_stands_back_for_a_while_only() -> None:
-    said = run(
+@pytest.mark.skipif(not can_restore_priority(0), reason="this user may not lower niceness again")
+def test_process_priority_is_restored_after_timeout() -> None:
+    output = run(
         """
         import os, time
         from reknit.worker.process import cpu_priority
-        cpu_priority.PATIENCE = 0.2
+        cpu_priority.MAX_LOW_PRIORITY_SECONDS = 0.2
         before = os.getpriority(os.PRIO_PROCESS, 0)
-        assert cpu_priority.begin()
+        assert cpu_priority.lower()
         deadline = time.monotonic() + 60
         while os.getpriority(os.PRIO_PROCESS, 0) != before and time.monotonic() < deadline:
             time.sleep(0.01)
         print(os.getpriority(os.PRIO_PROCESS, 0) - before)
         """
     )
-    assert said == "0"
+    assert output == "0"
 
 
-@pytest.mark.skipif(not may_return(0) or not Path("/proc/self/autogroup").exists(), reason="no groups here")
-def test_the_sessions_group_stands_back_by_as_much_whatever_our_own_niceness_is() -> None:
-    said = run(
+@pytest.mark.skipif(
+    not can_restore_priority(0) or not Path("/proc/self/autogroup").exists(),
+    reason="autogroup scheduling is unavailable",
+)
+def test_autogroup_niceness_changes_by_fixed_amount() -> None:
+    output = run(
         """
         import os, pathlib
         from reknit.worker.process import cpu_priority
@@ -100,29 +103,29 @@ def test_the_sessions_group_stands_back_by_as_much_whatever_our_own_niceness_is(
         os.setpriority(os.PRIO_PROCESS, 0, 3)
         def group(): return int(pathlib.Path("/proc/self/autogroup").read_text().split()[-1])
         before = group()
-        cpu_priority.begin(); print(group() - before)
-        cpu_priority.end(); print(group() - before)
+        cpu_priority.lower(); print(group() - before)
+        cpu_priority.restore(); print(group() - before)
         """
     )
-    assert said.split() == [str(BY), "0"]
+    assert output.split() == [str(BY), "0"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody who may not")
-def test_who_could_not_come_forward_again_does_not_stand_back() -> None:
-    said = run(
+@pytest.mark.skipif(os.geteuid() != 0, reason="requires root to switch to an unprivileged user")
+def test_priority_is_not_lowered_when_it_cannot_be_restored() -> None:
+    output = run(
         """
         import os, resource
         from reknit.worker.process import cpu_priority
         resource.setrlimit(resource.RLIMIT_NICE, (0, 0))
         os.setgroups([]); os.setgid(65534); os.setuid(65534)
         nice = os.getpriority(os.PRIO_PROCESS, 0)
-        print(cpu_priority.may_return(nice), cpu_priority.begin(), os.getpriority(os.PRIO_PROCESS, 0) - nice)
+        print(cpu_priority.can_restore_priority(nice), cpu_priority.lower(), os.getpriority(os.PRIO_PROCESS, 0) - nice)
         """
     )
-    assert said == "False False 0"
+    assert output == "False False 0"
 
 
-def test_coming_forward_without_standing_back_is_nothing() -> None:
+def test_restore_without_lower_is_noop() -> None:
     before = os.getpriority(os.PRIO_PROCESS, 0)
-    cpu_priority.end()
+    cpu_priority.restore()
     assert os.getpriority(os.PRIO_PROCESS, 0) == before

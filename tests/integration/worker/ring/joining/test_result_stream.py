@@ -1,4 +1,4 @@
-"""Feeds over real sockets: no gap, no wrong bit, and whoever reads slowly, badly or not at all delays nobody."""
+"""Tests that catch-up streams deliver every result intact, and that slow or faulty clients never delay training."""
 
 from __future__ import annotations
 
@@ -19,33 +19,33 @@ from reknit.worker.ring import events as ev
 from reknit.worker.ring.joining import catch_up_server as feed_module
 from reknit.worker.ring.joining.catch_up_server import BacklogLimit
 from reknit.worker.ring.tasks import Result
-from support.ring.feeds import SECRET, Course, Truth
+from support.ring.feeds import SECRET, FakeRun, ReferenceRun
 from support.ring.rings import wait_until
 
 BIG = 500_000
-"""Floats of a result that no socket's buffers swallow when some of them wait (2 MB)."""
+"""Number of floats in a result (2 MB) large enough that a few of them overflow the socket buffers."""
 
 
 @pytest.fixture
-def course():
-    made = Course(["m0", "m1", "m2"])
+def fake_run():
+    made = FakeRun(["m0", "m1", "m2"])
     yield made
     made.close()
 
 
 @pytest.fixture
 def big():
-    made = Course(["m0"], Truth(BIG), limit=BacklogLimit(8 << 20))
+    made = FakeRun(["m0"], ReferenceRun(BIG), limit=BacklogLimit(8 << 20))
     yield made
     made.close()
 
 
 def call(member: Member, worker: str = "c", purpose: str = "feed", generation: int = 1) -> socket.socket:
-    greeting = Hello("job", purpose, generation, worker, 1, member.worker)
-    return peer_connection.connect(member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None)
+    hello = Hello("job", purpose, generation, worker, 1, member.worker)
+    return peer_connection.connect(member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None)
 
 
-def begin(member: Member, after: int | None = None) -> tuple[socket.socket, dict]:
+def open_stream(member: Member, after: int | None = None) -> tuple[socket.socket, dict]:
     sock = call(member)
     peer_connection.send(sock, {"after": after})
     return sock, peer_connection.receive(sock)
@@ -64,21 +64,21 @@ def next_result(sock: socket.socket) -> tuple[Committed, bytearray]:
     return msgpack_codec.decode(message["result"], Committed), data
 
 
-class Living:
-    """Which result buffers are still alive: a leak of one is a leak of a gradient's size."""
+class BufferTracker:
+    """Tracks which result buffers are still alive. Each leaked buffer is as large as the gradients."""
 
     def __init__(self, member) -> None:
         self._all: list[weakref.ref] = []
         self._results: list[Result] = []
-        right = member.feeder.committed
+        original = member.catch_up_server.committed
 
         def committed(result: Result) -> None:
             if not any(ref() is result.buffer for ref in self._all):
                 self._all.append(weakref.ref(result.buffer))
             self._results.append(result)
-            right(result)
+            original(result)
 
-        member.feeder.committed = committed
+        member.catch_up_server.committed = committed
 
     @property
     def held(self) -> int:
@@ -86,116 +86,118 @@ class Living:
 
     @property
     def buffers(self) -> int:
-        """Alive, if this object lets go of them."""
+        """The number of buffers that stay alive after this tracker drops its references."""
         self._results.clear()
         gc.collect()
         return sum(ref() is not None for ref in self._all)
 
 
-def test_every_result_comes_from_the_next_one_on(course):
-    course.advance(2)
-    sock, answer = begin(course.members["m0"].member)
+def test_stream_delivers_every_result_from_next_step(fake_run):
+    fake_run.advance(2)
+    sock, answer = open_stream(fake_run.members["m0"].member)
     with sock:
-        assert answer == {"from": 2, "chain": course.truth.chains[2]}
-        course.advance(3)
+        assert answer == {"from": 2, "chain": fake_run.reference.chains[2]}
+        fake_run.advance(3)
         for step in (2, 3, 4):
             committed, data = next_result(sock)
-            assert committed == course.truth.committed(step)
-            assert bytes(data) == course.truth.result(step).tobytes()
+            assert committed == fake_run.reference.committed(step)
+            assert bytes(data) == fake_run.reference.result(step).tobytes()
         assert peer_connection.receive(sock) == {"alive": 4}
 
 
 @pytest.mark.parametrize(("after", "first"), [(9, 10), (8, 9), (7, 10), (-1, 10), (12, 10), (-(10**15), 10)])
-def test_a_feed_goes_on_after_a_result_as_long_as_the_ones_since_are_held(course, after, first):
-    course.advance(10)
-    sock, answer = begin(course.members["m0"].member, after)
+def test_stream_resumes_after_given_step_when_results_are_retained(fake_run, after, first):
+    fake_run.advance(10)
+    sock, answer = open_stream(fake_run.members["m0"].member, after)
     with sock:
-        assert answer == {"from": first, "chain": course.truth.chains[first]}
-        course.advance(1)
+        assert answer == {"from": first, "chain": fake_run.reference.chains[first]}
+        fake_run.advance(1)
         assert [next_result(sock)[0].step for _ in range(first, 11)] == list(range(first, 11))
 
 
-def test_a_feed_ends_after_the_last_result_before_the_world_that_has_its_worker(course):
-    course.advance(3)
-    member = course.members["m0"]
-    sock, _ = begin(member.member)
-    course.advance(2)
-    course.generation = 7
+def test_stream_ends_at_last_result_before_client_is_admitted(fake_run):
+    fake_run.advance(3)
+    member = fake_run.members["m0"]
+    sock, _ = open_stream(member.member)
+    fake_run.advance(2)
+    fake_run.generation = 7
     me = Member(worker="c", incarnation=1, node="c", pid=0, address="127.0.0.1:1")
     older = Member(worker="c", incarnation=0, node="c", pid=0, address="127.0.0.1:1")
-    member.feeder.serving(course.world(older))  # an earlier life of it: not who is being fed
-    member.feeder.serving(course.world(me))
-    course.advance(1)
+    member.catch_up_server.serving(
+        fake_run.world(older)
+    )  # An earlier incarnation of the client does not end the stream.
+    member.catch_up_server.serving(fake_run.world(me))
+    fake_run.advance(1)
     with sock:
         assert [next_result(sock)[0].step for _ in range(2)] == [3, 4]
         assert next_message(sock) == {"end": 4, "generation": 7}
-    wait_until(lambda: not member.feeder.clients)
-    sock, answer = begin(member.member, 4)  # a member that has lost its feeder before the end asks another
+    wait_until(lambda: not member.catch_up_server.clients)
+    sock, answer = open_stream(member.member, 4)  # An admitted worker that lost its source before the end reconnects.
     with sock:
         assert answer["from"] == 5
         assert next_result(sock)[0].step == 5
         assert next_message(sock) == {"end": 5, "generation": 7}
 
 
-def test_who_goes_without_a_goodbye_is_expected_back(course):
-    """It may begin anew in a moment: the last one with the state must not leave meanwhile."""
-    course.advance(3)
-    member = course.members["m0"]
+def test_disconnect_without_bye_counts_as_interrupted(fake_run):
+    """The client may reconnect soon, so the last worker that has the state must not leave yet."""
+    fake_run.advance(3)
+    member = fake_run.members["m0"]
     for number, goodbye in enumerate([True, False, True]):
-        sock, _ = begin(member.member)
-        before = member.feeder.interrupted
+        sock, _ = open_stream(member.member)
+        before = member.catch_up_server.interrupted
         with sock:
             if goodbye:
                 peer_connection.send(sock, {"bye": True})
-        wait_until(lambda: not member.feeder.clients)
-        assert member.feeder.interrupted == before + (not goodbye), number
+        wait_until(lambda: not member.catch_up_server.clients)
+        assert member.catch_up_server.interrupted == before + (not goodbye), number
 
 
-def test_a_member_without_the_state_feeds_nobody(course):
-    course.members["m0"].driver.send(ev.CatchUpRestarted(0, 0))
-    with call(course.members["m0"].member) as sock:
+def test_member_without_state_rejects_clients(fake_run):
+    fake_run.members["m0"].driver.send(ev.CatchUpRestarted(0, 0))
+    with call(fake_run.members["m0"].member) as sock:
         peer_connection.send(sock, {"after": None})
         with pytest.raises(peer_connection.Broken):
             peer_connection.receive(sock)
 
 
-def test_a_member_that_learns_anew_cuts_its_feeds_off(course):
-    course.advance(3)
-    member = course.members["m0"]
-    sock, _ = begin(member.member)
+def test_resyncing_member_disconnects_its_clients(fake_run):
+    fake_run.advance(3)
+    member = fake_run.members["m0"]
+    sock, _ = open_stream(member.member)
     with sock:
-        course.truth.until(5)
-        member.driver.send(ev.CatchUpRestarted(5, course.truth.chains[5]))
-        result = Result(member.driver.pool.take(), course.truth.committed(5), course.truth.shape)
+        fake_run.reference.until(5)
+        member.driver.send(ev.CatchUpRestarted(5, fake_run.reference.chains[5]))
+        result = Result(member.driver.pool.take(), fake_run.reference.committed(5), fake_run.reference.shape)
         member.driver.send(ev.CatchUpResultReceived(result))
-        member.feeder.committed(result)
-        assert next_message(sock) == {"cut": "results do not follow each other: 5 after 2"}
+        member.catch_up_server.committed(result)
+        assert next_message(sock) == {"cut": "the results are not consecutive: step 5 follows step 2"}
 
 
-# ------------------------------------------------------------------------------------- who reads slowly or badly
+# Slow and faulty clients
 
 
-def test_one_that_never_reads_delays_nothing_is_cut_off_and_its_memory_comes_back(big, monkeypatch):
+def test_client_that_never_reads_is_disconnected_and_its_buffers_released(big, monkeypatch):
     monkeypatch.setattr(peer_connection, "SILENCE", 0.5)
     member = big.members["m0"]
-    living = Living(member)
-    sock, _ = begin(member.member)
+    tracker = BufferTracker(member)
+    sock, _ = open_stream(member.member)
     with sock:
-        big.advance(30)  # would never return if a commit waited for the candidate
+        big.advance(30)  # This call would hang if commits waited for the client.
         assert member.driver.state.step == 30
-        assert living.held <= 1  # the one that is being sent, as long as it may take
-        wait_until(lambda: not member.feeder.clients, 60)
-    assert living.held == 0
+        assert tracker.held <= 1  # Only the result being sent is still held.
+        wait_until(lambda: not member.catch_up_server.clients, 60)
+    assert tracker.held == 0
     big.advance(3)
-    assert living.buffers <= 6
+    assert tracker.buffers <= 6
 
 
-def test_one_that_reads_a_byte_at_a_time_is_cut_off_too(big, monkeypatch):
+def test_client_that_reads_one_byte_at_a_time_is_disconnected(big, monkeypatch):
     monkeypatch.setattr(feed_module, "_CLOSE_TIMEOUT", 0.3)
     monkeypatch.setattr(peer_connection, "SILENCE", 0.5)
     member = big.members["m0"]
-    living = Living(member)
-    sock, _ = begin(member.member)
+    tracker = BufferTracker(member)
+    sock, _ = open_stream(member.member)
     gone = threading.Event()
 
     def trickle() -> None:
@@ -207,30 +209,30 @@ def test_one_that_reads_a_byte_at_a_time_is_cut_off_too(big, monkeypatch):
     reader.start()
     with sock:
         big.advance(30)
-        wait_until(lambda: not member.feeder.clients, 60)
+        wait_until(lambda: not member.catch_up_server.clients, 60)
         gone.set()
         reader.join(10)
-    assert living.held == 0
+    assert tracker.held == 0
 
 
-def test_one_that_goes_on_reading_hears_why_it_is_cut_off(big):
+def test_lagging_client_receives_disconnect_reason(big):
     member = big.members["m0"]
-    sock, _ = begin(member.member)
+    sock, _ = open_stream(member.member)
     with sock:
         big.advance(30)
         read = []
         while "result" in (message := next_message(sock)):
             read.append(step := msgpack_codec.decode(message["result"], Committed).step)
             peer_connection.receive_into(sock, memoryview(data := bytearray(message["bytes"])))
-            # its buffer was not used again before it was sent, though the run had long forgotten the result
-            assert data == big.truth.result(step).tobytes()
-    # what was on its way came whole, in order; then the reason
+            # The buffer was not reused before it was sent, although the ring had released the result.
+            assert data == big.reference.result(step).tobytes()
+    # The results in flight arrive complete and in order, followed by the reason.
     assert read == list(range(len(read)))
     assert len(read) < 30
-    assert message["cut"].startswith("too far behind: ")
+    assert "too far behind" in message["cut"]
 
 
-def test_results_of_any_size_may_wait_in_twos():
+def test_backlog_limit_always_allows_two_results():
     assert not BacklogLimit(10).exceeded(2, 1 << 40)
     assert BacklogLimit(10).exceeded(3, 4)
     assert not BacklogLimit(12).exceeded(3, 4)
@@ -243,42 +245,42 @@ def test_results_of_any_size_may_wait_in_twos():
      b"\x08\x00\x00\x00\x81\xa5after\xa1"],
 )  # fmt: skip
 @pytest.mark.parametrize("purpose", ["feed", "state"])
-def test_garbage_on_a_side_connection_hurts_nobody(course, noise, purpose):
-    member = course.members["m0"]
-    course.advance(1)
-    # the member may have closed it already
+def test_garbage_on_side_connection_is_harmless(fake_run, noise, purpose):
+    member = fake_run.members["m0"]
+    fake_run.advance(1)
+    # The member may have closed the connection already.
     with call(member.member, purpose=purpose) as sock, contextlib.suppress(OSError):
         sock.sendall(noise)
         sock.shutdown(socket.SHUT_WR)
         while sock.recv(1 << 16):
             pass
-    course.advance(3)
-    wait_until(lambda: not member.feeder.clients and not member.teacher._served)
-    sock, answer = begin(member.member)
+    fake_run.advance(3)
+    wait_until(lambda: not member.catch_up_server.clients and not member.state_server._served)
+    sock, answer = open_stream(member.member)
     with sock:
         assert answer["from"] == 4
 
 
-def test_a_candidate_that_dies_while_it_reads_gives_everything_back(big):
+def test_buffers_are_released_when_client_dies_mid_read(big):
     member = big.members["m0"]
-    living = Living(member)
+    tracker = BufferTracker(member)
     for _ in range(3):
-        sock, _ = begin(member.member)
+        sock, _ = open_stream(member.member)
         big.advance(2)
         with sock:
             sock.recv(1000)
         big.advance(2)
-        wait_until(lambda: not member.feeder.clients)
-    assert living.held == 0
+        wait_until(lambda: not member.catch_up_server.clients)
+    assert tracker.held == 0
     big.advance(3)
-    assert living.buffers <= 6
+    assert tracker.buffers <= 6
 
 
-def test_closing_a_member_ends_its_feeds_at_once(course):
-    course.advance(1)
-    socks = [begin(course.members["m0"].member)[0] for _ in range(3)]
-    assert len(course.members["m0"].feeder.clients) == 3
-    course.members.pop("m0").close()
+def test_closing_member_closes_its_streams(fake_run):
+    fake_run.advance(1)
+    socks = [open_stream(fake_run.members["m0"].member)[0] for _ in range(3)]
+    assert len(fake_run.members["m0"].catch_up_server.clients) == 3
+    fake_run.members.pop("m0").close()
     for sock in socks:
         with sock, contextlib.suppress(OSError):
             while sock.recv(1 << 16):

@@ -1,4 +1,4 @@
-"""The end of a feed: a candidate that a world takes in has every result before that world, or knows that it has not."""
+"""Tests that an admitted worker either receives all results before its generation or learns that it cannot."""
 
 from __future__ import annotations
 
@@ -6,114 +6,114 @@ import threading
 
 import pytest
 
-from support.ring.feeds import Course
+from support.ring.feeds import FakeRun
 from support.ring.rings import wait_until
 
 
 @pytest.fixture
-def course():
-    made = Course(["m0", "m1", "m2"])
+def fake_run():
+    made = FakeRun(["m0", "m1", "m2"])
     yield made
     made.close()
 
 
-def test_the_feed_ends_when_the_candidate_is_a_member(course):
-    course.go(0.001)
-    c = course.candidate()
-    course.follow(c)
+def test_stream_ends_when_worker_is_admitted(fake_run):
+    fake_run.go(0.001)
+    c = fake_run.add_joining()
+    fake_run.follow(c)
     wait_until(lambda: len(c.applied) > 5)
-    course.halt()
-    course.world_with(c)
-    assert course.ended(c)
-    assert c.driver.state.step == course.step
-    assert c.fed[-1] == course.step - 1
-    wait_until(lambda: not any(m.feeder.clients for m in course.members.values()))
+    fake_run.halt()
+    fake_run.world_with(c)
+    assert fake_run.ended(c)
+    assert c.driver.state.step == fake_run.step
+    assert c.received[-1] == fake_run.step - 1
+    wait_until(lambda: not any(m.catch_up_server.clients for m in fake_run.members.values()))
 
 
-def test_the_end_is_waited_for_until_the_members_serve_that_world_or_the_world_moves(course):
-    course.advance(2)
-    c = course.candidate()
-    course.follow(c)
-    course.caught_up(c)
-    came = []
+def test_wait_for_end_blocks_until_admission_or_membership_change(fake_run):
+    fake_run.advance(2)
+    c = fake_run.add_joining()
+    fake_run.follow(c)
+    fake_run.caught_up(c)
+    outcomes = []
     moved = threading.Event()
-    waiting = threading.Thread(target=lambda: came.append(course.ended(c, 2, moved.is_set)))
+    waiting = threading.Thread(target=lambda: outcomes.append(fake_run.ended(c, 2, moved.is_set)))
     waiting.start()
-    course.advance(1)
-    course.caught_up(c)
-    assert not came
+    fake_run.advance(1)
+    fake_run.caught_up(c)
+    assert not outcomes
     moved.set()
     waiting.join(10)
-    assert came == [False]
-    course.world_with(c)
-    assert course.ended(c)
+    assert outcomes == [False]
+    fake_run.world_with(c)
+    assert fake_run.ended(c)
     assert c.driver.state.step == 3
 
 
-def test_a_world_with_it_that_is_followed_by_another_one_with_it(course):
-    """The feed has ended for the first; the engine hears of the second before it has linked into the first."""
-    course.advance(2)
-    c = course.candidate()
-    course.follow(c)
-    course.caught_up(c)
-    course.world_with(c)
-    wait_until(lambda: not any(m.feeder.clients for m in course.members.values()))
-    course.advance(1)
-    course.world_with(c)
-    assert course.ended(c, 3), c.failures
+def test_wait_for_end_handles_two_consecutive_generations(fake_run):
+    """The stream ends for the first generation, and the second arrives before the worker has connected."""
+    fake_run.advance(2)
+    c = fake_run.add_joining()
+    fake_run.follow(c)
+    fake_run.caught_up(c)
+    fake_run.world_with(c)
+    wait_until(lambda: not any(m.catch_up_server.clients for m in fake_run.members.values()))
+    fake_run.advance(1)
+    fake_run.world_with(c)
+    assert fake_run.ended(c, 3), c.failures
     assert c.driver.state.step == 3
 
 
-def test_the_rest_comes_from_another_member_if_the_feeder_dies_before_the_end(course):
-    course.advance(2)
-    c = course.candidate()
-    course.follow(c)
-    course.caught_up(c)
-    course.members.pop(c.candidate.source).close()
-    course.advance(1)
-    course.world_with(c)
-    assert course.ended(c), c.failures
+def test_remaining_results_come_from_another_member_when_source_dies(fake_run):
+    fake_run.advance(2)
+    c = fake_run.add_joining()
+    fake_run.follow(c)
+    fake_run.caught_up(c)
+    fake_run.members.pop(c.client.source).close()
+    fake_run.advance(1)
+    fake_run.world_with(c)
+    assert fake_run.ended(c), c.failures
     assert c.driver.state.step == 3
 
 
-def test_without_anybody_who_has_the_rest_the_wait_ends_too(course):
-    course.advance(2)
-    c = course.candidate()
-    course.follow(c)
-    course.caught_up(c)
-    gone = [m.member for m in course.members.values()]
-    for name in list(course.members):
-        course.members.pop(name).close()
-    assert not c.candidate.wait_for_end(gone, 2, lambda: False)
-    assert not c.candidate.wait_for_end([], 3, lambda: False)
+def test_wait_for_end_fails_when_no_source_remains(fake_run):
+    fake_run.advance(2)
+    c = fake_run.add_joining()
+    fake_run.follow(c)
+    fake_run.caught_up(c)
+    gone = [m.member for m in fake_run.members.values()]
+    for name in list(fake_run.members):
+        fake_run.members.pop(name).close()
+    assert not c.client.wait_for_end(gone, 2, lambda: False)
+    assert not c.client.wait_for_end([], 3, lambda: False)
 
 
-def test_a_feeder_that_is_not_in_the_world_is_left_for_one_that_is(course):
-    """It was taken for dead, and knows nothing of the world that goes on without it."""
-    course.advance(2)
-    c = course.candidate()
-    course.follow(c)
-    course.caught_up(c)
-    first = course.members.pop(c.candidate.source)
-    course.advance(1)
-    course.world_with(c)
-    assert course.ended(c), c.failures
+def test_evicted_source_is_replaced_by_member(fake_run):
+    """The source was evicted and does not know about the new generation."""
+    fake_run.advance(2)
+    c = fake_run.add_joining()
+    fake_run.follow(c)
+    fake_run.caught_up(c)
+    first = fake_run.members.pop(c.client.source)
+    fake_run.advance(1)
+    fake_run.world_with(c)
+    assert fake_run.ended(c), c.failures
     assert c.driver.state.step == 3
     first.close()
 
 
-def test_after_the_end_a_newer_world_without_it_is_followed_on(course):
-    course.advance(2)
-    c = course.candidate()
-    course.follow(c)
-    course.caught_up(c)
-    course.world_with(c)
-    assert course.ended(c)
-    course.generation += 1
-    for member in course.members.values():
-        member.feeder.serving(course.world())
-    course.follow(c)
-    wait_until(lambda: c.candidate.source)
-    course.advance(3)
-    course.caught_up(c)
+def test_worker_resumes_following_when_evicted_after_stream_end(fake_run):
+    fake_run.advance(2)
+    c = fake_run.add_joining()
+    fake_run.follow(c)
+    fake_run.caught_up(c)
+    fake_run.world_with(c)
+    assert fake_run.ended(c)
+    fake_run.generation += 1
+    for member in fake_run.members.values():
+        member.catch_up_server.serving(fake_run.world())
+    fake_run.follow(c)
+    wait_until(lambda: c.client.source)
+    fake_run.advance(3)
+    fake_run.caught_up(c)
     assert c.loads == [2]

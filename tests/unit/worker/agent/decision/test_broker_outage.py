@@ -1,4 +1,4 @@
-"""What an agent remembers of a lost log, and what it puts on another one."""
+"""Tests for the events that an agent caches and republishes after the event log is lost."""
 
 from __future__ import annotations
 
@@ -29,42 +29,42 @@ LOG: list[Event] = [
 ]
 
 
-def known(*events: Event) -> EventCache:
+def cache_of(*events: Event) -> EventCache:
     found = EventCache("r1")
     for event in events:
         found = remember(found, event)
     return found
 
 
-def test_an_empty_log_gets_the_run_its_newest_world_and_who_is_in_it() -> None:
-    told = missing_events(known(*LOG), [])
-    assert told[:3] == (SPEC, JobScaled(workers=4), LOG[6])
-    assert [kind_of(e) for e in told[3:]] == ["worker.registered", "worker.caught_up"] * 3
-    assert missing_events(known(*LOG), told) == (), "said once"
+def test_empty_log_receives_submission_latest_membership_and_members() -> None:
+    missing = missing_events(cache_of(*LOG), [])
+    assert missing[:3] == (SPEC, JobScaled(workers=4), LOG[6])
+    assert [kind_of(e) for e in missing[3:]] == ["worker.registered", "worker.caught_up"] * 3
+    assert missing_events(cache_of(*LOG), missing) == (), "events must be republished only once"
 
 
-def test_who_ended_while_the_log_was_away_has_ended() -> None:
+def test_worker_exit_during_outage_is_republished() -> None:
     exited = WorkerExited(worker="b-0", incarnation=1, node="b", pid=1001, code=-9)
-    told = missing_events(known(*LOG, exited), [exited])
-    at = told.index(exited)
-    assert isinstance(told[at - 1], WorkerCaughtUp)
-    assert told[at - 1].worker == "b-0"
+    missing = missing_events(cache_of(*LOG, exited), [exited])
+    at = missing.index(exited)
+    assert isinstance(missing[at - 1], WorkerCaughtUp)
+    assert missing[at - 1].worker == "b-0"
 
 
-def test_another_run_that_began_on_the_empty_log_gives_way() -> None:
+def test_other_run_started_on_empty_log_is_stopped() -> None:
     other = JobSubmitted(run="r2", script="t.py")
-    told = missing_events(known(*LOG), [other])
-    assert isinstance(told[0], JobFinished)
-    assert (told[0].run, told[0].outcome, told[1]) == ("r2", "stopped", SPEC)
-    assert not any(isinstance(e, JobFinished) for e in missing_events(known(*LOG), [other, told[0]]))
+    missing = missing_events(cache_of(*LOG), [other])
+    assert isinstance(missing[0], JobFinished)
+    assert (missing[0].run, missing[0].outcome, missing[1]) == ("r2", "stopped", SPEC)
+    assert not any(isinstance(e, JobFinished) for e in missing_events(cache_of(*LOG), [other, missing[0]]))
 
 
-def test_an_older_log_gets_the_world_that_is_newer() -> None:
-    told = missing_events(known(*LOG), LOG[:4])
-    assert isinstance(told[0], WorldChanged)
-    assert told[0].generation == 2
+def test_stale_log_receives_newer_generation() -> None:
+    missing = missing_events(cache_of(*LOG), LOG[:4])
+    assert isinstance(missing[0], WorldChanged)
+    assert missing[0].generation == 2
 
 
-def test_a_run_that_is_over_or_was_never_begun_is_not_put_back() -> None:
-    assert missing_events(known(*LOG, JobFinished(run="r1", outcome="completed")), []) == ()
-    assert missing_events(known(SPEC), []) == ()
+def test_finished_or_unstarted_run_is_not_republished() -> None:
+    assert missing_events(cache_of(*LOG, JobFinished(run="r1", outcome="completed")), []) == ()
+    assert missing_events(cache_of(SPEC), []) == ()

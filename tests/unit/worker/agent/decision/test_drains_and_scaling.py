@@ -1,4 +1,4 @@
-"""The reducer when workers are drained, stopped or signalled, and when their number changes."""
+"""Tests for the agent's reducer when workers are drained, stopped, signaled or scaled."""
 
 import signal
 
@@ -6,22 +6,22 @@ import pytest
 
 from reknit.events import (
     AgentLeft,
-    DrainAsked,
+    DrainRequested,
     JobFinished,
     JobScaled,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
     WorkerExited,
     WorkerFailed,
 )
-from reknit.worker.agent.decision.state import AskToLeave, End, Fork, Kill, Say, Signalled
+from reknit.worker.agent.decision.state import End, Fork, Kill, Report, RequestExit, Signaled
 from support.worker.nodes import JOINED, Node
 
 
-def test_drain_of_the_node() -> None:
+def test_node_drain_kills_workers_after_grace_period() -> None:
     node = Node(2).train()
-    node.hear(DrainAsked(target="w0", reason="maintenance"))
-    assert [a.worker for a in node.all(AskToLeave)] == ["w0-0", "w0-1"]
+    node.receive(DrainRequested(target="w0", reason="maintenance"))
+    assert [a.worker for a in node.all(RequestExit)] == ["w0-0", "w0-1"]
     node.exit(0, 0)
     node.tick(4.9)
     assert not node.all(Kill)
@@ -33,147 +33,148 @@ def test_drain_of_the_node() -> None:
     assert node.last(End) == End(0)
 
 
-def test_drain_of_one_worker_is_for_good_until_more_are_asked_for() -> None:
+def test_drained_worker_is_not_replaced_until_target_increases() -> None:
     node = Node(2).train()
-    node.hear(DrainAsked(target="w0-0"))
+    node.receive(DrainRequested(target="w0-0"))
     node.exit(0, 0)
-    node.targets(w0=2)  # nothing new: it was 2 before
+    node.targets(w0=2)  # The target is unchanged.
     node.tick()
-    assert node.place(0).phase == "empty"
+    assert node.record(0).phase == "empty"
     assert len(node.all(Fork)) == 2
     node.targets(w0=3)
     assert [f.worker for f in node.all(Fork)[2:]] == ["w0-0", "w0-2"]
 
 
-def test_a_scaling_to_the_same_number_replaces_who_was_drained() -> None:
+def test_scaling_to_same_size_replaces_drained_worker() -> None:
     node = Node(1).train()
-    node.hear(DrainAsked(target="w0-0"))
+    node.receive(DrainRequested(target="w0-0"))
     node.exit(0, 0)
     assert len(node.all(Fork)) == 1
-    node.hear(JobScaled(workers=1))
-    assert len(node.all(Fork)) == 1, "how many of them are ours is not known yet"
+    node.receive(JobScaled(workers=1))
+    assert len(node.all(Fork)) == 1, "this node's target is not known yet"
     node.targets(w0=1)
     assert [f.worker for f in node.all(Fork)] == ["w0-0", "w0-0"]
 
 
-def test_old_drains_and_the_drains_of_others_are_not_ours() -> None:
+def test_stale_and_foreign_drains_are_ignored() -> None:
     node = Node(2, begin=False)
-    node.hear(DrainAsked(target="w0"), seq=JOINED - 1)
+    node.receive(DrainRequested(target="w0"), seq=JOINED - 1)
     node.joined()
-    node.hear(DrainAsked(target="w1"))
-    node.hear(DrainAsked(target="w1-0"))
+    node.receive(DrainRequested(target="w1"))
+    node.receive(DrainRequested(target="w1-0"))
     assert node.state.mode == "running"
 
 
-def test_a_run_that_was_stopped_before_we_came() -> None:
+def test_agent_exits_when_run_was_stopped_before_it_joined() -> None:
     node = Node(2, begin=False)
-    node.hear(JobStopAsked(), seq=1)  # of an earlier run
-    node.hear(JobSubmitted(run="run", script="s"), seq=2)
+    node.receive(JobStopRequested(), seq=1)  # This request belongs to an earlier run.
+    node.receive(JobSubmitted(run="run", script="s"), seq=2)
     assert node.state.mode == "starting"
-    node.hear(JobStopAsked(reason="enough"), seq=3)
+    node.receive(JobStopRequested(reason="enough"), seq=3)
     assert node.last(End) == End(0)
     assert not node.all(Fork)
 
 
 @pytest.mark.parametrize(("outcome", "code"), [("completed", 0), ("stopped", 0), ("failed", 1)])
-def test_a_run_that_was_over_before_we_came(outcome: str, code: int) -> None:
+def test_agent_exits_when_run_finished_before_it_joined(outcome: str, code: int) -> None:
     node = Node(2, begin=False)
-    node.hear(JobFinished(run="other", outcome="failed"), seq=1)
-    node.hear(JobFinished(run="run", outcome=outcome), seq=3)  # type: ignore[arg-type]
+    node.receive(JobFinished(run="other", outcome="failed"), seq=1)
+    node.receive(JobFinished(run="run", outcome=outcome), seq=3)  # type: ignore[arg-type]
     assert node.last(End).code == code
     assert not node.all(Fork)
 
 
-def test_stop_at_once() -> None:
+def test_immediate_stop_kills_workers() -> None:
     node = Node(2).train()
-    node.hear(JobStopAsked(at_once=True))
+    node.receive(JobStopRequested(at_once=True))
     assert [k.worker for k in node.all(Kill)] == ["w0-0", "w0-1"]
     node.exit(0)
     node.exit(1)
     assert node.last(End) == End(0)
 
 
-def test_signals_once_and_twice() -> None:
+def test_first_signal_drains_and_second_kills() -> None:
     node = Node(2).train()
-    node.feed(Signalled(signal.SIGTERM, node.now))
-    node.feed(Signalled(signal.SIGTERM, node.now))  # Slurm signals all processes, and the launcher hands on its own
-    assert len(node.all(AskToLeave)) == 2
+    node.feed(Signaled(signal.SIGTERM, node.now))
+    # Slurm signals all processes, and the launcher forwards its own signal.
+    node.feed(Signaled(signal.SIGTERM, node.now))
+    assert len(node.all(RequestExit)) == 2
     assert not node.all(Kill)
     node.now += 2.0
-    node.feed(Signalled(signal.SIGINT, node.now))
+    node.feed(Signaled(signal.SIGINT, node.now))
     assert len(node.all(Kill)) == 2
     node.exit(0)
     node.exit(1)
     assert node.last(End).code == 130
 
 
-def test_the_reason_for_a_signal_may_come_after_it() -> None:
+def test_drain_reason_can_arrive_after_signal() -> None:
     node = Node(1).train()
-    node.feed(Signalled(signal.SIGTERM, node.now))
-    node.hear(DrainAsked(target="w0", reason="the machine is taken back"))
+    node.feed(Signaled(signal.SIGTERM, node.now))
+    node.receive(DrainRequested(target="w0", reason="instance preempted"))
     node.exit(0, 143)
-    assert node.last(AgentLeft).reason == "drained: the machine is taken back"
+    assert node.last(AgentLeft).reason == "drained: instance preempted"
 
 
-def test_a_signal_while_a_worker_is_being_forked() -> None:
+def test_signal_during_fork_drains_new_worker() -> None:
     node = Node(1)
-    node.feed(Signalled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM, node.now))
     assert not node.all(End)
     node.fork()
-    assert len(node.all(AskToLeave)) == 1
+    assert len(node.all(RequestExit)) == 1
     node.exit(0, 143)
     assert node.last(End) == End(0)
     assert node.last(WorkerExited).expected
 
 
-def test_a_second_signal_while_a_worker_is_being_forked() -> None:
+def test_second_signal_during_fork_kills_new_worker() -> None:
     node = Node(1)
-    node.feed(Signalled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM, node.now))
     node.now += 2.0
-    node.feed(Signalled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM, node.now))
     node.fork()
     assert len(node.all(Kill)) == 1
     node.exit(0, -9)
     assert node.last(End).code == 143
 
 
-def test_a_process_that_the_kernel_does_not_let_go() -> None:
+def test_agent_exits_when_killed_process_is_not_reaped() -> None:
     node = Node(1).train()
-    node.feed(Signalled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM, node.now))
     node.tick(6)
     node.tick(6)
-    assert any("PID 101 not reaped" in s.text for s in node.all(Say))
+    assert any("PID 101 not reaped" in s.text for s in node.all(Report))
     assert node.last(End) == End(0)
 
 
-def test_a_failed_run_ends_its_workers_soon() -> None:
+def test_failed_run_stops_workers_and_reports_root_cause() -> None:
     node = Node(2).train()
-    node.hear(
-        WorkerFailed(worker="w0-1", incarnation=node.place(1).incarnation, error="ValueError: boom", traceback="")
+    node.receive(
+        WorkerFailed(worker="w0-1", incarnation=node.record(1).incarnation, error="ValueError: boom", traceback="")
     )
     node.exit(1, 1, stderr_tail="Traceback\nValueError: boom", log="/l1")
-    node.hear(JobFinished(run="run", outcome="failed", reason="w0-1 raised ValueError: boom", root_worker="w0-1"))
-    assert [a.worker for a in node.all(AskToLeave)] == ["w0-0"]
+    node.receive(JobFinished(run="run", outcome="failed", reason="w0-1 raised ValueError: boom", root_worker="w0-1"))
+    assert [a.worker for a in node.all(RequestExit)] == ["w0-0"]
     node.exit(0, 1, stderr_tail="ring broken", log="/l0")
-    node.fork()  # its successor was under way already
+    node.fork()  # The replacement was already being forked.
     node.exit(1, 143)
     assert node.last(End) == End(
         1,
-        "the run failed: w0-1 raised ValueError: boom\nit began with w0-1, see /l1\n  ValueError: boom",
+        "the run failed: w0-1 raised ValueError: boom\nfirst failure: w0-1, see /l1\n  ValueError: boom",
     )
     assert len(node.all(Fork)) <= 3
 
 
-def test_targets_up_and_down() -> None:
+def test_worker_count_follows_targets() -> None:
     node = Node(1).train()
     node.targets(w0=3, w1=1)
     assert [f.worker for f in node.all(Fork)] == ["w0-0", "w0-1", "w0-2"]
     node.train()
-    node.targets(w1=1)  # we are not named: nothing changes
+    node.targets(w1=1)  # This node is not listed, so nothing changes.
     node.targets(w0=1, w1=1)
-    assert [a.worker for a in node.all(AskToLeave)] == ["w0-2", "w0-1"]
+    assert [a.worker for a in node.all(RequestExit)] == ["w0-2", "w0-1"]
     node.exit(2, 0)
-    node.targets(w0=2, w1=1)  # back up while w0-1 is still on its way out
+    node.targets(w0=2, w1=1)  # Scale up again while w0-1 is still exiting.
     assert len(node.all(Fork)) == 3
     node.exit(1, 0)
     assert node.last(Fork).worker == "w0-1"
@@ -182,28 +183,28 @@ def test_targets_up_and_down() -> None:
 @pytest.mark.parametrize(
     ("spares", "standing_by", "target", "go"),
     [
-        (1, (3,), 3, ["w0-2"]),  # the spare stays one
+        (1, (3,), 3, ["w0-2"]),  # The requested spare is kept.
         (1, (3,), 2, ["w0-2", "w0-1"]),
         (1, (3,), 1, ["w0-2", "w0-1", "w0-0"]),
-        (0, (3,), 3, ["w0-3"]),  # more than the job takes: nobody is needed who stands by
+        (0, (3,), 3, ["w0-3"]),  # The job requests no spares, so the spare is removed first.
         (1, (1, 3), 2, ["w0-3", "w0-2"]),
         (1, (), 3, ["w0-3"]),
     ],
 )
-def test_where_fewer_are_kept_the_jobs_spares_stay(
+def test_scale_down_keeps_requested_spares(
     spares: int, standing_by: tuple[int, ...], target: int, go: list[str]
 ) -> None:
     node = Node(4).train()
     node.world(0, 1, 2, 3, spares=standing_by)
     node.targets(w0=target, spares=spares)
-    assert [a.worker for a in node.all(AskToLeave)] == go
+    assert [a.worker for a in node.all(RequestExit)] == go
 
 
-def test_a_newcomer_that_is_no_member_yet_goes_first() -> None:
+def test_scale_down_removes_joining_worker_first() -> None:
     node = Node(3).train()
     node.world(0, 2)
     node.targets(w0=2)
-    assert [a.worker for a in node.all(AskToLeave)] == ["w0-1"]
+    assert [a.worker for a in node.all(RequestExit)] == ["w0-1"]
 
 
 def test_target_zero_keeps_the_agent() -> None:

@@ -1,4 +1,4 @@
-"""The reducer under anything at any time."""
+"""Property-based test of the agent's reducer with arbitrary input sequences."""
 
 import signal
 
@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reknit.events import (
-    DrainAsked,
+    DrainRequested,
     JobFinished,
-    JobStopAsked,
+    JobStopRequested,
     WorkerDying,
     WorkerExited,
     WorkerFinished,
@@ -16,26 +16,26 @@ from reknit.events import (
     WorkerRefused,
     WorkerStarted,
 )
-from reknit.worker.agent.decision.state import Action, End, Fork, ForkFailed, Signalled
+from reknit.worker.agent.decision.state import Action, End, Fork, ForkFailed, Signaled
 from support.worker.nodes import Node
 
 
-class Storm(Node):
-    """A node to which anything happens at any time."""
+class RandomNode(Node):
+    """A simulated node on which each public method applies one kind of input."""
 
     def __init__(self) -> None:
         super().__init__(2)
         self.exits = 0
 
     def happen(self, what: str, index: int) -> list[Action]:
-        """Let one thing happen to the place of this index, or the last one; return what was done."""
-        i = min(index, len(self.state.places) - 1)
+        """Apply the named input to the worker at `index` (clamped to the last worker), and return the actions."""
+        i = min(index, len(self.state.records) - 1)
         before = len(self.did)
         getattr(self, what)(i)
         return self.did[before:]
 
     def _dies(self, i: int, code: int) -> None:
-        if self.place(i).phase in {"alive", "ending", "killed"}:
+        if self.record(i).phase in {"alive", "ending", "killed"}:
             self.exits += self.state.mode != "ended"
             self.exit(i, code)
 
@@ -43,81 +43,81 @@ class Storm(Node):
         self.fork()
 
     def fork_failed(self, i: int) -> None:
-        self.feed(ForkFailed(self.place(i).worker, "no", self.now))
+        self.feed(ForkFailed(self.record(i).worker, "no", self.now))
 
     def killed(self, i: int) -> None:
         self._dies(i, -9)
 
     def dying_first(self, i: int) -> None:
-        if self.place(i).phase in {"alive", "ending", "killed"}:
+        if self.record(i).phase in {"alive", "ending", "killed"}:
             self.dying(i)
             self._dies(i, -9)
 
-    def ended_well(self, i: int) -> None:
+    def exited_successfully(self, i: int) -> None:
         self._dies(i, 0)
 
-    def ended_badly(self, i: int) -> None:
+    def exited_with_error(self, i: int) -> None:
         self._dies(i, 1)
 
     def registered(self, i: int) -> None:
-        if self.place(i).phase in {"alive", "ending", "killed"}:
+        if self.record(i).phase in {"alive", "ending", "killed"}:
             self.register(i)
 
-    def taken_in(self, _: int) -> None:
-        self.world(*(j for j, p in enumerate(self.state.places) if p.registered))
+    def admitted(self, _: int) -> None:
+        self.world(*(j for j, p in enumerate(self.state.records) if p.registered))
 
     def evicted(self, i: int) -> None:
-        self.world(*(j for j, p in enumerate(self.state.places) if p.registered and j != i))
+        self.world(*(j for j, p in enumerate(self.state.records) if p.registered and j != i))
 
-    def a_moment(self, _: int) -> None:
+    def short_tick(self, _: int) -> None:
         self.tick()
 
-    def a_while(self, _: int) -> None:
+    def long_tick(self, _: int) -> None:
         self.tick(40)
 
     def finished(self, i: int) -> None:
-        place = self.place(i)
-        self.hear(WorkerFinished(worker=place.worker, incarnation=place.incarnation, generation=1, step=3))
+        record = self.record(i)
+        self.receive(WorkerFinished(worker=record.worker, incarnation=record.incarnation, generation=1, step=3))
 
     def leaving(self, i: int) -> None:
-        self.hear(WorkerLeaving(worker=self.place(i).worker, incarnation=self.place(i).incarnation))
+        self.receive(WorkerLeaving(worker=self.record(i).worker, incarnation=self.record(i).incarnation))
 
     def drained(self, i: int) -> None:
-        self.hear(DrainAsked(target=self.place(i).worker))
+        self.receive(DrainRequested(target=self.record(i).worker))
 
     def replaced(self, i: int) -> None:
-        self.hear(DrainAsked(target=self.place(i).worker, replace=True))
+        self.receive(DrainRequested(target=self.record(i).worker, replace=True))
 
-    def more(self, _: int) -> None:
+    def scaled_up(self, _: int) -> None:
         self.targets(w0=self.state.target + 1)
 
-    def fewer(self, _: int) -> None:
+    def scaled_down(self, _: int) -> None:
         self.targets(w0=max(0, self.state.target - 1))
 
     def refused(self, i: int) -> None:
-        self.hear(WorkerRefused(worker=self.place(i).worker, incarnation=self.place(i).incarnation, reason="no"))
+        self.receive(WorkerRefused(worker=self.record(i).worker, incarnation=self.record(i).incarnation, reason="no"))
 
     def stopped(self, _: int) -> None:
-        self.hear(JobStopAsked())
+        self.receive(JobStopRequested())
 
-    def signalled(self, _: int) -> None:
-        self.feed(Signalled(signal.SIGTERM, self.now))
+    def signaled(self, _: int) -> None:
+        self.feed(Signaled(signal.SIGTERM, self.now))
 
     def completed(self, _: int) -> None:
-        self.hear(JobFinished(run="run", outcome="completed"))
+        self.receive(JobFinished(run="run", outcome="completed"))
 
     def failed(self, _: int) -> None:
-        self.hear(JobFinished(run="run", outcome="failed", reason="r"))
+        self.receive(JobFinished(run="run", outcome="failed", reason="r"))
 
 
-HAPPENINGS = [name for name in vars(Storm) if not name.startswith("_") and name != "happen"]
+INPUTS = [name for name in vars(RandomNode) if not name.startswith("_") and name != "happen"]
 
 
 @settings(max_examples=300, deadline=None)
-@given(st.lists(st.tuples(st.sampled_from(HAPPENINGS), st.integers(0, 2)), max_size=60))
-def test_whatever_happens(history: list[tuple[str, int]]) -> None:
-    """No two processes of one id, no fork by a node that leaves, each exit published once, and the end is the end."""
-    node = Storm()
+@given(st.lists(st.tuples(st.sampled_from(INPUTS), st.integers(0, 2)), max_size=60))
+def test_reducer_invariants_hold_for_any_input_sequence(history: list[tuple[str, int]]) -> None:
+    """Incarnations are unique, a draining node never forks, each exit is published once, and shutdown is final."""
+    node = RandomNode()
     for what, index in history:
         ended = node.state.mode == "ended"
         did = node.happen(what, index)
@@ -125,17 +125,17 @@ def test_whatever_happens(history: list[tuple[str, int]]) -> None:
         if node.state.mode not in {"running", "ended"}:
             assert not any(isinstance(a, Fork) for a in did)
         if node.state.mode == "ended":
-            assert not any(p.phase in {"alive", "ending", "forking", "waiting"} for p in node.state.places)
+            assert not any(p.phase in {"alive", "ending", "forking", "waiting"} for p in node.state.records)
     assert len(node.all(WorkerExited)) == node.exits
     exits = [(e.worker, e.incarnation) for e in node.all(WorkerExited)]
     assert {(e.worker, e.incarnation) for e in node.all(WorkerDying)} <= set(exits)
     keys = [(e.worker, e.incarnation) for e in node.all(WorkerStarted)]
     assert len(keys) == len(set(keys)) <= len(node.all(Fork))
     assert len(node.all(End)) <= 1
-    # and whatever happened, it can be brought to its end
+    # The agent can be shut down from any state.
     for _ in range(2):
         node.now += 2.0
-        node.feed(Signalled(signal.SIGTERM, node.now))
+        node.feed(Signaled(signal.SIGTERM, node.now))
     for _ in range(8):
         node.tick(70)
     assert node.state.mode == "ended"

@@ -1,4 +1,4 @@
-"""One JSON line for each completed step, into a file of this process's own: what the recovery benchmark reads."""
+"""Writes one JSON line per completed step to a per-process file, which the benchmarks read."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import time
 from pathlib import Path
 
 
-class Diary:
-    """A worker's file of completed steps, line buffered: a line is whole even if the next instant is a SIGKILL."""
+class StepLog:
+    """A worker's log of completed steps. It is line buffered, so that a SIGKILL loses no complete line."""
 
-    def __init__(self, folder: str, worker: str) -> None:
+    def __init__(self, directory: str, worker: str) -> None:
         self._worker = worker
         self._pid = os.getpid()
-        self._file = (Path(folder) / f"{worker}.{self._pid}.jsonl").open("a", buffering=1)
+        self._file = (Path(directory) / f"{worker}.{self._pid}.jsonl").open("a", buffering=1)
 
     def completed(self, step: int, generation: int, slots: int) -> None:
-        """Note a completed optimizer step and how many micro-batches of it were computed here."""
+        """Log a completed optimizer step, and the number of its micro-batches that this worker computed."""
         line = {
             "step": step,
             "generation": generation,

@@ -1,0 +1,84 @@
+"""What `reknit run` displays on a terminal and in a log file."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import struct
+import subprocess
+import termios
+
+import pytest
+
+from support.launchers import REKNIT, Sandbox
+
+pytestmark = pytest.mark.timeout(300)
+
+ERASE_LINE = "\r\x1b[2K"
+RING_SCRIPT = """
+import sys, time, torch, reknit
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+data = torch.utils.data.TensorDataset(torch.ones(160, 2))
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer)
+    for number, step in enumerate(ring.steps(data, micro_batch=2, slots=2, epochs=1, seed=0)):
+        for (batch,) in step:
+            step.backward(model(batch).pow(2).mean())
+        optimizer.step()
+        time.sleep(0.05)
+        if ring.is_main_process:
+            print(f"script line {number}", file=sys.stderr if number % 2 else sys.stdout, flush=True)
+"""
+
+
+def run_on_terminal(sandbox: Sandbox, *args: str) -> str:
+    """Run `reknit run` on a pseudo-terminal with 80 columns, and return everything that it wrote."""
+    controller, terminal = os.openpty()
+    fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
+    env = sandbox.env | {"TERM": "xterm", "NO_COLOR": "1", "PYTHONIOENCODING": "utf-8"}
+    process = subprocess.Popen([*REKNIT, "run", *args], env=env, stdin=terminal, stdout=terminal, stderr=terminal)
+    os.close(terminal)
+    written = b""
+    try:
+        with contextlib.suppress(OSError):  # Reading fails with EIO after the last process has closed the terminal.
+            while chunk := os.read(controller, 65536):
+                written += chunk
+        assert process.wait(30) == 0, written.decode()
+    finally:
+        process.kill()
+        process.wait()
+        os.close(controller)
+    return written.decode()
+
+
+def test_script_output_scrolls_above_one_progress_bar(sandbox: Sandbox) -> None:
+    written = run_on_terminal(sandbox, "--nproc-per-node", "2", str(sandbox.script("train.py", RING_SCRIPT)))
+    rows = [row.split(ERASE_LINE) for row in written.split("\r\n")]
+    erased, visible = [text for row in rows for text in row[:-1]], [row[-1] for row in rows]
+
+    bar = re.compile(r"[█░]{10,} step \d+/40  loss \S+  [\d,]+ samples/s  2 workers  \d:\d\d left")
+    assert any(map(bar.fullmatch, erased)), written
+    assert max(map(len, erased)) < 80
+    assert not [line for line in visible if re.search("[█░]|samples/s", line)], written
+    script_lines = [line.partition("script line ")[2] for line in visible if "script line" in line]
+    assert sorted(map(int, script_lines)) == list(range(40)), written
+
+
+def test_restart_mode_draws_no_progress_bar(sandbox: Sandbox) -> None:
+    script = sandbox.script("own_bar.py", "import time\nprint('own bar 50%', end='\\r', flush=True)\ntime.sleep(1)\n")
+    written = run_on_terminal(sandbox, str(script))
+    assert "own bar 50%\r" in written
+    assert ERASE_LINE not in written
+
+
+def test_healthy_run_logs_only_a_few_lines(sandbox: Sandbox) -> None:
+    script = str(sandbox.script("train.py", RING_SCRIPT))
+    run = sandbox.call("run", "--nproc-per-node", "2", "--checkpoint-every-steps", "10", script)
+    notices = [line for line in run.err if line.startswith("reknit: ")]
+    assert any("samples/s" in line for line in notices), run.shown
+    assert len(notices) <= 9, run.shown  # A slow machine adds progress lines to the usual seven.
+    assert "\x1b" not in run.shown
