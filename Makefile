@@ -1,6 +1,6 @@
-# Each target works alone on a machine that has only Python (3.11 to 3.14) and make: all of them install what they need first.
+# Each target installs what it needs, so it works on a machine that has only Python (3.11 to 3.14) and make.
 
-# The first of these that will do; to change it later: make clean, then make setup PYTHON=…
+# The first usable interpreter is chosen. To change it later, run `make clean` and then `make setup PYTHON=…`.
 PYTHON ?= python3.14 python3.13 python3.12 python3.11 python3
 VENV   := .venv
 BIN    := $(VENV)/bin
@@ -8,16 +8,16 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-tensorflow lint format bench bench-peers coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-tensorflow lint format docs bench bench-peers coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: $(STAMP)  ## Create .venv and install reknit editable, with all that the tests need
+setup: $(STAMP)  ## Create .venv and install reknit in editable mode, with the test dependencies
 
-# Removed first and written last: an install that was interrupted is done again. What the tests need besides (transformers,
-# Lightning, datasets) takes as long as all the rest: the demo does not wait for it.
+# The stamp files are written last, so that an interrupted installation is repeated. The test dependencies (transformers,
+# Lightning, datasets) double the installation time, so the demo does not install them.
 $(STAMP): $(READY)
 	@rm -f $@
 	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[dev,examples]'
@@ -26,17 +26,17 @@ $(STAMP): $(READY)
 $(READY): pyproject.toml constraints.txt
 	@rm -f $@
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || { $(new-venv); }
-	@echo "Installing into $(VENV). The first time takes some minutes: torch is large."
+	@echo "Installing into $(VENV). This takes a few minutes the first time, because torch is large."
 	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[examples]'
-	@# pip compiles nothing of an editable install, and under PYTHONDONTWRITEBYTECODE each process would do it anew
+	@# pip does not compile an editable install, so with PYTHONDONTWRITEBYTECODE every process would compile it again.
 	@$(BIN)/python -m compileall -q src services worker
 	@$(BIN)/python -c "import torch; print('torch', torch.__version__, \
-		'for the GPU here' if torch.cuda.is_available() else 'for CPUs' if not torch.version.cuda else 'for CUDA, but no GPU is here: \
-	make clean, then PIP_EXTRA_INDEX_URL=$(CPU_TORCH) make setup gets a far smaller one')"
+		'with a GPU' if torch.cuda.is_available() else 'for CPUs' if not torch.version.cuda else 'for CUDA, but no GPU was found. For a much smaller build, \
+	run make clean and then PIP_EXTRA_INDEX_URL=$(CPU_TORCH) make setup')"
 	@touch $@
 
-# Each is tried, not looked up: a version manager's `python3.13` may only say that it is not installed, and Debian's
-# has no ensurepip, without which a new environment has no pip.
+# Each interpreter is run to check it. A version manager's `python3.13` may be a stub for a version that is not installed,
+# and Debian's Python may lack ensurepip, which a new environment needs.
 define new-venv
 lacking=; \
 for python in $(PYTHON); do \
@@ -46,7 +46,7 @@ for python in $(PYTHON); do \
 	lacking="$${lacking:-$$version}"; \
 done; \
 if [ "$$lacking" ]; then echo "Python $$lacking has no venv. On Debian and Ubuntu: apt install python$$lacking-venv"; \
-else echo "No Python from 3.11 to 3.14 among: $(PYTHON). Another place: make setup PYTHON=/path/to/python3"; fi >&2; \
+else echo "No Python from 3.11 to 3.14 among: $(PYTHON). To use a different one: make setup PYTHON=/path/to/python3"; fi >&2; \
 exit 1
 endef
 
@@ -54,15 +54,15 @@ demo: $(READY)  ## Kill a process in restart mode and in ring mode
 	$(BIN)/python examples/demo_restart.py
 	$(BIN)/python examples/demo.py
 
-# Not `python -m pytest`: it puts this folder on sys.path, where services/ and worker/ would import under a second name.
-# One file after another for each processor: the tests of a file share a broker or a job; no two files share anything.
+# `python -m pytest` would add this directory to sys.path, and make services/ and worker/ importable under a second name.
+# Whole files are distributed among the CPUs, because the tests of a file can share a broker or a job.
 test: setup  ## Run the tests, without those marked slow
 	$(BIN)/pytest -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
 
 test-slow: setup  ## Run only the tests marked slow
 	$(BIN)/pytest -m slow
 
-test-all: setup  ## Run all tests, including those marked slow; the slow ones take hours
+test-all: setup  ## Run all tests, including those marked slow
 	$(BIN)/pytest -m '' -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
 
 # TensorFlow gets a separate environment, because it restricts the versions of packages that reknit also uses.
@@ -81,15 +81,23 @@ lint: setup  ## Check style, formatting, types and layers
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-format: setup  ## Repair what ruff can repair
+format: setup  ## Apply ruff's fixes and formatting
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
+
+$(VENV)/.docs: $(READY)
+	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[docs]'
+	@touch $@
+
+# mkdocstrings formats signatures with ruff if it finds ruff on the PATH.
+docs: $(VENV)/.docs  ## Build the documentation site into build/site
+	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/mkdocs build --strict
 
 bench: setup  ## Run the benchmarks
 	$(BIN)/python bench/run.py
 
-# Not into .venv: what we are compared with is no part of the project.
-bench-peers: setup  ## Install torchft for the benchmarks, in an environment outside this folder
+# torchft is not a dependency of the project, so it is not installed in .venv.
+bench-peers: setup  ## Install torchft for the benchmarks, in an environment outside this directory
 	$(BIN)/python bench/harness/torchft_venv.py
 
 coverage: setup  ## Run the tests with coverage, in every process they start
@@ -103,22 +111,22 @@ fuzz: setup  ## Fuzz the parsers with atheris, for an hour
 	$(BIN)/python tests/support/parsers.py build/corpus -max_total_time=$(FUZZ_SECONDS)
 	@! ls build/corpus-found-* 2>/dev/null
 
-# Not into .venv, which they are to describe.
+# These tools get a separate environment, so that they do not appear in their own reports.
 TOOLS := build/tools/bin
 $(TOOLS)/uv: | $(READY)
 	$(BIN)/python -m venv build/tools
 	$(TOOLS)/python -m pip install -q cyclonedx-bom pip-audit uv
 
-# A file of its own: with one hash among the constraints pip would install no folder, and no torch but the index's.
-lock: $(TOOLS)/uv  ## Write requirements.lock: what reknit needs to run, as in constraints.txt, with hashes
+# The hashes are in a separate file. With hashes in constraints.txt, pip would reject editable installs and other torch builds.
+lock: $(TOOLS)/uv  ## Write requirements.lock: the runtime dependencies from constraints.txt, with hashes
 	$(TOOLS)/uv pip compile -q pyproject.toml -c constraints.txt --generate-hashes --no-annotate \
 		--python-version 3.11 --python-platform x86_64-manylinux_2_28 --custom-compile-command "make lock" -o requirements.lock
 
-audit: $(TOOLS)/uv  ## Look up all pinned versions in PyPI's advisories; fails too if one cannot be looked up
+audit: $(TOOLS)/uv  ## Look up all pinned versions in PyPI's advisories; also fails if a lookup fails
 	$(TOOLS)/pip-audit --strict --disable-pip -r requirements.lock
 	$(TOOLS)/pip-audit --strict --disable-pip --no-deps -r constraints.txt
 
-sbom: $(TOOLS)/uv  ## Write dist/reknit.cdx.json, a CycloneDX list of all that reknit needs to run
+sbom: $(TOOLS)/uv  ## Write dist/reknit.cdx.json, a CycloneDX list of the runtime dependencies
 	@mkdir -p dist
 	$(TOOLS)/cyclonedx-py requirements requirements.lock --pyproject pyproject.toml --output-reproducible -o dist/reknit.cdx.json
 

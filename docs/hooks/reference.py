@@ -1,0 +1,189 @@
+"""An MkDocs hook that generates the reference pages from the code.
+
+A page requests generated content with a marker such as ``<!-- generated: cli -->``. The output uses headings and
+definition lists, because wide tables are unreadable on a phone. This module imports neither MkDocs nor torch.
+"""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import inspect
+import itertools
+import re
+import textwrap
+from collections.abc import Iterator
+from typing import Any
+
+import typer.main
+
+from reknit import events
+from reknit.cli.app import application
+from reknit.config import settings
+from reknit.services.monitor import exporter, metrics
+from reknit.status.alerts import AlertType
+
+
+def on_page_markdown(markdown: str, **_: Any) -> str:
+    """Replace the markers in a page with generated Markdown. MkDocs calls this function for every page."""
+    return re.sub(r"<!-- generated: ([\w-]+) -->", lambda match: "\n\n".join(GENERATORS[match[1]]()), markdown)
+
+
+def _prose(text: str) -> str:
+    """Convert plain help text to one Markdown paragraph, with flags and variables formatted as code."""
+    parts = " ".join(text.replace("``", "`").split()).split("`")
+    for index in range(0, len(parts), 2):
+        escaped = re.sub(r"([*\[\]])", r"\\\1", parts[index]).replace("<", "&lt;")
+        parts[index] = re.sub(r"(?<![\w-])(--[a-z][\w-]*|[A-Z]+(?:_[A-Z]+)+)\b", r"`\1`", escaped)
+    return "`".join(parts)
+
+
+def _paragraphs(text: str) -> Iterator[str]:
+    """Convert a docstring or help text to Markdown blocks. Indented and preformatted paragraphs become code."""
+    for paragraph in filter(str.strip, inspect.cleandoc(text).partition("\f")[0].split("\n\n")):
+        if paragraph.startswith(("\b", " ")) or "\n " in paragraph:
+            code = textwrap.dedent(paragraph.removeprefix("\b").strip("\n"))
+            yield f"```text\n{code}\n```"
+        else:
+            yield _prose(paragraph)
+
+
+def _definition(term: str, *lines: str) -> str:
+    return f"{term}\n:   " + "<br>".join(lines)
+
+
+def cli() -> Iterator[str]:
+    """Yield the usage, description and options of every command."""
+    root = typer.main.get_command(application())
+    yield from _subcommands(root, root.context_class(root, info_name="reknit"), level=2)
+
+
+def _subcommands(group: Any, parent: Any, level: int) -> Iterator[str]:
+    for name in group.list_commands(parent):
+        command = group.get_command(parent, name)
+        if command.hidden:
+            continue
+        context = command.context_class(command, info_name=name, parent=parent)
+        yield f"{'#' * level} {context.command_path}"
+        usage = " ".join(piece.strip("{}") for piece in command.collect_usage_pieces(context))
+        yield f"```text\n{context.command_path} {usage}\n```"
+        yield from _paragraphs(command.help or "")
+        for parameter in command.params:
+            # The settings page describes the flags that `reknit run` generates from the settings.
+            is_setting = context.command_path == "reknit run" and parameter.name in settings.NAMES
+            if not is_setting and (record := parameter.get_help_record(context)):
+                term = record[0].partition(" <")[0] if parameter.param_type_name == "argument" else record[0]
+                yield _definition(f"`{term}`", _prose(record[1]))
+        if context.command_path == "reknit run":
+            yield "For the flags of this command, see [Settings](settings.md)."
+        if hasattr(command, "list_commands"):
+            yield from _subcommands(command, context, level + 1)
+
+
+def all_settings() -> Iterator[str]:
+    """Yield the flag, environment variables, default and help text of every setting."""
+    for title, group in settings.GROUPS.items():
+        yield f"## {title if title == 'torchrun' else title.capitalize()} settings"
+        yield _prose(re.sub(r" See docs/\S+", "", inspect.getdoc(group) or ""))
+        for field in dataclasses.fields(group):
+            variables = ", ".join(f"`{name}`" for name in settings.env_names(field.name))
+            details = f"Key: `{field.name}`. Environment: {variables}."
+            if field.default != "":
+                default = str(field.default).lower() if isinstance(field.default, bool) else field.default
+                details = f"Default: `{default}`. {details}"
+            yield _definition(_flags(field), _prose(field.metadata["doc"]), f"<small>{details}</small>")
+
+
+def _flags(field: dataclasses.Field[Any]) -> str:
+    flags, name = field.metadata["flags"], field.name.replace("_", "-")
+    if flags is None:
+        return f"`{settings.env_names(field.name)[0]}`"
+    if isinstance(field.default, bool):
+        return ", ".join(f"`{flag}`" for flag in flags or (f"--{name}", f"--no-{name}"))
+    return ", ".join(f"`{flag} {field.metadata['metavar']}`" for flag in flags or (f"--{name}",))
+
+
+def stable_events() -> Iterator[str]:
+    """Yield the description and fields of every stable event, and of the records that these events contain."""
+    annotations = ""
+    for event in events.STABLE_EVENTS:
+        yield f"### {events.kind_of(event)}"
+        yield f"**Stable.** Python class: `reknit.events.{event.__name__}`."
+        yield from _struct(event)
+        annotations += f" {event.__annotations__}"
+    for record in events.Part.__subclasses__():
+        if re.search(rf"\b{record.__name__}\b", annotations):
+            yield f"### {record.__name__} record"
+            yield from _struct(record)
+            annotations += f" {record.__annotations__}"
+
+
+def _struct(struct: type) -> Iterator[str]:
+    """Yield the docstring and fields of a struct. A field is described by the comments or the string next to it."""
+    yield from _paragraphs(struct.__doc__ or "")
+    source = inspect.getsource(struct)
+    lines, body = source.splitlines(), ast.parse(source).body[0].body
+    for node, following in itertools.zip_longest(body, body[1:]):
+        if isinstance(node, ast.AnnAssign):
+            above = itertools.takewhile(lambda line: line.lstrip().startswith("#"), reversed(lines[: node.lineno - 1]))
+            comments = [*reversed(list(above)), lines[node.end_lineno - 1][node.end_col_offset :]]
+            text = " ".join(comment.strip().removeprefix("#") for comment in comments)
+            if isinstance(following, ast.Expr):
+                text += f" {ast.literal_eval(following.value)}"
+            yield f"- **`{ast.unparse(node.target)}`** (`{ast.unparse(node.annotation)}`) {_prose(text)}"
+
+
+def internal_events() -> Iterator[str]:
+    """Yield the name and summary of every event that is not stable."""
+    for event in sorted(set(events.Event.__subclasses__()) - set(events.STABLE_EVENTS), key=events.kind_of):
+        yield _definition(f"`{events.kind_of(event)}`", next(_paragraphs(event.__doc__ or ""), ""))
+
+
+def alerts() -> Iterator[str]:
+    """Yield the severity, condition and recommended action of every alert and its variants."""
+    definitions = sorted((alert.value for alert in AlertType), key=lambda alert: alert.name)
+    for name, variants in itertools.groupby(definitions, key=lambda alert: alert.name):
+        yield f"## {name}"
+        for alert in variants:
+            term = f"**{alert.severity.capitalize()}**" + (f", variant `{alert.variant}`" if alert.variant else "")
+            yield _definition(term, _prose(alert.description), f"*Action:* {_prose(alert.action)}")
+
+
+def all_metrics() -> Iterator[str]:
+    """Yield the type, labels and help text of every Prometheus metric.
+
+    The monitor defines a metric in the call that records it, so this function reads those calls from the source.
+    """
+    entries: dict[str, str] = {}
+    for module in (metrics, exporter):
+        nodes = ast.walk(ast.parse(inspect.getsource(module)))
+        variables: dict[str, ast.expr] = {}  # The latest assignment to each name, in source order.
+        for node in sorted((n for n in nodes if isinstance(n, ast.Assign | ast.Call)), key=lambda n: n.lineno):
+            if isinstance(node, ast.Assign):
+                variables[ast.unparse(node.targets[0])] = node.value
+            elif isinstance(node.func, ast.Attribute) and node.func.attr in {"gauge", "counter", "histogram"}:
+                entries.setdefault(*_metric(node.func.attr, node, variables))
+    for name, text in sorted(entries.items()):
+        yield f"`{name}`\n:   {text}"
+
+
+def _metric(kind: str, call: ast.Call, variables: dict[str, ast.expr]) -> tuple[str, str]:
+    def resolve(node: ast.expr) -> Any:
+        return variables[node.id] if isinstance(node, ast.Name) else node
+
+    name = f"reknit_{ast.literal_eval(call.args[0])}" + ("_total" if kind == "counter" else "")
+    labels: list[str] = []
+    for keyword in call.keywords:
+        labels += [keyword.arg] if keyword.arg else map(ast.literal_eval, resolve(keyword.value).keys)
+    details = f"{kind.capitalize()}. Labels: {', '.join(f'`{label}`' for label in labels)}."
+    return name, f"{_prose(ast.literal_eval(resolve(call.args[2])))}<br><small>{details}</small>"
+
+
+GENERATORS = {
+    "cli": cli,
+    "settings": all_settings,
+    "stable-events": stable_events,
+    "internal-events": internal_events,
+    "alerts": alerts,
+    "metrics": all_metrics,
+}

@@ -1,0 +1,124 @@
+# The documentation site. `make docs` builds it into build/site.
+site_name: reknit
+site_description: Elastic, fault-tolerant PyTorch training
+site_dir: build/site
+use_directory_urls: false # Links also work when the site is opened from the file system.
+strict: true
+exclude_docs: |
+  /hooks/
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false # Use system fonts, so that the site makes no requests to other hosts.
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+    - search.highlight
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: { icon: material/weather-night, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: { icon: material/weather-sunny, name: Switch to light mode }
+
+extra_css:
+  - stylesheets/extra.css
+
+markdown_extensions:
+  - admonition
+  - attr_list
+  - def_list
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: { permalink: true, toc_depth: 4 }
+
+hooks:
+  - docs/hooks/reference.py
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            allow_inspection: false # Read the source without importing it, and therefore without importing torch.
+            extensions: [docs/hooks/docstrings.py]
+            docstring_section_style: list
+            docstring_options: { warn_missing_types: false }
+            filters: ["!^_"]
+            heading_level: 3
+            line_length: 72
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Get started:
+      - Overview: index.md
+      - quickstart.md
+      - troubleshooting.md
+      - comparison.md
+      - benchmarks.md
+  - How-to guides:
+      - Restart mode:
+          - how-to/torchrun-scripts.md
+          - how-to/resume-with-state.md
+      - Ring mode:
+          - how-to/ring-mode.md
+          - how-to/ring-data.md
+          - how-to/ring-recipes.md
+          - how-to/leases.md
+      - Frameworks:
+          - how-to/transformers.md
+          - how-to/lightning.md
+          - how-to/horovod.md
+          - how-to/frameworks.md
+      - Operations:
+          - how-to/checkpoints.md
+          - how-to/scale-and-preemption.md
+          - how-to/monitor-a-job.md
+          - how-to/alerts.md
+      - Clusters:
+          - how-to/multi-node.md
+          - how-to/secure-cluster.md
+          - how-to/slurm.md
+          - how-to/kubernetes.md
+          - how-to/ray.md
+          - how-to/wide-area.md
+  - Reference:
+      - reference/python-api.md
+      - reference/cli.md
+      - reference/settings.md
+      - reference/torchrun-flags.md
+      - reference/events.md
+      - reference/alerts.md
+      - reference/metrics.md
+      - glossary.md
+  - Design:
+      - architecture.md
+      - design/restart-mode.md
+      - design/state.md
+      - design/ring-protocol.md
+      - design/ring-worker.md
+      - design/reproducibility.md
+      - design/membership.md
+      - design/event-log.md
+      - design/shards.md
+      - design/checkpoints.md
+      - design/monitor.md
+      - design/security.md
+      - design/simulation.md
