@@ -1214,7 +1214,7 @@ class RingProtocol:
         return len({self._nodes[worker] for worker in staying}) < self.config.min_nodes
 
     def _check_drained(self, committed: Committed) -> None:
-        """Report this worker as idle if it wants to leave and the other workers no longer need it."""
+        """Report this worker as idle if it is leaving and the other workers no longer need it."""
         settled = committed.settled
         self._leavers |= settled.leaving  # A member without slots cannot repeat its request, so its peers do.
         if settled.stop or self.stopping or not (self.leave_reason or self._left_loop):

@@ -181,8 +181,8 @@ class Snapshotter:
         """Start copying the training state to a snapshot buffer in the background.
 
         Args:
-            for_joining_workers: Whether the snapshot is for joining workers. It then uses the memory from `ready`, and
-                frees it afterward.
+            for_joining_workers: Whether the snapshot is for joining workers. It then uses a separate buffer, which
+                is freed when the snapshot is no longer referenced.
 
         Returns:
             A future for the snapshot. It raises `StateError` if there is not enough memory.

@@ -151,11 +151,11 @@ class Lease:
     def _leased_shards(self, context: WorkerContext) -> Iterator[Shard]:
         session = _session(context)
         if self.name in _open_leases:
-            raise StateError(f"this process is already iterating over lease {self.name!r}")
+            raise StateError(f"this process is already iterating over the work items of reknit.lease({self.name!r})")
         key = (context.job, context.run, self.name)
         if key in _finished_leases:
             raise UsageError(
-                f"this process has already iterated over lease {self.name!r}, and a name can be used only once per run",
+                f"this process has already iterated over reknit.lease({self.name!r}), and a name can be used only once per run",
                 hint=f"use a different name for each pass: reknit.lease(f'{self.name}-{{epoch}}', …)",
             )
         if context.sources:  # Workers that start later must run the same sources.

@@ -209,10 +209,11 @@ class Replica:
         self._load_script_state(self.restorer.script)
 
     def load(self, copy: StateCopy) -> None:
-        """Load the training state and the sample ledger records that a peer has sent.
+        """Load the training state that a peer has sent, and the records of which samples recent steps used.
 
         Raises:
-            RefusedByJob: If the state does not match the tracked objects, or if this worker keeps diverging.
+            RefusedByJob: If the state does not match the tracked objects, or if this worker's weights have
+                repeatedly differed from those of the other workers.
         """
         self.script_state.untracked.check()
         self.checkpointer.wait()

@@ -21,7 +21,10 @@ _STATES = "PENDING,CONFIGURING,RUNNING,SUSPENDED,REQUEUED"
 
 
 class Slurm:
-    """Starts nodes with `sbatch`. To scale down, it first cancels pending jobs and then drains the youngest nodes."""
+    """Starts nodes with `sbatch`.
+
+    To scale down, it first cancels pending jobs and then drains the most recently started nodes.
+    """
 
     def __init__(self, arguments: str) -> None:
         hint = "use slurm:--partition=NAME /absolute/path/to/elastic.sbatch (the script is in infra/slurm)"

@@ -354,7 +354,7 @@ def unpin(place: Finder, checkpoint: CheckpointArgument) -> None:
 def _set_pinned(reference: str, place: Finder, *, pinned: bool) -> None:
     found = find_listed(reference, place)
     if found.manifest is None:
-        raise UsageError(f"cannot pin the checkpoint {found.path}: {found.problem}")
+        raise UsageError(f"cannot protect {found.path} from deletion: {found.problem}")
     if pinned:
         (found.path / PIN).write_bytes(b"")
         if not (found.path / MANIFEST).exists():
