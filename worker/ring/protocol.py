@@ -208,7 +208,7 @@ class RingProtocol:
         self._closed_checkpoints: collections.deque[str] = collections.deque(maxlen=16)
 
     def _init_exit(self) -> None:
-        self.leave_reason = ""  # Not empty once this worker wants to leave.
+        self.leave_reason = ""  # Not empty once this worker is leaving.
         self.drained = False  # It has handed over its slots, and has reported that it is idle.
         self.stopping = False  # The whole run was asked to stop.
         self.exit_reason = ""  # Not empty once this worker is out of the run for good.
@@ -217,7 +217,7 @@ class RingProtocol:
         self.finished = False  # All members have agreed on the final state.
         self.closed = False
         self.error: BaseException | None = None
-        self._leavers: frozenset[str] = frozenset()  # The members that are known to want to leave.
+        self._leavers: frozenset[str] = frozenset()  # The members that are known to be leaving.
         self._left_loop = False
         self._loop_start = 0
         self._stay_until = 0.0

@@ -37,7 +37,7 @@ class Report:
     # The latest step in its memory, even if it was evicted, or -1 if it has no trained state.
     memory: int = -1
     restorable: int = -1  # The number of steps in the latest checkpoint that it can restore, or -1.
-    leaving: bool = False  # It wants to leave.
+    leaving: bool = False  # The worker is leaving.
     finished: bool = False  # Its script has finished the last step.
     weights: int = 0  # The digest of its weights for step `held + 1`, or 0 if it has not taken one.
     sketch: int = 0  # The sketch of those weights.

@@ -155,7 +155,8 @@ class Lease:
         key = (context.job, context.run, self.name)
         if key in _finished_leases:
             raise UsageError(
-                f"this process has already iterated over reknit.lease({self.name!r}), and a name can be used only once per run",
+                f"this process has already iterated over reknit.lease({self.name!r}), "
+                "and a name can be used only once per run",
                 hint=f"use a different name for each pass: reknit.lease(f'{self.name}-{{epoch}}', …)",
             )
         if context.sources:  # Workers that start later must run the same sources.
