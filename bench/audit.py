@@ -31,7 +31,7 @@ from harness.job import Job, NotInTime, wait_for
 from harness.offspring import ProcessTracker
 
 from reknit.events import WorkerDiverged, WorkerRefused
-from reknit.worker.collective.redundant_computation import INTERVAL, due
+from reknit.worker.collective.redundant_computation import INTERVAL, is_audit_due
 
 WITHIN = 200
 """Number of steps within which the faulty worker must be identified."""
@@ -107,7 +107,7 @@ def cost(workers: int, slots: int, audits: int) -> dict[str, Any]:
 def share(took: Sequence[float]) -> dict[str, Any]:
     """Compute the overhead of redundant computation from the durations of all steps, in seconds."""
     audited = range(INTERVAL, len(took), INTERVAL)  # The additional early checks are negligible in a long run.
-    plain = statistics.median(seconds for step, seconds in enumerate(took) if step > 10 and not due(step))
+    plain = statistics.median(seconds for step, seconds in enumerate(took) if step > 10 and not is_audit_due(step))
     more = statistics.median(
         took[step] - statistics.median(took[step - 10 : step] + took[step + 1 : step + 11]) for step in audited
     )

@@ -24,9 +24,9 @@ from harness.offspring import ProcessTracker
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import Home, Mark
+from reknit.config.home import Home, ProcessId
 from reknit.events import Event
-from reknit.launcher.shared_control_plane import read_up
+from reknit.launcher.shared_control_plane import read_up_file
 from reknit.runtime.errors import ControlPlaneUnreachable
 
 T = TypeVar("T")
@@ -155,7 +155,7 @@ class Job:
 
     def plane(self) -> dict[str, int]:
         """Return the PIDs of the control plane's processes by name."""
-        found = read_up(Home.at(str(self.home)).up)
+        found = read_up_file(Home.at(str(self.home)).up)
         return {mark.what: mark.pid for mark in found.children} if found else {}
 
     def _start_node(self, node: str, host: Host | None) -> None:
@@ -193,7 +193,7 @@ class Job:
         home = Home.at(str(self.home))
         return home.up.endpoint() if self._up else home.job(NAME).endpoint()
 
-    def processes(self) -> list[Mark]:
+    def processes(self) -> list[ProcessId]:
         """Return the job's launchers and their child processes (agents, broker and services), as listed in run.json."""
         runs = Home.at(str(self.home)).job(NAME).runs()
         return [mark for node in runs.nodes.values() for mark in (*node.children, node.launcher)]

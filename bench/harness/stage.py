@@ -13,7 +13,7 @@ from typing import TypeVar
 from harness.job import NAME, Job, Log, wait_for
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
-from reknit.config.home import Mark
+from reknit.config.home import ProcessId
 from reknit.events import Event, JobScaled, Member, StepsCommitted, TargetsSet, WorldChanged
 
 E = TypeVar("E", bound=Event)
@@ -66,7 +66,7 @@ class Stage:
         self.happened.append(f"{name} killed")
         return mark.pid
 
-    def _part(self, name: str) -> Mark | None:
+    def _part(self, name: str) -> ProcessId | None:
         return next((mark for mark in self.job.processes() if mark.what == name and mark.alive), None)
 
     def at_event(self, kind: type[E], predicate: Callable[[E], bool], then: Callable[[], None]) -> threading.Event:

@@ -22,7 +22,7 @@ from reknit.worker.collective import all_reduce
 from reknit.worker.collective.all_reduce import route
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.step_agreement import Settled, StepRequests
-from reknit.worker.links.connect_neighbors import link_next, take_previous
+from reknit.worker.links.connect_neighbors import accept_previous, connect_next
 from reknit.worker.links.link import Link
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.peer_authentication import Hello
@@ -69,8 +69,8 @@ class RingPeer:
         addresses = control.recv()
         following = (rank + 1) % size
         greeting = Hello("bench", "ring", 1, f"w{rank}", 1, f"w{following}")
-        self._following = link_next(addresses[following], greeting, "secret", _fail, lambda: False)
-        self._previous: Link = take_previous(
+        self._following = connect_next(addresses[following], greeting, "secret", _fail, lambda: False)
+        self._previous: Link = accept_previous(
             listener,
             1,
             f"w{(rank - 1) % size}",

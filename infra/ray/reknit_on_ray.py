@@ -136,7 +136,7 @@ def main() -> int:
                 if control_plane.poll() is not None:
                     return control_plane.returncode
                 time.sleep(0.1)
-            home.job(args.job).keep_endpoint(endpoint)
+            home.job(args.job).save_endpoint(endpoint)
             print(f"to see the job's status, run on this machine: REKNIT_HOME={home.root} reknit status", flush=True)  # noqa: T201
             file = home.up.endpoint_file
             if endpoint.key:

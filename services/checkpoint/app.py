@@ -20,7 +20,7 @@ from reknit.runtime.errors import CheckpointError, StoreUnreachable
 from reknit.service_runner.service import Service, run_process, run_service
 
 from . import cleanup
-from .decide import Commit, RecordLocalCopy, Sweep, decide
+from .decide import Cleanup, Commit, RecordLocalCopy, decide
 from .state import CheckpointState
 
 NAME = "checkpoint"
@@ -54,7 +54,7 @@ async def act(bus: Bus, job: str, action: Any) -> None:
             await _commit(bus, job, action)
         case RecordLocalCopy():
             await asyncio.to_thread(commit_locally, action.address, msgpack_codec.decode(action.draft, Manifest))
-        case Sweep():
+        case Cleanup():
             await _sweep(bus, job, action)
 
 
@@ -77,10 +77,10 @@ async def _commit(bus: Bus, job: str, action: Commit) -> None:
     await _announce(bus, job, action.directory, manifest, time.monotonic() - action.requested_at)
 
 
-async def _sweep(bus: Bus, job: str, action: Sweep) -> None:
+async def _sweep(bus: Bus, job: str, action: Cleanup) -> None:
     try:
         swept = await asyncio.to_thread(
-            cleanup.sweep,
+            cleanup.clean_up_checkpoints,
             _directory(action.directory),
             job,
             action.run,

@@ -7,15 +7,15 @@ import dataclasses
 from collections.abc import Collection
 
 from reknit.checkpoint.commit import make_durable
-from reknit.checkpoint.delete import delete, remove_directory, tidy
+from reknit.checkpoint.delete import delete, remove_directory, remove_leftover_files
 from reknit.checkpoint.manifest import PIN, Manifest, list_manifests, parse_directory
-from reknit.checkpoint.policy import expendable
+from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.storage import StoragePath
 from reknit.runtime.errors import CheckpointError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Swept:
+class CleanupResult:
     """The result of a cleanup of a job's checkpoints."""
 
     deleted: tuple[tuple[str, str], ...] = ()  # ID and reason of each committed checkpoint that was deleted.
@@ -24,7 +24,7 @@ class Swept:
     found: tuple[Manifest, ...] = ()
 
 
-def sweep(
+def clean_up_checkpoints(
     root: StoragePath,
     job: str,
     run: str,
@@ -33,7 +33,7 @@ def sweep(
     aborted: Collection[str] = (),
     kept: Collection[str] = (),
     goal: str = "",
-) -> Swept:
+) -> CleanupResult:
     """Delete the files of aborted checkpoints, and the checkpoints that the retention policy does not keep.
 
     Args:
@@ -49,14 +49,14 @@ def sweep(
     try:
         directories = {parsed[1]: path for path in (root / job).iterdir() if (parsed := parse_directory(path.name))}
     except FileNotFoundError:
-        return Swept()
+        return CleanupResult()
     listed = list_manifests(root, job)
     with_manifest = {parsed[1] for item in listed if (parsed := parse_directory(item.path.name))}
     for checkpoint in (directories.keys() - with_manifest) & {*aborted, *kept}:
-        tidy(directories[checkpoint], frozenset())
+        remove_leftover_files(directories[checkpoint], frozenset())
         remove_directory(directories[checkpoint])
     deleted = [(checkpoint, "its files are missing") for checkpoint in kept if checkpoint not in with_manifest]
-    expired = expendable(listed, run=run, keep=keep, goal=goal)
+    expired = find_deletable(listed, run=run, keep=keep, goal=goal)
     if expired or aborted:
         for item in listed[:keep]:
             if item.manifest is not None and not item.problem:
@@ -70,4 +70,4 @@ def sweep(
     gone = {checkpoint for checkpoint, _ in deleted}
     own = [item.manifest for item in listed if item.manifest is not None and not item.problem]
     found = tuple(m for m in own if m.checkpoint in aborted and m.checkpoint not in gone)
-    return Swept(tuple(deleted), found)
+    return CleanupResult(tuple(deleted), found)

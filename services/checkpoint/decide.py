@@ -32,14 +32,14 @@ from .pending_checkpoint import (
     TIMEOUT_AFTER_END,
     UPLOAD_TIMEOUT,
     PendingCheckpoint,
-    complete,
-    covered,
     describe_missing,
-    on_disk,
-    orphans,
+    is_complete,
+    is_covered_by_ledger,
+    is_on_disk,
+    orphaned_files,
     reassign,
 )
-from .schedule import due
+from .schedule import find_due_checkpoint
 from .state import CheckpointState, apply_event, apply_heartbeat
 
 
@@ -65,7 +65,7 @@ class RecordLocalCopy:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Sweep:
+class Cleanup:
     """An action that deletes the files of aborted checkpoints and applies the retention policy."""
 
     directory: str  # Path or URL of the checkpoint directory of all jobs.
@@ -98,12 +98,12 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
     if went_live:
         state = _go_live(state, input_.now)
     state = _suspend_timeout(state, input_.now)
-    out, do, reason = _next(state, input_.now)
+    out, do, reason = _next_actions(state, input_.now)
     ended = isinstance(event, CheckpointCommitted | CheckpointFailed)
     if (went_live or ended) and state.spec is not None and state.spec.checkpoint_dir:
         after = event.checkpoint if isinstance(event, CheckpointCommitted | CheckpointFailed) else "start"
         spec = state.spec
-        sweep = Sweep(
+        sweep = Cleanup(
             spec.checkpoint_dir, spec.run, spec.checkpoint_keep, state.aborted, state.kept, spec.keep_best, after
         )
         do = (*do, sweep)
@@ -113,19 +113,19 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
         progressed
         and state.spec is not None
         and pending is not None
-        and on_disk(pending)
-        and covered(pending, state.ledger)
+        and is_on_disk(pending)
+        and is_covered_by_ledger(pending, state.ledger)
     ):
         do = (RecordLocalCopy(state.spec.checkpoint_dir, _draft(state, pending, pending.waits)), *do)
     return Decision(state, out, reason, do)
 
 
-def _next(state: CheckpointState, now: float) -> tuple[tuple[Publication, ...], tuple[object, ...], str]:
+def _next_actions(state: CheckpointState, now: float) -> tuple[tuple[Publication, ...], tuple[object, ...], str]:
     """Return the next checkpoint events to publish, the storage operations to perform, and a reason for the log."""
     refusals = tuple(_failure(checkpoint, "another checkpoint is being written") for checkpoint in state.refused)
     pending = state.pending
     if pending is None:
-        wanted = due(state, now)
+        wanted = find_due_checkpoint(state, now)
         if wanted is None or state.spec is None:
             return refusals, (), ""
         checkpoint = checkpoint_id(state.spec.run, state.log_from + state.request_count + 1)
@@ -139,13 +139,13 @@ def _next(state: CheckpointState, now: float) -> tuple[tuple[Publication, ...], 
     if fault:
         failure = _failure(pending.checkpoint, fault, pending, superseded=_is_superseded(state, pending))
         return (*refusals, failure), (), f"aborted checkpoint {pending.checkpoint}: {fault}"
-    if complete(pending) and covered(pending, state.ledger):
+    if is_complete(pending) and is_covered_by_ledger(pending, state.ledger):
         return (
             refusals,
             (_commit(state, pending),),
             f"{pending.checkpoint}: all files of step {pending.step} are written",
         )
-    if orphans(pending):
+    if orphaned_files(pending):
         parts = reassign(pending)
         gone = ", ".join(sorted(pending.gone & set(pending.writers)))
         again = CheckpointRequested(
@@ -160,18 +160,18 @@ def _next(state: CheckpointState, now: float) -> tuple[tuple[Publication, ...], 
 def _fault(state: CheckpointState, pending: PendingCheckpoint, now: float) -> str:
     if pending.fault:
         return pending.fault
-    if complete(pending) and covered(pending, state.ledger):
+    if is_complete(pending) and is_covered_by_ledger(pending, state.ledger):
         return ""
     if _is_superseded(state, pending):
         return f"the job stops before step {pending.at_step}"
-    if orphans(pending) and not reassign(pending):
+    if orphaned_files(pending) and not reassign(pending):
         return f"all workers with a copy of the state were lost; {describe_missing(pending)}"
     timeout = TIMEOUT_AFTER_END if state.over else TIMEOUT
     if state.spec is not None and is_address(state.spec.checkpoint_dir):
         timeout = UPLOAD_TIMEOUT
     if now - pending.progressed_at > timeout:
         detail = describe_missing(pending)
-        if complete(pending):
+        if is_complete(pending):
             detail = f"all files of step {pending.step} are written, but the sample ledger ends at step {state.ledger}"
         return f"no progress for {timeout:g} s; {detail}"
     return ""

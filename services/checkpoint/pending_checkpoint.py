@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, assign, file_numbers
 from reknit.events import CheckpointHeld, CheckpointWritten
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 
 TIMEOUT = 60.0  # Seconds without a new file after which a checkpoint is aborted.
 UPLOAD_TIMEOUT = 600.0
@@ -45,7 +45,9 @@ class PendingCheckpoint:
     fault: str = ""  # Why the checkpoint cannot be completed; empty if it can.
 
 
-def without(pending: PendingCheckpoint | None, gone: set[str], members: Mapping[str, int]) -> PendingCheckpoint | None:
+def mark_workers_unavailable(
+    pending: PendingCheckpoint | None, gone: set[str], members: Mapping[str, int]
+) -> PendingCheckpoint | None:
     """Return a copy of an in-progress checkpoint in which the workers in `gone` are marked as no longer available."""
     if pending is None:
         return None
@@ -70,7 +72,7 @@ def state_mismatch(pending: PendingCheckpoint, event: CheckpointWritten | Checkp
     return ""
 
 
-def missing(pending: PendingCheckpoint) -> tuple[int, ...]:
+def missing_files(pending: PendingCheckpoint) -> tuple[int, ...]:
     """Return the numbers of the checkpoint files that have not been stored yet.
 
     The result is empty until a worker has reported how many files the checkpoint has.
@@ -80,17 +82,17 @@ def missing(pending: PendingCheckpoint) -> tuple[int, ...]:
     return tuple(number for number in file_numbers(pending.chunks) if number not in pending.files)
 
 
-def complete(pending: PendingCheckpoint) -> bool:
+def is_complete(pending: PendingCheckpoint) -> bool:
     """Return whether all files of the checkpoint are durable."""
-    return pending.step >= 0 and not missing(pending)
+    return pending.step >= 0 and not missing_files(pending)
 
 
-def on_disk(pending: PendingCheckpoint) -> bool:
+def is_on_disk(pending: PendingCheckpoint) -> bool:
     """Return whether all files of the checkpoint are on their nodes' disks, regardless of their upload status."""
     return pending.step >= 0 and len(pending.waits) == len(file_numbers(pending.chunks))
 
 
-def covered(pending: PendingCheckpoint, step: int) -> bool:
+def is_covered_by_ledger(pending: PendingCheckpoint, step: int) -> bool:
     """Return whether the sample ledger, recorded up to `step`, includes every training step in the checkpoint.
 
     The sample ledger records which samples each step used. If a run resumed from a checkpoint that is ahead of the
@@ -99,9 +101,9 @@ def covered(pending: PendingCheckpoint, step: int) -> bool:
     return step >= pending.step
 
 
-def orphans(pending: PendingCheckpoint) -> tuple[int, ...]:
+def orphaned_files(pending: PendingCheckpoint) -> tuple[int, ...]:
     """Return the numbers of the unwritten checkpoint files whose assigned worker has failed or left."""
-    return tuple(number for number in missing(pending) if pending.owners.get(number, "") in pending.gone)
+    return tuple(number for number in missing_files(pending) if pending.owners.get(number, "") in pending.gone)
 
 
 def reassign(pending: PendingCheckpoint) -> dict[str, tuple[int, ...]]:
@@ -109,7 +111,7 @@ def reassign(pending: PendingCheckpoint) -> dict[str, tuple[int, ...]]:
     left = [worker for worker in pending.writers if worker not in pending.gone]
     if not left:
         return {}
-    return {worker: numbers for worker, numbers in assign(orphans(pending), left).items() if numbers}
+    return {worker: numbers for worker, numbers in assign(orphaned_files(pending), left).items() if numbers}
 
 
 def describe_missing(pending: PendingCheckpoint) -> str:
@@ -117,7 +119,7 @@ def describe_missing(pending: PendingCheckpoint) -> str:
     if pending.step < 0:
         return "no worker has written a file"
     by_writer: dict[str, list[int]] = {}
-    for number in missing(pending):
+    for number in missing_files(pending):
         by_writer.setdefault(pending.owners.get(number, "?"), []).append(number)
     return "missing: " + "; ".join(f"{_numbers(numbers)} from {worker}" for worker, numbers in by_writer.items())
 
@@ -126,5 +128,5 @@ def _numbers(numbers: Sequence[int]) -> str:
     chunks = [str(number) for number in numbers if number != INDEX_NUMBER]
     parts = ["the index"] if INDEX_NUMBER in numbers else []
     if chunks:
-        parts.append(f"chunk{'s' * (len(chunks) > 1)} {some(chunks, 4)}")
+        parts.append(f"chunk{'s' * (len(chunks) > 1)} {format_names(chunks, 4)}")
     return " and ".join(parts)

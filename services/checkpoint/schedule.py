@@ -10,7 +10,7 @@ from .state import CheckpointState
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Due:
+class DueCheckpoint:
     """A checkpoint that should be requested now."""
 
     at_step: int  # The minimum number of committed steps that the checkpoint must contain.
@@ -18,7 +18,7 @@ class Due:
     final: bool = False  # The workers are about to stop or leave.
 
 
-def due(state: CheckpointState, now: float) -> Due | None:
+def find_due_checkpoint(state: CheckpointState, now: float) -> DueCheckpoint | None:
     """Return the checkpoint to request now, or ``None``.
 
     * By steps: at multiples of the interval, and at least half an interval after the previous checkpoint. The request
@@ -37,7 +37,7 @@ def due(state: CheckpointState, now: float) -> Due | None:
     if state.ending:
         reason = "the job is stopping" if state.stopping else "too few workers remain"
         due = not state.departing <= state.final
-        return Due(state.reached, reason, final=True) if due and state.reached > max(state.saved, 0) else None
+        return DueCheckpoint(state.reached, reason, final=True) if due and state.reached > max(state.saved, 0) else None
     wanted = (
         _by_steps(state, spec.checkpoint_every_steps)
         or _by_time(state, spec.checkpoint_every_seconds, now)
@@ -49,16 +49,16 @@ def due(state: CheckpointState, now: float) -> Due | None:
     return wanted
 
 
-def _by_steps(state: CheckpointState, every: int) -> Due | None:
+def _by_steps(state: CheckpointState, every: int) -> DueCheckpoint | None:
     if every <= 0:
         return None
     target = -(-(2 * state.mark + every) // (2 * every)) * every
     if state.reached < target - max(1, every // 2):
         return None
-    return Due(max(target, state.reached), f"every {every} steps")
+    return DueCheckpoint(max(target, state.reached), f"every {every} steps")
 
 
-def _by_time(state: CheckpointState, seconds: float, now: float) -> Due | None:
+def _by_time(state: CheckpointState, seconds: float, now: float) -> DueCheckpoint | None:
     if seconds <= 0 or now - state.marked_at < seconds or state.reached <= max(state.saved, state.mark):
         return None
-    return Due(state.reached, f"every {seconds:g} s")
+    return DueCheckpoint(state.reached, f"every {seconds:g} s")

@@ -40,7 +40,7 @@ from reknit.events import (
 from reknit.run import lifecycle
 from reknit.sampling.sample_order import SampleSchedule, known_schedule
 
-from .pending_checkpoint import PendingCheckpoint, state_mismatch, without
+from .pending_checkpoint import PendingCheckpoint, mark_workers_unavailable, state_mismatch
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -126,7 +126,9 @@ def apply_event(state: CheckpointState, event: Event, now: float, trace: str = "
         case JobSubmitted():
             return _submitted(state, event, now)
         case JobFinished():
-            return dataclasses.replace(state, over=state.over or lifecycle.ends(event, state.run, over=state.over))
+            return dataclasses.replace(
+                state, over=state.over or lifecycle.is_run_end(event, state.run, over=state.over)
+            )
         case JobStopRequested():
             return dataclasses.replace(state, stopping=not event.at_once)
         case WorkerRegistered() if state.spec is not None and event.run == state.spec.run and state.terms is None:
@@ -136,9 +138,11 @@ def apply_event(state: CheckpointState, event: Event, now: float, trace: str = "
         case WorldChanged(mode="ring"):
             return _world(state, event)
         case WorkerDying() | WorkerExited():
-            return _ended(state, {event.worker} if state.members.get(event.worker) == event.incarnation else set())
+            return _record_exits(
+                state, {event.worker} if state.members.get(event.worker) == event.incarnation else set()
+            )
         case AgentLeft():
-            return _ended(state, {worker for worker, node in state.nodes.items() if node == event.node})
+            return _record_exits(state, {worker for worker, node in state.nodes.items() if node == event.node})
         case StepsCommitted() if state.spec is not None and event.run == state.spec.run:
             step = max(state.step, event.last + 1)
             return dataclasses.replace(state, step=step, ledger=max(state.ledger, event.last + 1))
@@ -170,7 +174,7 @@ def apply_heartbeat(state: CheckpointState, heartbeat: WorkerHeartbeat) -> Check
 
 
 def _submitted(state: CheckpointState, event: JobSubmitted, now: float) -> CheckpointState:
-    if not lifecycle.begins(event, state.run, over=state.over):
+    if not lifecycle.is_run_start(event, state.run, over=state.over):
         return state
     aborted = (*state.aborted, state.pending.checkpoint) if state.pending else state.aborted
     return CheckpointState(state.job, spec=event, marked_at=now, aborted=aborted, live=state.live)
@@ -191,23 +195,25 @@ def _world(state: CheckpointState, event: WorldChanged) -> CheckpointState:
         members=members,
         nodes={member.worker: member.node for member in event.members},
         running=event.status == "running",
-        pending=without(state.pending, gone, members),
-        last=without(state.last, gone, members),
+        pending=mark_workers_unavailable(state.pending, gone, members),
+        last=mark_workers_unavailable(state.last, gone, members),
     )
 
 
-def _ended(state: CheckpointState, workers: set[str]) -> CheckpointState:
+def _record_exits(state: CheckpointState, workers: set[str]) -> CheckpointState:
     """Record that workers have exited, so that their checkpoint files can be reassigned.
 
     At the end of a run, exits no longer cause membership changes, so they must be tracked separately.
     """
     if not workers:
         return state
-    pending, last = (without(candidate, workers, state.members) for candidate in (state.pending, state.last))
+    pending, last = (
+        mark_workers_unavailable(candidate, workers, state.members) for candidate in (state.pending, state.last)
+    )
     return dataclasses.replace(state, pending=pending, last=last, ended=state.ended | workers)
 
 
-def _holds(state: CheckpointState, worker: str, generation: int) -> bool:
+def _is_member_since(state: CheckpointState, worker: str, generation: int) -> bool:
     """Return whether a worker is alive and has been a member since the given generation."""
     return worker in state.members and state.admitted_in[worker] <= generation and worker not in state.ended
 
@@ -289,7 +295,7 @@ def _on_writer_report(state: CheckpointState, event: CheckpointWritten | Checkpo
         queue = [candidate for candidate in queue if candidate.step >= 0][:1]
         index = len(queue)
         # A writer may have exited, or rejoined without a copy, before the first report on this checkpoint.
-        left = frozenset(worker for worker in event.writers if not _holds(state, worker, event.generation))
+        left = frozenset(worker for worker in event.writers if not _is_member_since(state, worker, event.generation))
         why = "the run has ended" if ends else "the model was evaluated"
         queue.append(
             PendingCheckpoint(event.checkpoint, event.step, why, requested_at=now, progressed_at=now, gone=left)
@@ -306,7 +312,9 @@ def _on_writer_report(state: CheckpointState, event: CheckpointWritten | Checkpo
             queue += later
     updated = dataclasses.replace(state, pending=queue[index])
     updated = (
-        _written(updated, event, now) if isinstance(event, CheckpointWritten) else _on_copy_held(updated, event, now)
+        _written(updated, event, now)
+        if isinstance(event, CheckpointWritten)
+        else _on_snapshot_taken(updated, event, now)
     )
     assert updated.pending is not None
     queue[index] = updated.pending
@@ -314,7 +322,7 @@ def _on_writer_report(state: CheckpointState, event: CheckpointWritten | Checkpo
 
 
 def _written(state: CheckpointState, event: CheckpointWritten, now: float) -> CheckpointState:
-    state = _on_copy_held(state, event, now)
+    state = _on_snapshot_taken(state, event, now)
     pending = state.pending
     if pending is None or pending.checkpoint != event.checkpoint or pending.fault:
         return state
@@ -336,7 +344,9 @@ def _written(state: CheckpointState, event: CheckpointWritten, now: float) -> Ch
     )
 
 
-def _on_copy_held(state: CheckpointState, event: CheckpointWritten | CheckpointHeld, now: float) -> CheckpointState:
+def _on_snapshot_taken(
+    state: CheckpointState, event: CheckpointWritten | CheckpointHeld, now: float
+) -> CheckpointState:
     """Record that a worker has taken a snapshot of the training state for the checkpoint in progress.
 
     The first such report determines the checkpoint's files and which worker writes each of them.

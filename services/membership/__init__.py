@@ -1,6 +1,6 @@
 """The membership service, which decides which workers take part in a job.
 
-`decide.py` is the reducer. It applies events with `event_handlers` and heartbeats with `observations`, asks
-`failure_detector` which members are dead, and publishes what `reconfiguration` (ring mode) or `restart_mode` proposes.
-Only `app.py` performs I/O.
+`decide.py` contains the decision function. It updates the job's state from events (`event_handlers`) and heartbeats
+(`observations`), detects failed workers (`failure_detector`), and publishes the next membership, which
+`reconfiguration` or `restart_mode` computes. Only `app.py` performs I/O.
 """

@@ -18,7 +18,7 @@ from .observations import has_heartbeat_since, is_unresponsive
 from .quarantine import Quarantine, active_quarantines
 from .ring_order import first_order, next_order
 from .state import LocalObservations, LogState, Node, Worker
-from .topology import natural
+from .topology import natural_sort_key
 
 # ------------------------------------------------------------------------------------------------------ Joining workers
 # While a ring is running and a member has the training state, a joining worker syncs outside the ring. The worker is
@@ -40,7 +40,9 @@ def waiting_workers(log_state: LogState) -> tuple[Worker, ...]:
     return tuple(w for w in log_state.waiting if not log_state.is_leaving(w.member("active")))
 
 
-def joiners(log_state: LogState, local: LocalObservations, gone: Collection[str], now: float) -> tuple[Worker, ...]:
+def workers_to_admit(
+    log_state: LogState, local: LocalObservations, gone: Collection[str], now: float
+) -> tuple[Worker, ...]:
     """Return the workers that the next membership change admits, in arrival order.
 
     While a ring is running, a worker must have caught up, and must be neither quarantined nor suspect. An unresponsive
@@ -79,7 +81,7 @@ def syncing_joiners(log_state: LogState, gone: Collection[str]) -> tuple[Worker,
     return tuple(w for w in waiting_workers(log_state) if not w.current) if log_state.has_state_source(gone) else ()
 
 
-def joins_due(local: LocalObservations, now: float, *, others: bool) -> bool:
+def is_admission_due(local: LocalObservations, now: float, *, others: bool) -> bool:
     """Return whether the batching delay for joining workers has expired, so that they can be admitted together."""
     since = local.joins_since
     window = JOIN_SYNC_WINDOW if others else JOIN_WINDOW
@@ -116,7 +118,7 @@ def has_quorum(log_state: LogState, members: Collection[Member] | Collection[Wor
     return log_state.spec is not None and len(members) > 0 and len(nodes_of(members)) >= log_state.spec.min_nodes
 
 
-def booting(log_state: LogState) -> bool:
+def has_starting_workers(log_state: LogState) -> bool:
     """Return whether workers are still starting up, on enough nodes to reach the job's minimum node count."""
     starting = log_state.living.keys() - {w.key for w in log_state.workers.values()}
     return (
@@ -151,9 +153,11 @@ def members_without(log_state: LogState, gone: Collection[str], *, joiners: Sequ
     """Return the workers of the next ring, in order, after removing `gone` and adding `joiners`."""
     stay = [m for m in log_state.members if m.worker not in gone]
     if not stay:
-        return first_order(joiners, log_state.max_active, topology.of(log_state))
+        return first_order(joiners, log_state.max_active, topology.build_topology(log_state))
     current = {w.worker for w in log_state.workers.values() if w.current}
-    return next_order(log_state.members, gone, joiners, log_state.max_active, current, topology=topology.of(log_state))
+    return next_order(
+        log_state.members, gone, joiners, log_state.max_active, current, topology=topology.build_topology(log_state)
+    )
 
 
 def status_of(log_state: LogState, members: Collection[Member]) -> tuple[Literal["running", "paused"], str]:
@@ -181,7 +185,7 @@ def needs_final_checkpoint(log_state: LogState, members: Collection[Member]) -> 
 
 def _describe_awaited(spec: JobSubmitted, members: Collection[Member]) -> str:
     """Describe the nodes or workers that a paused job is waiting for."""
-    have = sorted(nodes_of(members), key=natural)
+    have = sorted(nodes_of(members), key=natural_sort_key)
     if not have:
         return "a worker" if spec.min_nodes == 1 else f"{spec.min_nodes} nodes"
     missing = max(spec.min_nodes - len(have), 1)
@@ -189,12 +193,12 @@ def _describe_awaited(spec: JobSubmitted, members: Collection[Member]) -> str:
     return f"{missing} more node{'s' if missing > 1 else ''} (minimum {spec.min_nodes}; {present})"
 
 
-def targets(log_state: LogState) -> dict[str, int]:
+def target_worker_counts(log_state: LogState) -> dict[str, int]:
     """Return the number of workers that each node should run; empty without a scale request or a host list.
 
-    A scaled job is spread evenly over its nodes, within the limits of the host list. Otherwise each listed node gets
-    the slots of its host. The result depends only on the event log, because two service instances that disagreed would
-    overrule each other forever.
+    After a scale request, workers are distributed evenly over the nodes, within the limits of the host list. Otherwise
+    each node runs the number of workers that the host list specifies. The result depends only on the event log, so that
+    two service instances never publish conflicting targets.
     """
     if log_state.spec is None or (log_state.scaled is None and not log_state.hosts):
         return {}
@@ -207,7 +211,7 @@ def targets(log_state: LogState) -> dict[str, int]:
         for name, limit in capacities.items():
             own = log_state.nodes[name].capacity or limit
             capacities[name] = own if limit is None or own is None else min(limit, own)
-    return spread(log_state.scaled + (log_state.spec.spares if log_state.mode == "ring" else 0), capacities)
+    return distribute_workers(log_state.scaled + (log_state.spec.spares if log_state.mode == "ring" else 0), capacities)
 
 
 # -------------------------------------------------------------------------------------------------------- The host list
@@ -218,7 +222,7 @@ def targets(log_state: LogState) -> dict[str, int]:
 
 def match_hosts(nodes: Mapping[str, Node], hosts: Sequence[ListedHost]) -> dict[str, Node]:
     """Return the nodes, each annotated with its entry in the host list."""
-    listed = host_list.Listed(hosts)
+    listed = host_list.HostIndex(hosts)
     return {name: _on(node, listed.find(node.node, node.host, node.labels)) for name, node in nodes.items()}
 
 
@@ -227,7 +231,7 @@ def _on(node: Node, host: ListedHost | None) -> Node:
     return dataclasses.replace(node, on=host, listed_as=listed_as)
 
 
-def unlisted(log_state: LogState) -> tuple[Node, ...]:
+def unlisted_nodes(log_state: LogState) -> tuple[Node, ...]:
     """Return the participating nodes that are not on the host list and must be drained."""
     if not log_state.hosts:
         return ()
@@ -247,7 +251,7 @@ def _host_capacities(log_state: LogState) -> dict[str, int | None]:
     Nodes on the same host share its slots evenly.
     """
     present = [n for n in log_state.nodes.values() if not n.left and not n.draining]
-    present.sort(key=lambda n: natural(n.node))
+    present.sort(key=lambda n: natural_sort_key(n.node))
     on: dict[str, list[str]] = {}
     slots: dict[str, int] = {}
     capacities: dict[str, int | None] = {}
@@ -263,7 +267,7 @@ def _host_capacities(log_state: LogState) -> dict[str, int | None]:
     return capacities
 
 
-def spread(workers: int, capacities: Mapping[str, int | None]) -> dict[str, int]:
+def distribute_workers(workers: int, capacities: Mapping[str, int | None]) -> dict[str, int]:
     """Distribute workers evenly over nodes, up to each node's capacity. Earlier nodes get the remainder."""
     counts = dict.fromkeys(capacities, 0)
     left = workers

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import zip_longest
 
 from reknit.events import Content, Terms, WorkerRegistered
-from reknit.sampling.dataset_content import differing
+from reknit.sampling.dataset_content import find_differences
 
 from .admission import may_start
 from .state import LocalObservations, LogState, Worker, WorkerIncarnation
@@ -37,7 +37,7 @@ def configuration_difference(job: Terms, worker: Terms) -> str:
             "the time, the process ID, hash() or a set."
         )
     if job.parameters != worker.parameters:
-        return _parameters(job.parameters, worker.parameters)
+        return _describe_tensor_difference(job.parameters, worker.parameters)
     if job.verify != worker.verify:
         ours, theirs = ("on" if terms.verify else "off" for terms in (job, worker))
         return f"verify_weights differs: the job has it {ours}, this worker has it {theirs}"
@@ -56,7 +56,7 @@ def numerics_difference(job: Terms, worker: Terms) -> str:
     return ""
 
 
-def _parameters(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str:
+def _describe_tensor_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str:
     """Describe the first difference between the job's list of model tensors and a worker's list.
 
     The order of the tensors matters, because it defines the layout of the all-reduce.
@@ -99,7 +99,7 @@ def minority_datasets(workers: Sequence[Worker]) -> dict[WorkerIncarnation, str]
     """Return the workers whose dataset differs from the majority's, each with the reason."""
     groups: list[list[Worker]] = []
     for worker in workers:
-        alike = next((g for g in groups if differing(g[0].content, worker.content) is None), None)
+        alike = next((g for g in groups if find_differences(g[0].content, worker.content) is None), None)
         if alike is None:
             groups.append([worker])
         else:
@@ -118,12 +118,12 @@ def dataset_difference(log_state: LogState, event: WorkerRegistered) -> str:
         return ""
     present = sorted((w for w in log_state.workers.values() if w.key in log_state.member_keys), key=lambda w: w.seq)
     known = next((w for w in present if w.content.samples and w.worker != event.worker), None)
-    if known is None or differing(known.content, event.terms.content) is None:
+    if known is None or find_differences(known.content, event.terms.content) is None:
         return ""
     return _describe_dataset_difference(known, Worker(event.worker, 0, "", 0, "", content=event.terms.content))
 
 
-def content_of(log_state: LogState) -> Content:
+def dataset_fingerprint(log_state: LogState) -> Content:
     """Return the fingerprint of the job's dataset, which is used to detect changed data when the run is resumed."""
     present = (w for w in log_state.workers.values() if w.key not in log_state.refusals and w.content.samples)
     return next(present, Worker("", 0, "", 0, "")).content if log_state.has_committed else log_state.content
@@ -131,7 +131,7 @@ def content_of(log_state: LogState) -> Content:
 
 def dataset_change(log_state: LogState, event: WorkerRegistered) -> str:
     """Describe how the first worker's dataset differs from that of the resumed run; empty if it matches."""
-    which = differing(log_state.content, event.terms.content)
+    which = find_differences(log_state.content, event.terms.content)
     if which is None:
         return ""
     return f"the dataset has changed since the run was interrupted (different content in {_samples(which)})"
@@ -152,7 +152,7 @@ def script_difference(log_state: LogState, event: WorkerRegistered) -> str:
 
 
 def _describe_dataset_difference(reference: Worker, other: Worker) -> str:
-    what = _samples(differing(reference.content, other.content) or ())
+    what = _samples(find_differences(reference.content, other.content) or ())
     return (
         f"its data or labels differ from those of {reference.worker} in {what} of the dataset. Check for different "
         "files or file order, an unseeded split (see --seed), and values from hash() or a set."

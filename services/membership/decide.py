@@ -38,7 +38,15 @@ from reknit.service_runner.reducer_types import (
 )
 
 from . import remediation, restart_mode, tracing
-from .admission import JOIN_SYNC_WINDOW, JOIN_WINDOW, has_quorum, joiners, quarantined_nodes, unlisted, waiting_workers
+from .admission import (
+    JOIN_SYNC_WINDOW,
+    JOIN_WINDOW,
+    has_quorum,
+    quarantined_nodes,
+    unlisted_nodes,
+    waiting_workers,
+    workers_to_admit,
+)
 from .compatibility import mismatched_workers
 from .event_handlers import apply_event
 from .failure_detector import (
@@ -48,22 +56,22 @@ from .failure_detector import (
     SETTLE,
     UNSTABLE_WAIT,
     Verdict,
-    judge,
-    relink_wait,
-    removable,
+    classify_workers,
+    removable_workers,
+    ring_rebuild_delay,
 )
 from .observations import (
     apply_heartbeats,
-    disconnected,
     is_cut_off,
     is_unresponsive,
     latest_report,
     node_is_gone,
     note_event,
-    report_in,
+    record_disconnect,
+    reported_unreachable,
 )
 from .quarantine import Quarantine
-from .reconfiguration import finished, propose, propose_targets
+from .reconfiguration import final_membership, propose, propose_targets
 from .run_outcome import outcome
 from .state import LocalObservations, LogState, MembershipState, Node, PendingProbe, Worker, WorkerIncarnation
 
@@ -116,7 +124,9 @@ def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipS
     event = input_.event
     if isinstance(event, WorkerHeartbeat | NodeHeartbeat):
         # A changed reachability report needs a prompt decision. Other heartbeats wait for the next tick or event.
-        changed = isinstance(event, NodeHeartbeat) and latest_report(state.local, event.node) != report_in(event)
+        changed = isinstance(event, NodeHeartbeat) and latest_report(state.local, event.node) != reported_unreachable(
+            event
+        )
         state = dataclasses.replace(state, pending_heartbeats=(*state.pending_heartbeats, (event, input_.now)))
         if changed or len(state.pending_heartbeats) >= HEARTBEAT_BATCH:
             state = _apply_heartbeats(state)
@@ -127,7 +137,7 @@ def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipS
             state = dataclasses.replace(state, local=dataclasses.replace(state.local, ahead=input_.at - input_.now))
         return _conclude(state, input_.now)
     if isinstance(event, Disconnected):
-        local, processes = disconnected(state.log_state, state.local, event.client_id, event.name, input_.now)
+        local, processes = record_disconnect(state.log_state, state.local, event.client_id, event.name, input_.now)
         state, probes = _start_probes(dataclasses.replace(state, local=local), processes, input_.now, urgent=True)
         return Decision(state, do=probes, wake=BATCH_DELAY if processes else None)
     return _apply_event(state, event, input_)
@@ -146,7 +156,7 @@ def _apply_event(state: MembershipState, event: Event, input_: ReducerInput) -> 
     if log_state is state.log_state:
         return Decision(state)
     local = note_event(log_state, state.local, event, input_.now)
-    local = tracing.note(log_state, local, event, input_.trace, input_.wall)
+    local = tracing.record_trace_cause(log_state, local, event, input_.trace, input_.wall)
     if log_state.run != state.log_state.run:
         local = LocalObservations(last_heartbeat=local.last_heartbeat)
     return Decision(dataclasses.replace(state, log_state=log_state, local=local), wake=BATCH_DELAY)
@@ -157,11 +167,11 @@ def _conclude(state: MembershipState, now: float) -> Decision[MembershipState]:
     if log_state.spec is None:
         return Decision(state)
     if log_state.over is not None:
-        last = finished(state)
+        last = final_membership(state)
         return _request_publications(
             state, [_world_event(state, last, verdict=None)] if last else [], now, "the run has ended"
         )
-    if (mixed := restart_mode.mixed_modes(log_state)) is not None:
+    if (mixed := restart_mode.check_mixed_modes(log_state)) is not None:
         return _request_publications(state, [_finished_event(state, mixed)], now, mixed.reason)
     if log_state.mode != "ring":
         return _conclude_restart_mode(state, now)
@@ -207,7 +217,7 @@ def _node_events(state: MembershipState, now: float) -> list[Publication]:
         for node, why in quarantined.items()
         if _is_unannounced(log_state, node, why)
     ]
-    return publications + [_drain_event(state, node) for node in unlisted(log_state)]
+    return publications + [_drain_event(state, node) for node in unlisted_nodes(log_state)]
 
 
 def _finished_event(state: MembershipState, end: JobFinished) -> Publication:
@@ -217,7 +227,7 @@ def _finished_event(state: MembershipState, end: JobFinished) -> Publication:
 
 def _conclude_ring_mode(state: MembershipState, now: float) -> Decision[MembershipState]:
     log_state = state.log_state
-    verdict = judge(log_state, state.local, now)
+    verdict = classify_workers(log_state, state.local, now)
     state = dataclasses.replace(state, local=_update_timers(log_state, state.local, verdict, now))
     publications = [
         _refusal(state, process, why) for process, why in log_state.refusals.items() if process not in log_state.refused
@@ -241,7 +251,9 @@ def _conclude_ring_mode(state: MembershipState, now: float) -> Decision[Membersh
     elif not mismatched and (world := propose(state, verdict, now)) is not None:
         reason = world.reason
         publications.append(_world_event(state, world, verdict=verdict))
-    elif (requested := remediation.due(log_state, now + state.local.ahead)) is not None and not verdict.gone:
+    elif (
+        requested := remediation.next_remediation(log_state, now + state.local.ahead)
+    ) is not None and not verdict.gone:
         reason = f"{requested.alert}: {requested.reason}"
         latest_seq = log_state.scale_seq if isinstance(requested, JobScaled) else log_state.drain_seq
         publications.append(
@@ -262,7 +274,7 @@ def _conclude_ring_mode(state: MembershipState, now: float) -> Decision[Membersh
 def _world_event(state: MembershipState, world: WorldChanged, *, verdict: Verdict | None) -> Publication:
     trace, opens = "", None
     if verdict is not None:  # The final generation of a run has no verdict and needs no trace.
-        trace, opens = tracing.of_world(state.log_state, state.local, world, frozenset(verdict.dead))
+        trace, opens = tracing.trace_for_change(state.log_state, state.local, world, frozenset(verdict.dead))
     return Publication(
         world,
         id=f"world/{state.job}/{world.generation}/{state.proposer}",
@@ -393,14 +405,14 @@ def _request_publications(
 
 def _update_timers(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> LocalObservations:
     """Update the start times from which the delays for evictions, admissions and the start of training are measured."""
-    gone = removable(log_state, verdict)
+    gone = removable_workers(log_state, verdict)
     changes: dict[str, object] = {}
     if gone != local.gone:
         changes.update(gone=gone, gone_changed=now, gone_since=local.gone_since if local.gone else now)
     alive = [m for m in log_state.members if m.worker not in verdict.gone]
     ring = log_state.has_ring and bool(alive)
     ready = not ring and has_quorum(log_state, [*alive, *(w.member("active") for w in waiting_workers(log_state))])
-    changes["joins_since"] = _since(local.joins_since, bool(joiners(log_state, local, verdict.gone, now)), now)
+    changes["joins_since"] = _since(local.joins_since, bool(workers_to_admit(log_state, local, verdict.gone, now)), now)
     changes["ready_since"] = _since(local.ready_since, ready, now)
     changes["no_ring_since"] = _since(local.no_ring_since, not ring, now)
     changes["stop_since"] = _since(local.stop_since, log_state.stop is not None, now)
@@ -451,7 +463,7 @@ def _next_wakeup(log_state: LogState, local: LocalObservations, verdict: Verdict
     if verdict.nearly:
         due.append(now + RECHECK_DELAY)
     if local.breaks_since is not None and not verdict.dead:
-        due += [local.breaks_since + LINK_PROBE_DELAY, local.breaks_since + relink_wait(log_state)]
+        due += [local.breaks_since + LINK_PROBE_DELAY, local.breaks_since + ring_rebuild_delay(log_state)]
     if local.joins_since is not None:
         due += [local.joins_since + JOIN_WINDOW, local.joins_since + JOIN_SYNC_WINDOW]
     # Include deadlines that have just passed, because floating-point rounding may have kept them from firing.

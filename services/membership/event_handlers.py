@@ -56,15 +56,15 @@ from .compatibility import (
     numerics_difference,
     script_difference,
 )
-from .failure_detector import observe
-from .quarantine import Damper
+from .failure_detector import make_evidence
+from .quarantine import NodeFailureHistory
 from .state import (
-    Ending,
     Failure,
     LinkHistory,
     LogState,
     Node,
-    Started,
+    StartedProcess,
+    Termination,
     Worker,
     WorkerIncarnation,
     end_incarnation,
@@ -88,25 +88,25 @@ def apply_event(log_state: LogState, event: Event, seq: int, at: float = 0.0) ->
 def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
     change = dataclasses.replace
     match event:
-        case JobSubmitted() if lifecycle.begins(event, log_state.run, over=log_state.over is not None):
+        case JobSubmitted() if lifecycle.is_run_start(event, log_state.run, over=log_state.over is not None):
             return _submitted(log_state, event)
         case JobScaled():
             log_state = change(log_state, scale_seq=max(seq, log_state.scale_seq))
             scaled = change(log_state, scaled=max(0, event.workers), scaled_for=event.alert)
-            return remediation.done(scaled, event) if log_state.open else log_state
+            return remediation.mark_requested(scaled, event) if log_state.open else log_state
         case HostsListed() if log_state.open and event.run == log_state.run:
             return change(log_state, hosts=event.hosts, nodes=admission.match_hosts(log_state.nodes, event.hosts))
         case DrainRequested():
             return _drain(change(log_state, drain_seq=max(seq, log_state.drain_seq)), event)
         case Alert() if log_state.open:
-            return remediation.note(log_state, event)
+            return remediation.track_alert(log_state, event)
         case JobStopRequested() if log_state.open and (log_state.stop is None or event.at_once):
             return change(log_state, stop=event)
         case JobInexact() if event.run == log_state.run:
             return change(
                 log_state, inexact_announced=log_state.inexact_announced | {(event.worker, event.incarnation)}
             )
-        case JobFinished() if lifecycle.ends(event, log_state.run, over=log_state.over is not None):
+        case JobFinished() if lifecycle.is_run_end(event, log_state.run, over=log_state.over is not None):
             return change(log_state, over=event)
         case AgentJoined() if event.run == log_state.run:
             return _node_joined(log_state, event, seq)
@@ -120,9 +120,9 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
         case RingBroken() if event.generation == log_state.generation:
             return _broken(log_state, event)
         case RingRecovered() if event.generation == log_state.generation:
-            return _ring_healthy(log_state)
+            return _reset_link_history(log_state)
         case StepsCommitted() if event.run == log_state.run:
-            log_state = _ring_healthy(log_state) if event.generation == log_state.generation else log_state
+            log_state = _reset_link_history(log_state) if event.generation == log_state.generation else log_state
             return change(log_state, has_committed=True, committed=max(log_state.committed, event.last + 1))
         case CheckpointRestored() if event.run == log_state.run:
             return _restored(log_state, event)
@@ -145,16 +145,16 @@ def _submitted(log_state: LogState, event: JobSubmitted) -> LogState:
         drain_seq=log_state.drain_seq,
         scale_seq=log_state.scale_seq,
         clock=log_state.clock,
-        content=compatibility.content_of(log_state) if event.resume else Content(),
+        content=compatibility.dataset_fingerprint(log_state) if event.resume else Content(),
     )
 
 
 def _drain(log_state: LogState, event: DrainRequested) -> LogState:
     if not log_state.open:
         return log_state
-    log_state, target = remediation.done(log_state, event), event.target
+    log_state, target = remediation.mark_requested(log_state, event), event.target
     if event.replace:
-        return remediation.replaced(log_state, target)
+        return remediation.record_replacement(log_state, target)
     node = log_state.nodes.get(target)
     if node is None:
         return dataclasses.replace(log_state, drains=log_state.drains | {target})
@@ -166,7 +166,7 @@ def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
         event.node, event.nproc, event.client_id, seq, event.host, event.labels, event.gossip, capacity=event.capacity
     )
     if event.again:
-        log_state = _with_workers_of(log_state, event.node, seq)
+        log_state = _retain_node_workers(log_state, event.node, seq)
         before = log_state.nodes.get(event.node)
         if before is not None and not before.left:
             same = dataclasses.replace(before, client_id=event.client_id, seq=seq)
@@ -175,7 +175,7 @@ def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
     # If all nodes were preempted and now return, this is not flapping, and earlier failures are forgiven.
     dampers = {} if resumed else log_state.dampers
     if event.node in log_state.nodes and not resumed:
-        damper = quarantine.rejoined(dampers.get(event.node, Damper()), log_state.clock)
+        damper = quarantine.rejoined(dampers.get(event.node, NodeFailureHistory()), log_state.clock)
         dampers = put(dampers, event.node, damper)
     if log_state.hosts:
         node = admission.match_hosts({node.node: node}, log_state.hosts)[node.node]
@@ -187,8 +187,8 @@ def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
     )
 
 
-def _with_workers_of(log_state: LogState, node: str, seq: int) -> LogState:
-    """Keep a node's workers when its agent announces itself again after the event log was lost."""
+def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
+    """Retain a node's workers when its agent registers again after the event log was lost."""
     workers = {
         name: dataclasses.replace(w, seq=max(w.seq, seq)) if w.node == node else w
         for name, w in log_state.workers.items()
@@ -208,10 +208,12 @@ def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
         log_state = dataclasses.replace(log_state, nodes=put(log_state.nodes, event.node, left))
     detail = f"agent of {event.node} left" + (f": {event.reason}" if event.reason else "")
     for process in affected:
-        ending = Ending("left", observe("leave", process[0], event.node, detail), event.node)
+        ending = Termination("left", make_evidence("leave", process[0], event.node, detail), event.node)
         if event.swept and log_state.stop is None:
             killed = f"{event.reason}; remaining processes on node {event.node} were killed"
-            ending = Ending("died", observe("dying", process[0], f"subreaper of {event.node}", killed), event.node)
+            ending = Termination(
+                "died", make_evidence("dying", process[0], f"subreaper of {event.node}", killed), event.node
+            )
         log_state = end_incarnation(log_state, process, ending)
     return log_state
 
@@ -223,8 +225,8 @@ def _broken(log_state: LogState, event: RingBroken) -> LogState:
     return dataclasses.replace(log_state, breaks=(*log_state.breaks, event))
 
 
-def _ring_healthy(log_state: LogState) -> LogState:
-    """Reset the link failure history, because the current ring has completed a step."""
+def _reset_link_history(log_state: LogState) -> LogState:
+    """Reset the history of connection failures, because the current all-reduce ring has completed a step."""
     inside = {m.worker for m in log_state.members}
     return dataclasses.replace(log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned - inside)
 
@@ -257,10 +259,10 @@ def _world(log_state: LogState, event: WorldChanged, seq: int) -> LogState:
         process = (member.worker, member.incarnation)
         if process not in now and process not in log_state.endings:
             about = [e for e in event.evidence if e.about == member.worker]
-            evidence = about[0] if about else observe("join", member.worker, event.decided_by, event.reason)
-            log_state = end_incarnation(log_state, process, Ending("evicted", evidence, member.node))
+            evidence = about[0] if about else make_evidence("join", member.worker, event.decided_by, event.reason)
+            log_state = end_incarnation(log_state, process, Termination("evicted", evidence, member.node))
             if any(e.source == "progress" and e.certain for e in about):  # The worker was evicted for hanging.
-                alone, hung = _one_node(log_state.nodes.values()), f"{member.worker} hung"
+                alone, hung = _is_single_node(log_state.nodes.values()), f"{member.worker} hung"
                 dampers = quarantine.failed(log_state.dampers, member.node, log_state.clock, hung, alone=alone)
                 log_state = dataclasses.replace(log_state, dampers=dampers)
     if event.status == "running" and not any(w.current and w.key in now for w in log_state.workers.values()):
@@ -316,7 +318,7 @@ def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState
         case WorkerRefused():
             return _on_refused(log_state, event)
         case WorkerDying() if log_state.open:
-            return _dying(log_state, event)
+            return _mark_exiting(log_state, event)
         case WorkerExited() if log_state.open:
             return _exited(log_state, event)
         case WorkerFailed() if log_state.open and event.rank < 0:
@@ -335,8 +337,8 @@ def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState
             return log_state
         case WorkerLeaving(idle=True):  # The worker has handed over its slots, so the ring can continue without it.
             detail = f"left gracefully: {event.reason}" if event.reason else "left gracefully"
-            evidence = observe("leave", event.worker, event.worker, detail)
-            return end_incarnation(log_state, worker.key, Ending("left", evidence, worker.node))
+            evidence = make_evidence("leave", event.worker, event.worker, detail)
+            return end_incarnation(log_state, worker.key, Termination("left", evidence, worker.node))
         case WorkerLeaving():
             return update_worker(log_state, worker, leaving=True, unsaved=event.unsaved)
         case WorkerCaughtUp():
@@ -350,22 +352,24 @@ def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState
 
 
 def _started(log_state: LogState, event: WorkerStarted) -> LogState:
-    log_state = _ended_with_their_agent(log_state, event)
+    log_state = _end_previous_agent_workers(log_state, event)
     known = log_state.workers.get(event.worker)
     older = known is not None and known.node == event.node and known.incarnation < event.incarnation
     if known is not None and older and known.key not in log_state.endings:
         detail = f"restarted by its agent (pid {event.pid})"
         log_state = end_incarnation(
-            log_state, known.key, Ending("died", observe("join", event.worker, event.node, detail), known.node)
+            log_state,
+            known.key,
+            Termination("died", make_evidence("join", event.worker, event.node, detail), known.node),
         )
-    started = Started(event.worker, event.incarnation, event.node)
+    started = StartedProcess(event.worker, event.incarnation, event.node)
     log_state = mark_node_found(log_state, event.node)
     return dataclasses.replace(
         log_state, started=put(log_state.started, event.worker, started), drains=log_state.drains - {event.worker}
     )
 
 
-def _ended_with_their_agent(log_state: LogState, event: WorkerStarted) -> LogState:
+def _end_previous_agent_workers(log_state: LogState, event: WorkerStarted) -> LogState:
     """Mark the workers of a node's previous agent as dead, since a node has only one agent at a time.
 
     The new agent's workers may register before its `node.joined` is stored. Their incarnation numbers are higher.
@@ -376,12 +380,12 @@ def _ended_with_their_agent(log_state: LogState, event: WorkerStarted) -> LogSta
     for known in log_state.workers.values():
         earlier = known.seq < node.seq and known.incarnation < event.incarnation
         if known.node == event.node and earlier and known.key not in log_state.endings:
-            evidence = observe("join", known.worker, event.node, f"agent of {event.node} was restarted")
-            log_state = end_incarnation(log_state, known.key, Ending("died", evidence, known.node))
+            evidence = make_evidence("join", known.worker, event.node, f"agent of {event.node} was restarted")
+            log_state = end_incarnation(log_state, known.key, Termination("died", evidence, known.node))
     return log_state
 
 
-def _of_this_run(log_state: LogState, process: WorkerIncarnation) -> bool:
+def _is_from_current_run(log_state: LogState, process: WorkerIncarnation) -> bool:
     """Return whether the process was forked or admitted during this run, as opposed to an earlier run."""
     forked, known = log_state.started.get(process[0]), log_state.workers.get(process[0])
     return (
@@ -406,27 +410,27 @@ def _ended_incarnation(log_state: LogState, event: WorkerDying | WorkerExited) -
     return event.worker, event.incarnation
 
 
-def _dying(log_state: LogState, event: WorkerDying) -> LogState:
+def _mark_exiting(log_state: LogState, event: WorkerDying) -> LogState:
     """Mark a worker as terminated as soon as its process starts to exit, so that recovery can start early.
 
     The exit event that follows supplies the cause.
     """
     ended = [
         live_worker(log_state, *_ended_incarnation(log_state, event)),
-        *(_of_pid(log_state, event, *o) for o in event.others.items()),
+        *(_find_worker_by_pid(log_state, event, *o) for o in event.others.items()),
     ]
     for worker in ended:
         if worker is not None:
             detail = f"process {worker.pid} is exiting"
             requested = event.expected or log_state.stop is not None or log_state.is_leaving(worker.member("active"))
-            evidence = observe("dying", worker.worker, f"agent of {event.node}", detail)
+            evidence = make_evidence("dying", worker.worker, f"agent of {event.node}", detail)
             log_state = end_incarnation(
-                log_state, worker.key, Ending("left" if requested else "died", evidence, worker.node)
+                log_state, worker.key, Termination("left" if requested else "died", evidence, worker.node)
             )
     return log_state
 
 
-def _of_pid(log_state: LogState, event: WorkerDying, name: str, pid: int) -> Worker | None:
+def _find_worker_by_pid(log_state: LogState, event: WorkerDying, name: str, pid: int) -> Worker | None:
     """Return the live worker with this name and process ID, if any."""
     known = log_state.workers.get(name)
     if known is None or (known.node, known.pid) != (event.node, pid) or known.key in log_state.endings:
@@ -437,7 +441,7 @@ def _of_pid(log_state: LogState, event: WorkerDying, name: str, pid: int) -> Wor
 def _exited(log_state: LogState, event: WorkerExited) -> LogState:
     process = _ended_incarnation(log_state, event)
     before = log_state.endings.get(process)
-    if not _of_this_run(log_state, process) or (before is not None and before.code is not None):
+    if not _is_from_current_run(log_state, process) or (before is not None and before.code is not None):
         return log_state
     worker = live_worker(log_state, *process)
     known = log_state.workers.get(event.worker)
@@ -454,12 +458,14 @@ def _exited(log_state: LogState, event: WorkerExited) -> LogState:
         if not _is_quarantined_non_member(log_state, event.node, process):
             log_state = dataclasses.replace(log_state, restarts=log_state.restarts + 1)
         if not any(_is_of(f, process) for f in log_state.failures):
-            log_state = _fail(log_state, process, event, registered=registered)
+            log_state = _record_failure(log_state, process, event, registered=registered)
     if before is not None:
         return end_incarnation(log_state, process, dataclasses.replace(before, code=event.code))
-    evidence = observe("exit", event.worker, f"agent of {event.node}", f"process exited ({_describe_exit(event)})")
+    evidence = make_evidence(
+        "exit", event.worker, f"agent of {event.node}", f"process exited ({_describe_exit(event)})"
+    )
     return end_incarnation(
-        log_state, process, Ending("left" if graceful else "died", evidence, event.node, code=event.code)
+        log_state, process, Termination("left" if graceful else "died", evidence, event.node, code=event.code)
     )
 
 
@@ -498,16 +504,16 @@ def _failed(log_state: LogState, event: WorkerFailed) -> LogState:
     already_recorded = before is not None and (
         before.how != "died" or any(_is_of(f, process) for f in log_state.failures)
     )
-    if already_recorded or not _of_this_run(log_state, process):
+    if already_recorded or not _is_from_current_run(log_state, process):
         return log_state
     worker = live_worker(log_state, *process)
-    log_state = _fail(log_state, process, event, registered=worker is not None)
-    evidence = observe("exit", event.worker, event.worker, f"script raised {_summary(event)}")
+    log_state = _record_failure(log_state, process, event, registered=worker is not None)
+    evidence = make_evidence("exit", event.worker, event.worker, f"script raised {_summary(event)}")
     if before is not None:  # The exit was reported first, and this event supplies the cause.
         return end_incarnation(log_state, process, dataclasses.replace(before, evidence=evidence))
     if worker is None:
         return log_state  # The exit event that follows ends the incarnation.
-    return end_incarnation(log_state, process, Ending("died", evidence, worker.node))
+    return end_incarnation(log_state, process, Termination("died", evidence, worker.node))
 
 
 def _summary(event: WorkerFailed) -> str:
@@ -521,7 +527,7 @@ def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
     return "external" if quarantine.is_external(event) else "crash"
 
 
-def _fail(
+def _record_failure(
     log_state: LogState, process: WorkerIncarnation, event: WorkerFailed | WorkerExited, *, registered: bool
 ) -> LogState:
     """Record a failure, and count it against the worker's node unless the node cannot be at fault."""
@@ -544,7 +550,7 @@ def _fail(
         failure = new_failure(text=_describe_exit(event), cause=_cause_of_exit(event), log=event.log)
     dampers = log_state.dampers
     if not failure.leased and failure.cause != "external":  # A failure in a leased shard counts against the shard.
-        alone = _one_node(log_state.nodes.values())
+        alone = _is_single_node(log_state.nodes.values())
         dampers = quarantine.failed(dampers, _node_of(log_state, process), log_state.clock, failure.text, alone=alone)
     return dataclasses.replace(
         log_state,
@@ -555,7 +561,7 @@ def _fail(
     )
 
 
-def _one_node(nodes: Iterable[Node]) -> bool:
+def _is_single_node(nodes: Iterable[Node]) -> bool:
     """Return whether the job has at most one node left."""
     return sum(not node.left for node in nodes) <= 1
 
@@ -567,9 +573,9 @@ def _node_of(log_state: LogState, process: WorkerIncarnation) -> str:
 
 def _finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> LogState:
     requested = log_state.stop is not None or log_state.is_leaving(worker.member("active"))
-    complete = not requested or (log_state.terms is not None and event.step >= _steps_of(log_state.terms))
-    evidence = observe("leave", event.worker, event.worker, f"finished at step {event.step}")
-    ending = Ending(
+    complete = not requested or (log_state.terms is not None and event.step >= _total_steps(log_state.terms))
+    evidence = make_evidence("leave", event.worker, event.worker, f"finished at step {event.step}")
+    ending = Termination(
         "finished",
         evidence,
         worker.node,
@@ -581,7 +587,7 @@ def _finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> Log
     return end_incarnation(log_state, worker.key, ending)
 
 
-def _steps_of(terms: Terms) -> int:
+def _total_steps(terms: Terms) -> int:
     """Return the total number of steps in the run, or 0 if unknown."""
     sample_schedule = known_schedule(terms)
     return sample_schedule.steps if sample_schedule else 0
@@ -589,14 +595,14 @@ def _steps_of(terms: Terms) -> int:
 
 def _unreachable(log_state: LogState, worker: Worker, event: WorkerUnreachable) -> LogState:
     if event.lost:  # If the worker is alive after all, its agent replaces it.
-        evidence = observe("unreachable", event.worker, event.observer, event.error)
-        return end_incarnation(log_state, worker.key, Ending("died", evidence, worker.node))
+        evidence = make_evidence("unreachable", event.worker, event.observer, event.error)
+        return end_incarnation(log_state, worker.key, Termination("died", evidence, worker.node))
     if not event.refused:
         return update_worker(log_state, worker, unreachable=event.error or "no response")
     detail = f"connection to {event.address} refused"
     requested = log_state.stop is not None or log_state.is_leaving(worker.member("active"))
-    evidence = observe("refused", event.worker, event.observer, detail)
-    return end_incarnation(log_state, worker.key, Ending("left" if requested else "died", evidence, worker.node))
+    evidence = make_evidence("refused", event.worker, event.observer, detail)
+    return end_incarnation(log_state, worker.key, Termination("left" if requested else "died", evidence, worker.node))
 
 
 def _on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
@@ -614,8 +620,8 @@ def _on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> Lo
         return dataclasses.replace(log_state, refusals=put(log_state.refusals, process, reason))
     if known is not None and known.key not in log_state.endings:
         detail = f"replaced by incarnation {event.incarnation}"
-        evidence = observe("join", event.worker, event.worker, detail)
-        log_state = end_incarnation(log_state, known.key, Ending("died", evidence, known.node))
+        evidence = make_evidence("join", event.worker, event.worker, detail)
+        log_state = end_incarnation(log_state, known.key, Termination("died", evidence, known.node))
     if known is not None and (known.node, known.pid) == (event.node, event.pid):
         log_state = _on_returned(log_state, known)
     log_state = _record_inexact(_retire_address(log_state, event), event)
@@ -697,7 +703,7 @@ def _on_returned(log_state: LogState, known: Worker) -> LogState:
     ending = log_state.endings.get(known.key)
     if ending is None or ending.how != "evicted":
         return log_state
-    damper = quarantine.returned(log_state.dampers.get(known.node, Damper()), log_state.clock)
+    damper = quarantine.record_worker_rejoin(log_state.dampers.get(known.node, NodeFailureHistory()), log_state.clock)
     return dataclasses.replace(
         mark_node_found(log_state, known.node), dampers=put(log_state.dampers, known.node, damper)
     )
@@ -707,10 +713,10 @@ def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
     """Mark any other worker with the new worker's address as dead, since two processes cannot listen on one port."""
     for other in log_state.workers.values():
         if other.address == event.address and other.worker != event.worker and other.key not in log_state.endings:
-            evidence = observe(
+            evidence = make_evidence(
                 "join", other.worker, event.worker, f"address {other.address} was taken over by {event.worker}"
             )
-            log_state = end_incarnation(log_state, other.key, Ending("died", evidence, other.node))
+            log_state = end_incarnation(log_state, other.key, Termination("died", evidence, other.node))
     return log_state
 
 
@@ -721,9 +727,9 @@ def _on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     known = live_worker(log_state, *process)
     if known is None or process in log_state.refusals:  # The rejection was for a different process with this ID.
         return log_state
-    evidence = observe("verification", event.worker, "peers", "data or results differ from the other workers'")
+    evidence = make_evidence("verification", event.worker, "peers", "data or results differ from the other workers'")
     return end_incarnation(
         dataclasses.replace(log_state, refusals=put(log_state.refusals, process, event.reason)),
         process,
-        Ending("died", evidence, known.node),
+        Termination("died", evidence, known.node),
     )

@@ -1,8 +1,8 @@
-"""Decides which workers have failed, and when to act on it.
+"""Detects failed workers and decides when to remove them from the job.
 
-`judge` collects the evidence about each member and returns a `Verdict`. One certain observation, or two observations
-from different channels, mean that a worker is dead. A single uncertain observation makes it a suspect. `gone_due`
-and `relink_due` delay the next membership change briefly, so that related failures cause only one change.
+A worker is declared dead after one conclusive observation, such as a process exit, or after two independent
+inconclusive observations. A single inconclusive observation only marks the worker as suspected. The next membership
+change is delayed briefly, so that related failures are handled together.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from reknit.events import Evidence, EvidenceSource, Member, WorkerHeartbeat
 from reknit.gossip.config import PRESETS, TRAIN, Preset
-from reknit.gossip.observers import Reachability, count, observers
-from reknit.runtime.formatting import some
+from reknit.gossip.observers import Reachability, aggregate_reports, observers
+from reknit.runtime.formatting import format_names
 
 from .observations import has_heartbeat_since, is_cut_off, is_late, is_unresponsive, node_is_gone, phi_of
 from .phi_accrual import SLOW
@@ -58,7 +58,9 @@ KINDS: dict[EvidenceSource, EvidenceKind] = {
 }
 
 
-def observe(source: EvidenceSource, about: str, observer: str, detail: str, *, certain: bool | None = None) -> Evidence:
+def make_evidence(
+    source: EvidenceSource, about: str, observer: str, detail: str, *, certain: bool | None = None
+) -> Evidence:
     """Create a record of evidence that a worker may have failed.
 
     `certain` specifies whether the evidence is conclusive by itself. The default depends on `source` (see `KINDS`).
@@ -67,7 +69,7 @@ def observe(source: EvidenceSource, about: str, observer: str, detail: str, *, c
     return Evidence(about=about, source=source, observer=observer, detail=detail, certain=weight)
 
 
-def is_proof(evidence: Iterable[Evidence]) -> bool:
+def is_conclusive(evidence: Iterable[Evidence]) -> bool:
     """Return whether this evidence is sufficient to declare a worker dead."""
     seen = list(evidence)
     channels = {KINDS[item.source].channel for item in seen if item.source in KINDS}
@@ -124,7 +126,7 @@ class RingWaits:
     blocked: str = ""  # Names of the waiting workers, for messages.
 
 
-def judge(log_state: LogState, local: LocalObservations, now: float) -> Verdict:
+def classify_workers(log_state: LogState, local: LocalObservations, now: float) -> Verdict:
     """Classify each worker of a job as dead, finished, suspected or slow, based on the evidence of failures."""
     dead: dict[str, tuple[Evidence, ...]] = {}
     suspect: dict[str, tuple[Evidence, ...]] = {}
@@ -139,7 +141,7 @@ def judge(log_state: LogState, local: LocalObservations, now: float) -> Verdict:
         if m.worker in named or log_state.ending(m) is not None or not _is_healthy(log_state, local, m, now)
     ]
     ring_waits, reached = (
-        (_ring_waits(log_state, local, now), reach(log_state, local, now))
+        (_ring_waits(log_state, local, now), compute_reachability(log_state, local, now))
         if candidates
         else (RingWaits((), frozenset()), NO_REPORTS)
     )
@@ -157,7 +159,7 @@ def judge(log_state: LogState, local: LocalObservations, now: float) -> Verdict:
         )
         if ending is not None:
             evidence = (ending.evidence, *evidence)
-        if is_proof(evidence):
+        if is_conclusive(evidence):
             dead[member.worker] = evidence
         elif evidence:
             suspect[member.worker] = evidence
@@ -187,7 +189,7 @@ def _collect_evidence(
     found: list[Evidence | None] = [
         _disconnect(local, member, now),
         _unreachable(log_state, local, worker, now),
-        *_ring(log_state, local, member),
+        *_neighbor_evidence(log_state, local, member),
         _frozen(log_state, local, worker),
         _progress(log_state, local, member, ring_waits, now),
     ]
@@ -197,7 +199,7 @@ def _collect_evidence(
 def _disconnect(local: LocalObservations, member: Member, now: float) -> Evidence | None:
     if member.worker not in local.disconnected or is_cut_off(local, now):
         return None
-    return observe("disconnect", member.worker, "broker", "disconnected from the broker")
+    return make_evidence("disconnect", member.worker, "broker", "disconnected from the broker")
 
 
 def _heartbeat_evidence(
@@ -213,10 +215,10 @@ def _heartbeat_evidence(
     if by or is_unresponsive(local, member.worker, now):
         silence, phi = local.streams[member.worker].silence(now), phi_of(local, member.worker, now)
         text = f"no heartbeat for {silence:.1f} s (phi {phi:.0f})"
-        found.append(observe("heartbeat", member.worker, "membership", text))
+        found.append(make_evidence("heartbeat", member.worker, "membership", text))
     if by:
         text = f"node {member.node} is unreachable from {', '.join(by)}"
-        found.append(observe("gossip", member.worker, "gossip", text))
+        found.append(make_evidence("gossip", member.worker, "gossip", text))
     return tuple(found)
 
 
@@ -227,10 +229,10 @@ def _unreachable(log_state: LogState, local: LocalObservations, worker: Worker, 
     if not worker.unreachable or has_heartbeat_since(log_state, local, worker.worker, at):
         return None
     detail = f"{worker.address} is unreachable ({worker.unreachable})"
-    return observe("unreachable", worker.worker, "membership", detail)
+    return make_evidence("unreachable", worker.worker, "membership", detail)
 
 
-def _ring(log_state: LogState, local: LocalObservations, member: Member) -> list[Evidence]:
+def _neighbor_evidence(log_state: LogState, local: LocalObservations, member: Member) -> list[Evidence]:
     """Return evidence that a worker has failed, based on ring neighbors that lost their connection to it.
 
     When a connection breaks, both ends close their other connections, so reports propagate around the ring. Reports are
@@ -242,7 +244,7 @@ def _ring(log_state: LogState, local: LocalObservations, member: Member) -> list
         return []
     reports = {b.worker: b for b in log_state.breaks if b.peer == member.worker}
     return [
-        observe(
+        make_evidence(
             "ring", member.worker, b.worker, f"{b.worker} lost its connection" + (f" ({b.error})" if b.error else "")
         )
         for b in reports.values()
@@ -253,7 +255,9 @@ def _frozen(log_state: LogState, local: LocalObservations, worker: Worker) -> Ev
     at = local.noticed.get(("frozen", worker.worker))
     if not worker.frozen or at is None or has_heartbeat_since(log_state, local, worker.worker, at):
         return None
-    return observe("frozen", worker.worker, f"agent of {worker.node}", f"process is frozen (state {worker.frozen})")
+    return make_evidence(
+        "frozen", worker.worker, f"agent of {worker.node}", f"process is frozen (state {worker.frozen})"
+    )
 
 
 def _ring_waits(log_state: LogState, local: LocalObservations, now: float) -> RingWaits:
@@ -294,24 +298,24 @@ def _progress(
             detail = (
                 f"stuck at step {working[1]} for {took:.0f} s (timeout {limit:g} s), blocking {_waiting_names(waiting)}"
             )
-            return observe("progress", member.worker, "membership", detail, certain=True)
+            return make_evidence("progress", member.worker, "membership", detail, certain=True)
     gone = is_unresponsive(local, member.worker, now) and node_is_gone(local, member.node, now)
     if not gone or ring_waits.computing:
         return None  # The ring may be waiting for a worker that is still computing.
     # The unresponsive member itself is not in `ring_waits.waiting`.
     if ring_waits.waited <= max(MIN_STALL, LONG_STEPS * ring_waits.step):
         return None
-    return observe(
+    return make_evidence(
         "progress", member.worker, "membership", f"blocking {ring_waits.blocked} for {ring_waits.waited:.1f} s"
     )
 
 
 def _waiting_names(waiting: Sequence[WorkerHeartbeat]) -> str:
     """Format the names of the blocked workers for a message, truncating a long list."""
-    return some(sorted(p.worker for p in waiting), 4)
+    return format_names(sorted(p.worker for p in waiting), 4)
 
 
-def reach(log_state: LogState, local: LocalObservations, now: float) -> Reachability:
+def compute_reachability(log_state: LogState, local: LocalObservations, now: float) -> Reachability:
     """Find the nodes that their neighbors cannot reach, from the recent reports in the agents' heartbeats."""
     recent = {node: silent for node, (at, silent) in local.reports.items() if now - at < REPORT_TTL}
     reports = {node: silent for node, silent in recent.items() if silent is not None}
@@ -321,7 +325,9 @@ def reach(log_state: LogState, local: LocalObservations, now: float) -> Reachabi
     preset = PRESETS.get(log_state.spec.gossip, TRAIN)
     watched = _watched(names, preset)
     isolated = frozenset(node for node, silent in recent.items() if silent is None)
-    return count({node: silent for node, silent in reports.items() if node in watched}, watched, preset, isolated)
+    return aggregate_reports(
+        {node: silent for node, silent in reports.items() if node in watched}, watched, preset, isolated
+    )
 
 
 @functools.lru_cache(maxsize=16)
@@ -352,9 +358,9 @@ RELINK = 0.15
 DIVERGED = 0.01  # Replaces `RELINK` if a worker broke the link because results diverged, since no death will follow.
 
 
-def gone_due(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
-    """Return whether the failed and departed members should be removed now."""
-    gone = removable(log_state, verdict)
+def is_removal_due(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
+    """Return whether the workers that have failed or left should be removed from the job now."""
+    gone = removable_workers(log_state, verdict)
     if not gone:
         return False
     since = now - local.gone_since
@@ -372,7 +378,7 @@ def gone_due(log_state: LogState, local: LocalObservations, verdict: Verdict, no
     return since >= MAX_BURST or now - local.gone_changed >= quiet or not _is_burst(log_state, local, verdict, now)
 
 
-def removable(log_state: LogState, verdict: Verdict) -> frozenset[str]:
+def removable_workers(log_state: LogState, verdict: Verdict) -> frozenset[str]:
     """Return the workers that have died, finished or left, and must be removed by a membership change.
 
     After the run has completed, a finished worker only counts if it finished in an earlier generation. Its new
@@ -397,21 +403,24 @@ def _probes_pending(log_state: LogState, local: LocalObservations, verdict: Verd
 
 
 def _is_burst(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
-    """Return whether several workers died and more may follow, which is not the case if one whole node was lost."""
+    """Return whether several workers have failed and more failures are likely.
+
+    The loss of a single node is excluded.
+    """
     nodes = {m.node for m in log_state.members if m.worker in verdict.dead}
     left = {m.node for m in log_state.members if m.worker not in verdict.gone}
     gone = all(log_state.has_left(node) or node_is_gone(local, node, now) for node in nodes)
     return len(verdict.dead) > 1 and not (gone and len(nodes) == 1 and not nodes & left)
 
 
-def relink_due(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
+def is_ring_rebuild_due(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
     """Return whether to rebuild the ring with the same workers, because a connection broke but no worker died."""
     if not log_state.breaks or verdict.dead or local.breaks_since is None:
         return False
-    return now - local.breaks_since >= relink_wait(log_state)
+    return now - local.breaks_since >= ring_rebuild_delay(log_state)
 
 
-def relink_wait(log_state: LogState) -> float:
+def ring_rebuild_delay(log_state: LogState) -> float:
     """Return the seconds to wait after a broken connection before the ring is rebuilt with the same workers."""
     first = DIVERGED if any(b.diverged for b in log_state.breaks) else RELINK
     wait: float = min(first * 2 ** min(log_state.relinks, 8), MAX_DELAY)

@@ -1,8 +1,8 @@
-"""Applies heartbeats and disconnect notifications to `LocalObservations`, and evaluates liveness.
+"""Records heartbeats and disconnect notifications, and uses them to determine whether workers are alive.
 
-If the broker is down or this process was suspended, no heartbeats arrive from any sender (`is_local_outage`). Such an
-outage must not look like the failure of all workers. Missed heartbeats are therefore not evidence during it, and all
-timeouts restart with the next heartbeat.
+If the broker is down or this process was suspended, no heartbeats arrive from any sender (see `is_local_outage`). To
+avoid declaring all workers dead, missed heartbeats are ignored during such an outage, and all timeouts restart with the
+next heartbeat.
 """
 
 from __future__ import annotations
@@ -66,15 +66,15 @@ def apply_heartbeats(
         if (
             now - last_heartbeat > OUTAGE_AFTER
         ):  # After a total outage, senders that are still reconnecting get a new timeout.
-            streams, disconnected = {key: window.anchored(now) for key, window in streams.items()}, {}
+            streams, disconnected = {key: window.restart_timeout(now) for key, window in streams.items()}, {}
             noticed = {k: at for k, at in noticed.items() if k[0] != "unreachable"}
         last_heartbeat = now
         if isinstance(heartbeat, NodeHeartbeat):
             key = node_key(heartbeat.node)
             if heartbeat.rtt:
-                rtt[heartbeat.node] = _distances(heartbeat)
+                rtt[heartbeat.node] = _estimate_latencies(heartbeat)
             if heartbeat.silent or heartbeat.isolated:
-                reports[heartbeat.node] = (now, report_in(heartbeat))
+                reports[heartbeat.node] = (now, reported_unreachable(heartbeat))
             else:
                 reports.pop(heartbeat.node, None)
             stalls[heartbeat.node] = {
@@ -105,7 +105,7 @@ def apply_heartbeats(
     )
 
 
-def report_in(heartbeat: NodeHeartbeat) -> tuple[str, ...] | None:
+def reported_unreachable(heartbeat: NodeHeartbeat) -> tuple[str, ...] | None:
     """Return the nodes that a heartbeat's sender cannot reach, or ``None`` if the sender itself is isolated."""
     return None if heartbeat.isolated else heartbeat.silent
 
@@ -135,11 +135,13 @@ def note_event(log_state: LogState, local: LocalObservations, event: Event, now:
         local = dataclasses.replace(local, noticed=put(local.noticed, ("unreachable", event.worker), now))
     elif isinstance(event, WorkerRegistered) and (event.worker, event.incarnation) not in log_state.member_keys:
         # Monitor the worker from now on, even if it never sends a heartbeat.
-        return dataclasses.replace(local, streams=put(local.streams, event.worker, NEW_MEMBER.anchored(now)))
+        return dataclasses.replace(local, streams=put(local.streams, event.worker, NEW_MEMBER.restart_timeout(now)))
     elif isinstance(event, AgentJoined):  # Discard observations about the node's previous agent.
         key = node_key(event.node)
         gone = {k: at for k, at in local.disconnected.items() if k != key}
-        local = dataclasses.replace(local, disconnected=gone, streams=put(local.streams, key, NEW_MEMBER.anchored(now)))
+        local = dataclasses.replace(
+            local, disconnected=gone, streams=put(local.streams, key, NEW_MEMBER.restart_timeout(now))
+        )
     return local
 
 
@@ -152,7 +154,7 @@ def _new_world(log_state: LogState, local: LocalObservations, event: WorldChange
     for member in event.members:
         heartbeat = local.heartbeats.get(member.worker)
         if member.worker not in streams or (heartbeat and heartbeat.incarnation != member.incarnation):
-            streams[member.worker] = NEW_MEMBER.anchored(now)
+            streams[member.worker] = NEW_MEMBER.restart_timeout(now)
     names = {m.worker for m in event.members} | {w.worker for w in log_state.waiting}
     return dataclasses.replace(
         tracing.reset(local, event),
@@ -169,7 +171,7 @@ def _new_world(log_state: LogState, local: LocalObservations, event: WorldChange
     )
 
 
-def disconnected(
+def record_disconnect(
     log_state: LogState, local: LocalObservations, client_id: int, name: str, now: float
 ) -> tuple[LocalObservations, tuple[WorkerIncarnation, ...]]:
     """Record that a client disconnected from the broker, and return the new observations and the workers to probe.
@@ -237,7 +239,7 @@ def has_heartbeat_since(log_state: LogState, local: LocalObservations, worker: s
     )
 
 
-def _distances(heartbeat: NodeHeartbeat) -> dict[str, float]:
+def _estimate_latencies(heartbeat: NodeHeartbeat) -> dict[str, float]:
     """Estimate the latency in milliseconds from a heartbeat's sender to each other node.
 
     The estimate is the round-trip time plus, on slow links, the time to transfer one all-reduce chunk.

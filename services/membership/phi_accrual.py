@@ -27,7 +27,7 @@ MAX_PHI = 300.0  # Upper bound of phi. The normal tail underflows to 0 at about 
 class Window:
     """The recent heartbeat intervals of one sender. Immutable; times are local monotonic seconds."""
 
-    last: float  # Start of the current timeout: the latest heartbeat, or a later call of `anchored`.
+    last: float  # Start of the current timeout: the latest heartbeat, or a later call of `restart_timeout`.
     intervals: tuple[float, ...] = ()  # The latest `SIZE` intervals.
     expected: float = INTERVAL  # Mean interval; an estimate until enough intervals have been measured.
     last_received: float = -math.inf  # Time of the latest actual heartbeat.
@@ -42,7 +42,7 @@ class Window:
         known = len(intervals) >= MIN_SAMPLES
         return Window(now, intervals, sum(intervals) / len(intervals) if known else self.expected, now)
 
-    def anchored(self, now: float) -> Window:
+    def restart_timeout(self, now: float) -> Window:
         """Return a copy of the heartbeat history whose timeout restarts at `now`, without recording an interval.
 
         This is used after an outage of the receiver, for which the sender is not at fault.

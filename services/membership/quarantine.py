@@ -1,16 +1,17 @@
-"""Quarantines nodes that flap or whose workers fail repeatedly.
+"""Temporarily blocks new workers on nodes that repeatedly disconnect or whose workers repeatedly fail.
 
-Each rejoin costs a membership change and a state transfer, and each failure interrupts a step. New workers of an
-unreliable node are therefore not admitted for a period that grows exponentially. Current members are never evicted. All
-times are broker timestamps from the event log (seconds since the epoch), so all service instances agree.
+Each rejoin requires a membership change and a state transfer, and each failure interrupts a step. New workers on an
+unreliable node are therefore not admitted for an exponentially growing period. Running workers are not affected. All
+times are Unix timestamps from the broker, so all service instances reach the same decision.
 
 *Flapping.* A node may rejoin three times without penalty. Each further rejoin causes a backoff of 5 s, 10 s, 20 s and
-so on, up to one minute. Each minute without a rejoin forgives one flap, as in route flap damping (RFC 2439).
+so on, up to one minute. The rejoin count decreases by one for each minute without a rejoin, as in route flap damping
+(RFC 2439).
 
-*Failures.* Three worker failures within ten minutes quarantine a node for 1, 2, 4 minutes and so on, up to one hour.
-Each hour after a quarantine forgives one level. Processes that were terminated externally do not count. If another node
-has more than half as many failures, the script is the likely cause, and `run_outcome` handles that. The only node of a
-job is never quarantined for failures.
+*Failures.* After three worker failures within ten minutes, a node is quarantined for 1, 2, 4 minutes and so on, up to
+one hour. The backoff level decreases by one for each hour after a quarantine. Processes that were terminated externally
+are not counted. If another node has more than half as many failures, the training script is the likely cause, which
+`run_outcome` handles. The only node of a job is never quarantined for failures.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ SLACK = 5.0  # Seconds by which a service's estimate of the broker's clock may l
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Damper:
+class NodeFailureHistory:
     """A node's history of rejoins and worker failures, which determines whether the node is quarantined."""
 
     rejoins: int = 0  # Total number of rejoins in this run.
@@ -66,7 +67,7 @@ class Quarantine:
     reason: str  # Human-readable explanation.
 
 
-def rejoined(damper: Damper, at: float) -> Damper:
+def rejoined(damper: NodeFailureHistory, at: float) -> NodeFailureHistory:
     """Record that a node rejoined, either with a new agent or with previously evicted workers."""
     flaps = max(0, damper.flaps - int((at - damper.flapped_at) // FLAP_DECAY)) + 1
     hold = backoff_seconds(flaps)
@@ -79,7 +80,7 @@ def rejoined(damper: Damper, at: float) -> Damper:
     )
 
 
-def returned(damper: Damper, at: float) -> Damper:
+def record_worker_rejoin(damper: NodeFailureHistory, at: float) -> NodeFailureHistory:
     """Record that an evicted worker rejoined. Workers of one node that rejoin together are counted once."""
     return damper if damper.rejoins and at - damper.flapped_at < SAME_FLAP else rejoined(damper, at)
 
@@ -97,15 +98,15 @@ def is_external(event: WorkerExited) -> bool:
 
 
 def failed(
-    dampers: Mapping[str, Damper], node: str, at: float, text: str, *, alone: bool = False
-) -> Mapping[str, Damper]:
+    dampers: Mapping[str, NodeFailureHistory], node: str, at: float, text: str, *, alone: bool = False
+) -> Mapping[str, NodeFailureHistory]:
     """Record a worker failure on a node, and return the updated failure histories of all nodes.
 
     The node is quarantined if its workers fail much more often than those of other nodes.
     """
     if not node:
         return dampers
-    damper = dampers.get(node, Damper())
+    damper = dampers.get(node, NodeFailureHistory())
     if at < damper.quarantined_until:  # Failures during a quarantine do not extend it.
         return {**dampers, node: dataclasses.replace(damper, failed=damper.failed + 1)}
     recent = tuple(f for f in damper.failures if at - f[0] < WINDOW)
@@ -117,17 +118,19 @@ def failed(
     return {**dampers, node: damper}
 
 
-def quarantine(dampers: Mapping[str, Damper], node: str, at: float, reason: str) -> Mapping[str, Damper]:
+def quarantine(
+    dampers: Mapping[str, NodeFailureHistory], node: str, at: float, reason: str
+) -> Mapping[str, NodeFailureHistory]:
     """Quarantine a node regardless of its failure count, and return the updated failure histories of all nodes."""
-    damper = dampers.get(node, Damper())
+    damper = dampers.get(node, NodeFailureHistory())
     return {**dampers, node: _quarantined(dataclasses.replace(damper, failed=damper.failed + 1), at, reason)}
 
 
-def _recent(damper: Damper, at: float) -> int:
+def _recent(damper: NodeFailureHistory, at: float) -> int:
     return sum(at - when < WINDOW for when, _ in damper.failures)
 
 
-def _quarantined(damper: Damper, at: float, reason: str) -> Damper:
+def _quarantined(damper: NodeFailureHistory, at: float, reason: str) -> NodeFailureHistory:
     served = max(0.0, at - damper.quarantined_until) if damper.quarantines else 0.0
     number = max(0, damper.quarantines - int(served // QUARANTINE_DECAY)) + 1
     seconds = quarantine_seconds(number)
@@ -145,7 +148,7 @@ def quarantine_seconds(number: int) -> float:
     return min(MAX_QUARANTINE, QUARANTINE * 2.0 ** min(number - 1, 32)) if number else 0.0
 
 
-def active_quarantine(damper: Damper, at: float) -> Quarantine | None:
+def active_quarantine(damper: NodeFailureHistory, at: float) -> Quarantine | None:
     """Return a node's active backoff or quarantine at broker time `at`, whichever ends later, or ``None``.
 
     A period that starts in the future is ignored, because it means that the broker's clock was set back.
@@ -162,7 +165,7 @@ def active_quarantine(damper: Damper, at: float) -> Quarantine | None:
     return max(found, key=lambda k: k.until, default=None)
 
 
-def active_quarantines(dampers: Mapping[str, Damper], at: float) -> dict[str, Quarantine]:
+def active_quarantines(dampers: Mapping[str, NodeFailureHistory], at: float) -> dict[str, Quarantine]:
     """Return the nodes that are in backoff or quarantine at broker time `at`."""
     found = ((node, active_quarantine(damper, at)) for node, damper in dampers.items())
     return {node: why for node, why in found if why is not None}

@@ -1,8 +1,8 @@
-"""Proposes the next membership of a job in ring mode, and describes the reason for it.
+"""Computes the next set of workers for a job in ring mode, and describes the reason for the change.
 
-While a ring exists, a change needs a cause: a member has failed or left, a link has broken, a worker is ready to
-join, or a spare can be promoted. Without a ring, one starts as soon as `admission.may_start` allows it. Until then,
-the job is published as paused, together with what it is waiting for.
+During training, the membership changes only if a worker has failed or left, a connection has broken, a new worker is
+ready to join, or a spare worker can be activated. Before training, the job is reported as paused until
+`admission.may_start` returns True.
 """
 
 from __future__ import annotations
@@ -10,27 +10,27 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from reknit.events import Evidence, Member, TargetsSet, WorldChanged
-from reknit.runtime.formatting import counted
-from reknit.status.worker_counts import headcount
+from reknit.runtime.formatting import format_count
+from reknit.status.worker_counts import describe_group_size
 
 from . import ring_order, topology
 from .admission import (
     admissible_workers,
-    booting,
     has_quorum,
+    has_starting_workers,
+    is_admission_due,
     is_suspect,
-    joiners,
-    joins_due,
     may_start,
     members_without,
     needs_final_checkpoint,
     quarantined_with_waiting_workers,
     status_of,
     syncing_joiners,
-    targets,
+    target_worker_counts,
     waiting_workers,
+    workers_to_admit,
 )
-from .failure_detector import Verdict, gone_due, observe, relink_due, removable
+from .failure_detector import Verdict, is_removal_due, is_ring_rebuild_due, make_evidence, removable_workers
 from .quarantine import Quarantine
 from .ring_order import exploratory_order, first_order, order_without, route_around
 from .state import LogState, MembershipState, Worker, links_with_this_break
@@ -48,36 +48,36 @@ def propose(state: MembershipState, verdict: Verdict, now: float) -> WorldChange
         return None
     staying = [m for m in log_state.members if m.worker not in verdict.gone]
     if staying and log_state.has_ring:
-        return _next(state, verdict, now)
+        return _propose_change(state, verdict, now)
     if log_state.completed() or log_state.stop is not None:
         return None  # The run is ending, so no new ring starts.
     inside = [log_state.workers[m.worker] for m in staying]
     present = [*inside, *admissible_workers(log_state, local, now)]
     if not has_quorum(log_state, present):
         present = [*inside, *waiting_workers(log_state)]
-    if not removable(log_state, verdict) or gone_due(log_state, local, verdict, now):
+    if not removable_workers(log_state, verdict) or is_removal_due(log_state, local, verdict, now):
         responsive = [w for w in present if not is_suspect(log_state, local, w, now)]
         state_holders = [w for w in responsive if w.current]
         alone = needs_final_checkpoint(
             log_state, [w.member("active") for w in state_holders]
         )  # Every worker with the state is leaving.
         if state_holders and (has_quorum(log_state, responsive) or alone):
-            return _first(state, verdict, responsive, state_holders)
+            return _propose_new_ring(state, verdict, responsive, state_holders)
     if may_start(log_state, local, present, now):
-        return _first(state, verdict, present, ())
-    return _announce(state, verdict, present, now)
+        return _propose_new_ring(state, verdict, present, ())
+    return _propose_pause(state, verdict, present, now)
 
 
 def propose_targets(state: MembershipState) -> TargetsSet | None:
     """Return the target number of workers for each node, or ``None`` if the published targets are up to date."""
     log_state = state.log_state
-    wanted = targets(log_state)
+    wanted = target_worker_counts(log_state)
     if not log_state.open or log_state.completed() or log_state.stop is not None or wanted == log_state.targets:
         return None
     if not wanted:
         return None  # The host list no longer specifies slots, so nodes keep their current workers.
-    nodes = counted(len(wanted), "node")
-    scaled = f"scaled to {counted(log_state.scaled or 0, 'worker')} on {nodes}"
+    nodes = format_count(len(wanted), "node")
+    scaled = f"scaled to {format_count(log_state.scaled or 0, 'worker')} on {nodes}"
     return TargetsSet(
         run=log_state.run,
         targets=wanted,
@@ -87,16 +87,21 @@ def propose_targets(state: MembershipState) -> TargetsSet | None:
     )
 
 
-def _next(state: MembershipState, verdict: Verdict, now: float) -> WorldChanged | None:
+def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> WorldChanged | None:
     """Return the next membership change of a job that has already started training, or ``None`` if none is due."""
     log_state, local = state.log_state, state.local
-    admitted, syncing_workers = joiners(log_state, local, verdict.gone, now), syncing_joiners(log_state, verdict.gone)
-    relink = relink_due(log_state, local, verdict, now)
-    promote = not removable(log_state, verdict) and members_without(log_state, (), joiners=()) != log_state.members
-    join = bool(admitted) and joins_due(local, now, others=bool(syncing_workers))
+    admitted, syncing_workers = (
+        workers_to_admit(log_state, local, verdict.gone, now),
+        syncing_joiners(log_state, verdict.gone),
+    )
+    relink = is_ring_rebuild_due(log_state, local, verdict, now)
+    promote = (
+        not removable_workers(log_state, verdict) and members_without(log_state, (), joiners=()) != log_state.members
+    )
+    join = bool(admitted) and is_admission_due(local, now, others=bool(syncing_workers))
     stopped = log_state.world is not None and log_state.world.status == "paused"
     save = stopped and needs_final_checkpoint(log_state, [m for m in log_state.members if m.worker not in verdict.gone])
-    if not (relink or promote or join or save or gone_due(log_state, local, verdict, now)):
+    if not (relink or promote or join or save or is_removal_due(log_state, local, verdict, now)):
         return None
     members = members_without(log_state, verdict.gone, joiners=admitted)
     quarantined = quarantined_with_waiting_workers(log_state, local, now)
@@ -104,23 +109,25 @@ def _next(state: MembershipState, verdict: Verdict, now: float) -> WorldChanged 
         # Admitting syncing or quarantined workers is better than pausing. They finish syncing inside the ring.
         admitted, syncing_workers, quarantined = waiting_workers(log_state), (), {}
         members = members_without(log_state, verdict.gone, joiners=admitted)
-    clauses = _why_gone(log_state, verdict)
+    clauses = _describe_departures(log_state, verdict)
     evidence: list[Evidence] = []
     partitioned: frozenset[str] = frozenset()
     if relink and not clauses:
-        clauses.append(_why_relinked(log_state))
-        evidence = [observe("ring", b.peer, b.worker, b.error) for b in log_state.breaks]
+        clauses.append(_describe_rebuild(log_state))
+        evidence = [make_evidence("ring", b.peer, b.worker, b.error) for b in log_state.breaks]
         partitioned = _partitioned_members(log_state)
         if partitioned:
             members = members_without(log_state, verdict.gone | partitioned, joiners=admitted)
             linkage = log_state.linkage.after(log_state.members, log_state.breaks)
             evidence = [*ring_order.partition_evidence(sorted(partitioned), {m.worker for m in members}, linkage)]
-        members, rerouted = _rerouted(log_state, members)
-        clauses += [_why_partitioned(sorted(partitioned))] if partitioned else [rerouted] if rerouted else []
-    clauses += _why_promoted(log_state.members, members) + _why_joined(admitted, members)
+        members, rerouted = _reroute_ring(log_state, members)
+        clauses += [_describe_partition(sorted(partitioned))] if partitioned else [rerouted] if rerouted else []
+    clauses += _describe_promotions(log_state.members, members) + _describe_joins(admitted, members)
     clauses += ["resuming to save a checkpoint before workers leave"] if save else []
     clauses += _describe_syncing(syncing_workers) + _describe_quarantined(quarantined)
-    return _world(state, verdict, members, clauses, evidence=evidence, partitioned=tuple(sorted(partitioned)))
+    return _make_world_event(
+        state, verdict, members, clauses, evidence=evidence, partitioned=tuple(sorted(partitioned))
+    )
 
 
 def _partitioned_members(log_state: LogState) -> frozenset[str]:
@@ -134,7 +141,7 @@ def _partitioned_members(log_state: LogState) -> frozenset[str]:
     return frozenset(m.worker for m in log_state.members) - {m.worker for m in stay}
 
 
-def _rerouted(log_state: LogState, members: tuple[Member, ...]) -> tuple[tuple[Member, ...], str]:
+def _reroute_ring(log_state: LogState, members: tuple[Member, ...]) -> tuple[tuple[Member, ...], str]:
     """Reorder the workers in the all-reduce ring to avoid failed connections, and describe the change.
 
     The first choice avoids all links that failed to connect, the second tries untested links, and the third avoids
@@ -153,30 +160,32 @@ def _rerouted(log_state: LogState, members: tuple[Member, ...]) -> tuple[tuple[M
     return order, f"cannot connect {named}, so reordering the ring" if order != members else ""
 
 
-def _first(
+def _propose_new_ring(
     state: MembershipState, verdict: Verdict, present: Sequence[Worker], state_holders: Sequence[Worker]
 ) -> WorldChanged:
-    """Return the membership that starts a new ring. `state_holders` still have the training state."""
+    """Return the membership of a new all-reduce ring. `state_holders` are the workers that have the training state."""
     log_state = state.log_state
-    members = first_order(present, log_state.max_active, topology.of(log_state, state.local))
+    members = first_order(present, log_state.max_active, topology.build_topology(log_state, state.local))
     expected = log_state.max_active + (log_state.spec.spares if log_state.spec else 0)
     started = "ring restarted" if log_state.has_committed else "ring started"
-    clauses = [*_why_gone(log_state, verdict), f"{started}: {len(present)} of {expected} workers registered"]
+    clauses = [*_describe_departures(log_state, verdict), f"{started}: {len(present)} of {expected} workers registered"]
     clauses += _describe_state_holders(state_holders)
-    return _world(state, verdict, members, clauses)
+    return _make_world_event(state, verdict, members, clauses)
 
 
-def _announce(state: MembershipState, verdict: Verdict, present: Sequence[Worker], now: float) -> WorldChanged | None:
+def _propose_pause(
+    state: MembershipState, verdict: Verdict, present: Sequence[Worker], now: float
+) -> WorldChanged | None:
     """Return a membership change that pauses the job, if all workers were lost or too few nodes have joined."""
     log_state, local = state.log_state, state.local
     # Ignore measured latencies here, because their fluctuations would cause needless membership changes.
-    members = first_order(present, log_state.max_active, topology.of(log_state))
-    clauses = _why_gone(log_state, verdict)
-    if removable(log_state, verdict):
-        due = gone_due(log_state, local, verdict, now)
-        return _world(state, verdict, members, clauses, paused=True) if due else None
+    members = first_order(present, log_state.max_active, topology.build_topology(log_state))
+    clauses = _describe_departures(log_state, verdict)
+    if removable_workers(log_state, verdict):
+        due = is_removal_due(log_state, local, verdict, now)
+        return _make_world_event(state, verdict, members, clauses, paused=True) if due else None
     grace_period = log_state.spec.last_call if log_state.spec else 0.0
-    if booting(log_state):
+    if has_starting_workers(log_state):
         grace_period += BOOT
     elif not log_state.started:
         grace_period += START
@@ -187,10 +196,10 @@ def _announce(state: MembershipState, verdict: Verdict, present: Sequence[Worker
     world = log_state.world
     if status == "running" or (world is not None and (world.members, world.awaiting) == (members, awaiting)):
         return None
-    return _world(state, verdict, members, clauses, paused=True)
+    return _make_world_event(state, verdict, members, clauses, paused=True)
 
 
-def finished(state: MembershipState) -> WorldChanged | None:
+def final_membership(state: MembershipState) -> WorldChanged | None:
     """Return the last `WorldChanged` event of a run that has ended, or ``None`` if none needs to be published.
 
     The event still lists all workers, so that none of them concludes that it was evicted.
@@ -211,7 +220,7 @@ def finished(state: MembershipState) -> WorldChanged | None:
     )
 
 
-def _world(
+def _make_world_event(
     state: MembershipState,
     verdict: Verdict,
     members: Sequence[Member],
@@ -231,7 +240,7 @@ def _world(
     added = tuple(m.worker for m in members if (m.worker, m.incarnation) not in before)
     dead = [e for about in verdict.dead.values() for e in about]
     slots = log_state.terms.slots if log_state.terms else 0
-    outlook = _describe_outlook(
+    outlook = _describe_job_state(
         members, status, slots=slots, continues=log_state.has_ring and len(added) < len(members)
     )
     return WorldChanged(
@@ -240,7 +249,11 @@ def _world(
         status=status,
         members=tuple(members),
         reason="; ".join([*clauses, outlook]),
-        evidence=(*dead, *evidence, *(observe("join", name, name, "registered", certain=False) for name in added)),
+        evidence=(
+            *dead,
+            *evidence,
+            *(make_evidence("join", name, name, "registered", certain=False) for name in added),
+        ),
         decided_by=state.proposer,
         removed=tuple(m.worker for m in log_state.members if (m.worker, m.incarnation) not in after),
         added=added,
@@ -305,16 +318,16 @@ def _join_names(items: Sequence[str]) -> str:
     return items[0] if len(items) == 1 else f"{', '.join(items[:-1])} and {items[-1]}" if items else "none"
 
 
-def _why_dead(evidence: Sequence[Evidence]) -> str:
-    """Summarize the evidence against a dead member, without duplicates."""
+def _summarize_evidence(evidence: Sequence[Evidence]) -> str:
+    """Summarize the evidence that a worker has failed, without duplicates."""
     details = [e.detail for e in evidence if e.source != "ring"]
     ring = [e.detail for e in evidence if e.source == "ring"]
     return ", ".join(dict.fromkeys(details + (ring if len(ring) < 2 else ["ring neighbors lost their connections"])))
 
 
-def _why_gone(log_state: LogState, verdict: Verdict) -> list[str]:
+def _describe_departures(log_state: LogState, verdict: Verdict) -> list[str]:
     """Describe the workers that died, left or finished, for the reason text of a membership change."""
-    clauses = _why_died(log_state, verdict)
+    clauses = _describe_failures(log_state, verdict)
     done = {m.worker: log_state.ending(m) for m in log_state.members if m.worker in verdict.done}
     finished = [worker for worker, ending in done.items() if ending is not None and ending.complete]
     left = [worker for worker in done if worker not in finished]
@@ -322,13 +335,13 @@ def _why_gone(log_state: LogState, verdict: Verdict) -> list[str]:
     return clauses + ([f"{_join_names(finished)} finished"] if finished else [])
 
 
-def _why_died(log_state: LogState, verdict: Verdict) -> list[str]:
+def _describe_failures(log_state: LogState, verdict: Verdict) -> list[str]:
     """Describe which workers died and how that was detected. Many simultaneous failures are grouped by cause."""
     dead = [m.worker for m in log_state.members if m.worker in verdict.dead]
     if len(dead) < _LISTED:
         few: dict[tuple[str, str], list[str]] = {}
         for worker in dead:
-            why = _why_dead(verdict.dead[worker])
+            why = _summarize_evidence(verdict.dead[worker])
             # Workers that were replaced for the same reason, such as a restart of their agent, share one clause.
             replaced = verdict.dead[worker][0].source == "join"
             few.setdefault((why, "" if replaced else worker), []).append(worker)
@@ -343,7 +356,7 @@ def _why_died(log_state: LogState, verdict: Verdict) -> list[str]:
     ]
 
 
-def _why_joined(joiners: Sequence[Worker], members: Sequence[Member]) -> list[str]:
+def _describe_joins(joiners: Sequence[Worker], members: Sequence[Member]) -> list[str]:
     """Describe the workers that joined, joined as spares, or rejoined with training state."""
     spares = {m.worker for m in members if m.role == "spare"}
     clauses = []
@@ -377,7 +390,7 @@ def _describe_state_holders(state_holders: Sequence[Worker]) -> list[str]:
     return [f"{_join_names([w.worker for w in state_holders])} {has} the latest state"] if state_holders else []
 
 
-def _why_promoted(before: Sequence[Member], members: Sequence[Member]) -> list[str]:
+def _describe_promotions(before: Sequence[Member], members: Sequence[Member]) -> list[str]:
     """Return a message that names the spare workers that a membership change promotes to active workers."""
     spares = {m.worker for m in before if m.role == "spare"}
     promoted = [m.worker for m in members if m.role == "active" and m.worker in spares]
@@ -385,7 +398,7 @@ def _why_promoted(before: Sequence[Member], members: Sequence[Member]) -> list[s
     return [f"{_join_names(promoted)} {be} promoted from spare"] if promoted else []
 
 
-def _why_relinked(log_state: LogState) -> str:
+def _describe_rebuild(log_state: LogState) -> str:
     """Return a message that explains why the ring is rebuilt although no worker has failed."""
     divergence = next((b for b in log_state.breaks if b.diverged), None)
     if divergence is not None:
@@ -395,15 +408,15 @@ def _why_relinked(log_state: LogState) -> str:
     return f"link {first.worker}–{first.peer} broke ({first.worker} lost its {first.side}{error}), but no worker died"
 
 
-def _why_partitioned(out: Sequence[str]) -> str:
+def _describe_partition(out: Sequence[str]) -> str:
     """Describe the workers that are evicted because of a network partition."""
     one = len(out) == 1
     return f"network partition: {_join_names(out)} {'is' if one else 'are'} evicted until connectivity is restored"
 
 
-def _describe_outlook(members: Sequence[Member], status: str, *, slots: int, continues: bool) -> str:
+def _describe_job_state(members: Sequence[Member], status: str, *, slots: int, continues: bool) -> str:
     """Describe the state of the job after a membership change."""
-    one, workers_text = len(members) == 1, headcount(members, slots)
+    one, workers_text = len(members) == 1, describe_group_size(members, slots)
     if status == "paused":
         return "too few nodes to continue" if members else "no workers remain"  # The `awaiting` field has the details.
     action = ("continues" if one else "continue") if continues else ("starts" if one else "start")

@@ -19,7 +19,7 @@ COOLDOWN = 5.0  # Minimum seconds between two remediations.
 REPLACEMENT_TIMEOUT = 300.0  # Seconds to wait for a replacement worker before the next remediation may start.
 
 
-def note(log_state: LogState, alert: Alert) -> LogState:
+def track_alert(log_state: LogState, alert: Alert) -> LogState:
     """Track the corrective action that an alert proposes, such as draining a node, until the alert is resolved."""
     known = {incident: a for incident, a in log_state.pending_remediations.items() if incident != alert.incident}
     if alert.state == "raised" and alert.remedy:
@@ -31,7 +31,7 @@ def note(log_state: LogState, alert: Alert) -> LogState:
     )
 
 
-def done(log_state: LogState, event: DrainRequested | JobScaled) -> LogState:
+def mark_requested(log_state: LogState, event: DrainRequested | JobScaled) -> LogState:
     """Record that the corrective action proposed by an alert, such as a drain or a resize, has been requested."""
     if not event.alert:
         return log_state
@@ -39,7 +39,7 @@ def done(log_state: LogState, event: DrainRequested | JobScaled) -> LogState:
     return dataclasses.replace(log_state, pending_remediations=known, remediated_at=log_state.clock)
 
 
-def replaced(log_state: LogState, worker: str) -> LogState:
+def record_replacement(log_state: LogState, worker: str) -> LogState:
     """Record that a worker is being replaced."""
     known = log_state.workers.get(worker)
     if known is None or known.key in log_state.endings:
@@ -47,7 +47,7 @@ def replaced(log_state: LogState, worker: str) -> LogState:
     return dataclasses.replace(log_state, replacing=put(log_state.replacing, worker, known.incarnation))
 
 
-def due(log_state: LogState, now: float) -> DrainRequested | JobScaled | None:
+def next_remediation(log_state: LogState, now: float) -> DrainRequested | JobScaled | None:
     """Return the drain, replacement or scaling request that an active alert calls for now, if any.
 
     `now` is on the broker's clock.

@@ -34,15 +34,15 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run.hangs import find_hang
-from reknit.runtime.formatting import counted
-from reknit.status.exit_status import in_words
+from reknit.runtime.formatting import format_count
+from reknit.status.exit_status import describe_exit_code
 
 from . import quarantine
 from .admission import quarantined_nodes
-from .failure_detector import observe, reach
+from .failure_detector import compute_reachability, make_evidence
 from .observations import is_cut_off, node_is_gone
 from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, put
-from .topology import natural
+from .topology import natural_sort_key
 
 NODE_TIMEOUT = 10.0
 """Seconds without heartbeats after which a node is lost, although the other ranks have not failed."""
@@ -67,7 +67,7 @@ def apply(log_state: LogState, event: Event) -> LogState:
     if log_state.mode == "ring":
         return log_state
     if isinstance(event, WorkerFailed) and event.rank >= 0:
-        return _failure_published(log_state, event)
+        return _record_rank_failure(log_state, event)
     attempts = _apply_to_attempts(log_state, event)
     return log_state if attempts is log_state.attempts else dataclasses.replace(log_state, attempts=attempts)
 
@@ -85,12 +85,12 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
     attempts = log_state.attempts
     match event:
         case NodeReady(run=log_state.run):
-            attempts = _node_gone(attempts, event.node, "its agent restarted the ranks")
+            attempts = _record_node_exit(attempts, event.node, "its agent restarted the ranks")
             return dataclasses.replace(attempts, ready=put(attempts.ready, event.node, event))
         case AgentJoined(run=log_state.run, again=0):
-            return _node_gone(attempts, event.node, "its agent was restarted")
+            return _record_node_exit(attempts, event.node, "its agent was restarted")
         case AgentLeft() if log_state.has_left(event.node):
-            return _node_gone(attempts, event.node, event.reason or "its agent exited")
+            return _record_node_exit(attempts, event.node, event.reason or "its agent exited")
         case WorldChanged(run=log_state.run, mode="restart", generation=log_state.generation):
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
             return _started(attempts, event) if event.status == "running" else _stopping(attempts, event)
@@ -99,7 +99,7 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
     return attempts
 
 
-def _node_gone(attempts: Attempts, node: str, reason: str) -> Attempts:
+def _record_node_exit(attempts: Attempts, node: str, reason: str) -> Attempts:
     """Record that all worker processes of a node have terminated, for example because its agent exited."""
     attempt = attempts.latest
     if attempt is not None and any(member.node == node for member in attempt.running):
@@ -143,7 +143,7 @@ def _worker_reported(attempts: Attempts, event: WorkerLeaving | WorkerExited) ->
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
 
 
-def _failure_published(log_state: LogState, failure: WorkerFailed) -> LogState:
+def _record_rank_failure(log_state: LogState, failure: WorkerFailed) -> LogState:
     """Record a rank's failure, and decide whether to restart the ranks, quarantine the node or fail the run."""
     attempts, attempt, spec = log_state.attempts, log_state.attempts.latest, log_state.spec
     if attempt is None or attempt.failure is not None or attempt.rank_of(failure.worker, failure.incarnation) is None:
@@ -156,7 +156,7 @@ def _failure_published(log_state: LogState, failure: WorkerFailed) -> LogState:
     if failure.fatal:
         fatal = "a restart would not help"
     elif log_state.restarts >= spec.max_restarts:
-        fatal = f"the limit of {counted(spec.max_restarts, 'restart')} was reached (--max-restarts)"
+        fatal = f"the limit of {format_count(spec.max_restarts, 'restart')} was reached (--max-restarts)"
     elif repeated and node == attempts.last_node and can_exclude_node:
         # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
         dampers = quarantine.quarantine(
@@ -179,7 +179,7 @@ def _failure_published(log_state: LogState, failure: WorkerFailed) -> LogState:
 # --------------------------------------------------------------------------------------------------------- decisions
 
 
-def mixed_modes(log_state: LogState) -> JobFinished | None:
+def check_mixed_modes(log_state: LogState) -> JobFinished | None:
     """Return an event that fails the run if some workers use ring mode and others restart mode, or ``None``."""
     if len(log_state.attempts.selections) < 2:
         return None
@@ -242,7 +242,7 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
     assert failed_rank is not None
     subject = f"rank {failed_rank} on {exit_.node}"
     if exit_.error is None:
-        how = in_words(exit_.code, out_of_memory=exit_.out_of_memory)
+        how = describe_exit_code(exit_.code, out_of_memory=exit_.out_of_memory)
         external = quarantine.is_external(exit_)
         text = f"{subject} {'was ' if exit_.code < 0 else ''}{how}"
         return _failure(attempt, failed_rank, text, exit_.stderr_tail, signature="" if external else how)
@@ -310,12 +310,12 @@ def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Pro
 def _lost_nodes(log_state: LogState, local: LocalObservations, attempt: Attempt, now: float) -> list[Evidence]:
     if is_cut_off(local, now):
         return []
-    unreachable = reach(log_state, local, now).out
+    unreachable = compute_reachability(log_state, local, now).out
     lost = []
     for node in dict.fromkeys(member.node for member in attempt.running):
         timeout = NODE_TIMEOUT_WHILE_STOPPING if attempt.stopping or node in unreachable else NODE_TIMEOUT
         if node_is_gone(local, node, now, at_least=timeout):
-            lost.append(observe("heartbeat", node, "membership", f"no heartbeat for {timeout:g} s"))
+            lost.append(make_evidence("heartbeat", node, "membership", f"no heartbeat for {timeout:g} s"))
     return lost
 
 
@@ -342,7 +342,7 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     if len(nodes) < awaited and waited < log_state.spec.last_call:
         return None
     members = tuple(member for report in nodes for member in report.members)
-    size = f"{counted(len(members), 'rank')} on {counted(len(nodes), 'node')}"
+    size = f"{format_count(len(members), 'rank')} on {format_count(len(nodes), 'node')}"
     if previous is None:
         return _world(state, "running", f"started {size}", members)
     cause = previous.failure.error if previous.failure is not None else previous.planned
@@ -358,7 +358,7 @@ def assign_nodes(ready: Sequence[NodeReady], previous: Sequence[Member], limit: 
     by_name = {report.node: report for report in ready}
     before = list(dict.fromkeys(member.node for member in previous))
     kept = [node for node in before if node in by_name][:limit]
-    new = sorted([node for node in by_name if node not in before][: limit - len(kept)], key=natural)
+    new = sorted([node for node in by_name if node not in before][: limit - len(kept)], key=natural_sort_key)
     order = [node if node in kept else new.pop(0) for node in before if node in kept or new]
     nodes = [by_name[node] for node in [*order, *new]]
     return sorted(nodes, key=lambda report: report.node_rank if report.node_rank >= 0 else limit)
@@ -367,11 +367,13 @@ def assign_nodes(ready: Sequence[NodeReady], previous: Sequence[Member], limit: 
 def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None:
     log_state, local = state.log_state, state.local
     assert log_state.spec is not None
-    live = sorted(_live_nodes(log_state, local, now), key=natural)
+    live = sorted(_live_nodes(log_state, local, now), key=natural_sort_key)
     missing = log_state.spec.min_nodes - len(live)
     if not live or missing <= 0 or now - local.world_at < _ANNOUNCE_AFTER:
         return None
-    awaiting = f"{counted(missing, 'more node')} ({len(live)} of {log_state.spec.min_nodes} present: {', '.join(live)})"
+    awaiting = (
+        f"{format_count(missing, 'more node')} ({len(live)} of {log_state.spec.min_nodes} present: {', '.join(live)})"
+    )
     if awaiting == log_state.attempts.awaiting:
         return None
     return _world(state, "paused", "there are too few nodes", awaiting=awaiting)

@@ -1,4 +1,4 @@
-"""Orders the workers of the next ring, and decides which of them continue after a network partition."""
+"""Orders the workers in the all-reduce ring, and decides which of them continue after a network partition."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import msgspec
 
 from reknit.events import Evidence, Member
 
-from .failure_detector import observe
+from .failure_detector import make_evidence
 from .state import Link, LinkHistory, Worker, ring_links
-from .topology import Topology, natural
+from .topology import Topology, natural_sort_key
 
 # ------------------------------------------------------------------------------------------------------ Order and roles
 # A new ring follows the topology: host by host and rack by rack. Survivors keep their relative order, so that the slots
@@ -39,7 +39,7 @@ def first_order(workers: Iterable[Worker], max_active: int, topology: Topology =
     """Return the members of a new ring in topology order. The first `max_active` are active, the rest are spares."""
     present = list(workers)
     rank = {node: i for i, node in enumerate(topology.order(w.node for w in present))}
-    ordered = sorted(present, key=lambda w: (rank[w.node], natural(w.worker)))
+    ordered = sorted(present, key=lambda w: (rank[w.node], natural_sort_key(w.worker)))
     return tuple(w.member("active" if i < max_active else "spare") for i, w in enumerate(ordered))
 
 
@@ -64,7 +64,7 @@ def next_order(
             actives.append(member)
         elif spares and vacancies:
             # Prefer a spare that has the current state, then the nearest one.
-            spare = min(spares, key=lambda s: (s.worker not in current, -topology.nearness(s.node, member.node)))
+            spare = min(spares, key=lambda s: (s.worker not in current, -topology.shared_levels(s.node, member.node)))
             spares.remove(spare)
             actives.append(_as(spare, "active"))
             vacancies -= 1
@@ -78,8 +78,8 @@ def next_order(
 
 
 def _insert_near(members: list[Member], joining: Member, topology: Topology) -> None:
-    """Insert a joining member after the last of the members that are nearest to it."""
-    near = [topology.nearness(joining.node, m.node) for m in members]
+    """Insert a joining worker into the ring after the last of the workers that are closest to it in the network."""
+    near = [topology.shared_levels(joining.node, m.node) for m in members]
     place = len(near) - near[::-1].index(max(near)) if near else 0
     members.insert(place, joining)
 
@@ -237,7 +237,7 @@ def surviving_partition(
     """
     all_members = tuple(members)
     if tries < _tries_before_eviction(all_members, linkage) or not linkage.unmade:
-        return _without(members, before, linkage, workers) if tries >= TRIES_AGAIN else all_members
+        return _exclude_previously_evicted(members, before, linkage, workers) if tries >= TRIES_AGAIN else all_members
     possible = order_without(members, linkage.unmade) is not None
     if possible and tries < MAX_TRIES:
         return all_members
@@ -258,7 +258,7 @@ def _tries_before_eviction(members: Sequence[Member], linkage: LinkHistory) -> i
     return 1 if all((b, a) in linkage.unmade for a, b in linkage.unmade) else TRIES_KNOWN
 
 
-def _without(
+def _exclude_previously_evicted(
     members: Sequence[Member], before: Collection[str], linkage: LinkHistory, workers: Mapping[str, Worker]
 ) -> tuple[Member, ...]:
     """Exclude workers that were evicted in an earlier network partition, if all failed connections involve them."""
@@ -272,11 +272,11 @@ def partition_evidence(out: Iterable[str], stay: Collection[str], linkage: LinkH
     found: list[Evidence] = []
     for worker in out:
         about = [
-            observe("ring", worker, a, f"cannot connect to {b}" if a == worker else f"unreachable from {a}")
+            make_evidence("ring", worker, a, f"cannot connect to {b}" if a == worker else f"unreachable from {a}")
             for a, b in sorted(linkage.unmade)
             if (a == worker and b in stay) or (b == worker and a in stay)
         ]
-        alone = observe("ring", worker, "membership", "no working ring order includes this worker")
+        alone = make_evidence("ring", worker, "membership", "no working ring order includes this worker")
         found += about[:_LISTED] or [alone]
     return tuple(found)
 

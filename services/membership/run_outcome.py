@@ -45,7 +45,7 @@ def outcome(log_state: LogState, local: LocalObservations, alive: Collection[Mem
     if log_state.completed() and not alive:
         return _completed(log_state)
     if log_state.stop is not None and (
-        _overdue(log_state, local, now) or (not alive and _all_ended(log_state, local, now))
+        _is_stop_overdue(log_state, local, now) or (not alive and _all_ended(log_state, local, now))
     ):
         reason = log_state.stop.reason or "a stop was requested"
         return _finished(log_state, "stopped", reason)
@@ -151,10 +151,10 @@ def _restart_limit(log_state: LogState) -> tuple[Sequence[Failure], str]:
     if log_state.spec is None or log_state.restarts <= log_state.spec.max_restarts:
         return (), ""
     exits = f"{log_state.restarts} unexpected exits, {log_state.spec.max_restarts} allowed"
-    return _latest(log_state), f"restart limit exceeded: {exits} (--max-restarts)"
+    return _latest_failures(log_state), f"restart limit exceeded: {exits} (--max-restarts)"
 
 
-def _latest(log_state: LogState) -> Sequence[Failure]:
+def _latest_failures(log_state: LogState) -> Sequence[Failure]:
     """Return the worker failures that occurred at the same training progress as the most recent failure."""
     return [f for f in log_state.failures if f.committed == log_state.failures[-1].committed]
 
@@ -165,7 +165,7 @@ def _all_agents_left(log_state: LogState) -> tuple[Sequence[Failure], str]:
     endings = [log_state.ending(started) for started in log_state.started.values()]
     if log_state.stop is not None or not left or not all(e and e.how in ("died", "evicted") for e in endings):
         return (), ""
-    return _latest(log_state), "no node can continue"
+    return _latest_failures(log_state), "no node can continue"
 
 
 def _completed(log_state: LogState) -> JobFinished:
@@ -177,7 +177,7 @@ def _completed(log_state: LogState) -> JobFinished:
     return _finished(log_state, "completed", reason, state_hash=hashes[0] if hashes else "")
 
 
-def _overdue(log_state: LogState, local: LocalObservations, now: float) -> bool:
+def _is_stop_overdue(log_state: LogState, local: LocalObservations, now: float) -> bool:
     """Return whether an immediate stop was requested more than `STOP_TIMEOUT` seconds ago."""
     at_once = log_state.stop is not None and log_state.stop.at_once
     return at_once and local.stop_since is not None and now - local.stop_since > STOP_TIMEOUT

@@ -36,7 +36,7 @@ from reknit.events import (
 from reknit.run import lifecycle
 
 from .phi_accrual import Window
-from .quarantine import Damper
+from .quarantine import NodeFailureHistory
 
 # ---------------------------------------------------------------------------------------------- Attempts (restart mode)
 
@@ -166,7 +166,7 @@ class Worker:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Started:
+class StartedProcess:
     """A worker process that an agent has forked, but that may not have registered yet."""
 
     worker: str
@@ -194,7 +194,7 @@ class Node:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Ending:
+class Termination:
     """Describes how and why a worker process stopped taking part in a job."""
 
     how: Literal["died", "finished", "left", "evicted"]
@@ -242,10 +242,10 @@ class LogState:
     content: Content = dataclasses.field(default_factory=Content)
     """Dataset fingerprint of the run that this run resumes, if known."""
     workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
-    started: Mapping[str, Started] = dataclasses.field(default_factory=dict)
+    started: Mapping[str, StartedProcess] = dataclasses.field(default_factory=dict)
     leasing: frozenset[WorkerIncarnation] = frozenset()  # Workers that are processing leased shards.
     nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
-    endings: Mapping[WorkerIncarnation, Ending] = dataclasses.field(default_factory=dict)
+    endings: Mapping[WorkerIncarnation, Termination] = dataclasses.field(default_factory=dict)
     refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(
         default_factory=dict
     )  # Incarnations to reject, each with the reason.
@@ -290,7 +290,7 @@ class LogState:
     stop: JobStopRequested | None = None
     clock: float = 0.0
     """The highest broker timestamp seen so far, in seconds since the epoch."""
-    dampers: Mapping[str, Damper] = dataclasses.field(default_factory=dict)
+    dampers: Mapping[str, NodeFailureHistory] = dataclasses.field(default_factory=dict)
     """The history of rejoins and worker failures of each node."""
     announced_quarantines: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
     """The published end time of the quarantine for each (node, kind)."""
@@ -317,7 +317,7 @@ class LogState:
             return self.scaled
         return self.spec.max_nodes * self.spec.nproc_per_node if self.spec else 0
 
-    def ending(self, member: Member | Worker | Started) -> Ending | None:
+    def ending(self, member: Member | Worker | StartedProcess) -> Termination | None:
         """Return how a worker process stopped taking part in the job, or ``None`` if it has not."""
         return self.endings.get((member.worker, member.incarnation))
 
@@ -339,7 +339,7 @@ class LogState:
         return node is not None and node.left
 
     def is_leaving(self, member: Member) -> bool:
-        """Return whether the member or its node is leaving or being drained."""
+        """Return whether a worker or its node is leaving the job or being drained."""
         worker = self.workers.get(member.worker)
         is_leaving = worker is not None and worker.incarnation == member.incarnation and worker.leaving
         node = self.nodes.get(member.node)
@@ -450,7 +450,7 @@ def put(mapping: Mapping[K, V], key: K, value: V) -> dict[K, V]:
     return {**mapping, key: value}
 
 
-def end_incarnation(log_state: LogState, process: WorkerIncarnation, ending: Ending) -> LogState:
+def end_incarnation(log_state: LogState, process: WorkerIncarnation, ending: Termination) -> LogState:
     """Return a copy of the membership state in which a worker process is marked as dead, finished, left or evicted."""
     return dataclasses.replace(log_state, endings=put(log_state.endings, process, ending))
 
@@ -470,7 +470,7 @@ def update_worker(log_state: LogState, worker: Worker, **changes: Any) -> LogSta
 
 
 def mark_node_found(log_state: LogState, name: str) -> LogState:
-    """Mark a lost node as present again, because one of its processes has published an event."""
+    """Mark a lost node as available again, because one of its processes has published an event."""
     node = log_state.nodes.get(name)
     if node is None or not node.lost:
         return log_state

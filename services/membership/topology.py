@@ -25,7 +25,7 @@ Place = tuple[str, ...]  # A node's location from coarse to fine: its `LEVELS` l
 
 
 @functools.lru_cache(maxsize=1 << 16)
-def natural(name: str) -> tuple[tuple[int, int, str], ...]:
+def natural_sort_key(name: str) -> tuple[tuple[int, int, str], ...]:
     """Return a natural sort key, which orders n2 before n10."""
     parts = re.findall(r"\d+|\D+", name)
     return tuple((0, int(p), "") if p.isdigit() else (1, 0, p) for p in parts)
@@ -45,7 +45,7 @@ class Topology:
         known = self.nodes.get(node) or Node(node, 0)
         return (*(known.labels.get(level, "") for level in LEVELS), known.host or node, node)
 
-    def nearness(self, node: str, other: str) -> int:
+    def shared_levels(self, node: str, other: str) -> int:
         """Return the number of location levels that two nodes share, starting from the coarsest."""
         shared = 0
         for a, b in zip(self.place(node), self.place(other), strict=True):
@@ -56,7 +56,7 @@ class Topology:
 
     def order(self, nodes: Iterable[str]) -> list[str]:
         """Return nodes in ring order, keeping each zone, rack and host contiguous and low-latency groups adjacent."""
-        return self._arranged(sorted(set(nodes), key=natural), 0, closed=True)
+        return self._arranged(sorted(set(nodes), key=natural_sort_key), 0, closed=True)
 
     def _arranged(self, nodes: list[str], level: int, *, closed: bool) -> list[str]:
         if len(nodes) < 2:
@@ -67,7 +67,7 @@ class Topology:
         groups = list(parts.values())
         if len(groups) == 1:
             return self._arranged(nodes, level + 1, closed=closed)
-        chain = _chain(len(groups), self._latencies(groups), closed=closed)
+        chain = _order_by_latency(len(groups), self._latencies(groups), closed=closed)
         return [node for i in chain for node in self._arranged(groups[i], level + 1, closed=False)]
 
     def _latencies(self, groups: Sequence[Sequence[str]]) -> dict[tuple[int, int], float]:
@@ -79,16 +79,16 @@ class Topology:
                 j = group_of.get(other, i)
                 if j != i and 0 <= ms < math.inf:
                     pair = (min(i, j), max(i, j))
-                    latencies[pair] = min(rounded(ms), latencies.get(pair, math.inf))
+                    latencies[pair] = min(round_latency(ms), latencies.get(pair, math.inf))
         return latencies
 
 
-def rounded(ms: float) -> float:
+def round_latency(ms: float) -> float:
     """Round a latency in milliseconds up to 0.5, 1, 2, 4 and so on, so that measurement noise is ignored."""
     return MIN_RTT_MS * 2.0 ** max(0, math.ceil(math.log2(ms / MIN_RTT_MS))) if ms > MIN_RTT_MS else MIN_RTT_MS
 
 
-def _chain(count: int, latencies: Mapping[tuple[int, int], float], *, closed: bool) -> list[int]:
+def _order_by_latency(count: int, latencies: Mapping[tuple[int, int], float], *, closed: bool) -> list[int]:
     """Order groups of nodes to minimize the latency between neighbors, using the nearest-neighbor heuristic.
 
     The original order is kept if its total latency is no higher. A pair that is missing from `latencies` gets the
@@ -121,6 +121,6 @@ def _chain(count: int, latencies: Mapping[tuple[int, int], float], *, closed: bo
     return chain if length(chain) < length(original) else original
 
 
-def of(log_state: LogState, local: LocalObservations | None = None) -> Topology:
+def build_topology(log_state: LogState, local: LocalObservations | None = None) -> Topology:
     """Return the locations of a job's nodes, including the measured latencies between them if `local` is given."""
     return Topology(log_state.nodes, local.rtt if local is not None else {})

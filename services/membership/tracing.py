@@ -26,7 +26,9 @@ START_MARGIN = 0.001  # Seconds by which a trace starts before its first event, 
 STALE_AFTER = 10.0  # Seconds after which an event that caused no membership change no longer starts the next trace.
 
 
-def note(log_state: LogState, local: LocalObservations, event: Event, trace: str, wall: float) -> LocalObservations:
+def record_trace_cause(
+    log_state: LogState, local: LocalObservations, event: Event, trace: str, wall: float
+) -> LocalObservations:
     """Record the trace of a joining worker, or the time of the first event that leads to a membership change."""
     if isinstance(event, WorkerRegistered | WorkerCaughtUp):
         if not trace or local.join_traces.get(event.worker) == trace:
@@ -37,7 +39,7 @@ def note(log_state: LogState, local: LocalObservations, event: Event, trace: str
     return local
 
 
-def of_world(
+def trace_for_change(
     log_state: LogState, local: LocalObservations, world: WorldChanged, dead: frozenset[str]
 ) -> tuple[str, TraceStart | None]:
     """Return the distributed trace to which a membership change belongs.

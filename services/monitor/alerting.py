@@ -1,10 +1,11 @@
-"""Decides when the problems that the alert rules detect are raised and cleared as alerts.
+"""Decides when to raise and clear alerts for the problems that the alert rules detect.
 
-A detected problem (a `Finding`) is raised after it has lasted for `hold` seconds, and cleared after it has been absent
-for `release` seconds. The release time of a flapping alert grows exponentially, so that it becomes one long incident.
-When a later variant of an active alert is due, the active incident is cleared and a new one is raised.
+An alert is raised after its problem has lasted for `hold` seconds, and cleared after the problem has been absent for
+`release` seconds. If an alert is raised repeatedly, the delay before it is cleared grows exponentially, so that it is
+reported as one incident. When an alert escalates to another variant, the active incident is cleared and a new one is
+raised.
 
-The event log alone records which alerts are active. `PendingAlerts` holds only timers, which a restart may reset.
+Active alerts are recorded only in the event log. `PendingAlerts` contains timers, which a restart may reset.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def reconcile(
         releases[key] = current.release if current is not None else pending.releases.get(key, 0.0)
         if current is None and active in evaluated:
             absent_since[key] = pending.absent_since.get(key, now)
-            release = max(releases[key], damping(raised_at.get(key, ())))
+            release = max(releases[key], clear_delay(raised_at.get(key, ())))
             if status.finished is not None or now - absent_since[key] >= release:
                 events.append(_cleared(alert, "over"))
     events += [_raised(finding, status.numbers.get(key, 0) + 1) for key, finding in due.items()]
@@ -113,7 +114,7 @@ def reconcile(
     return PendingAlerts(found_since, absent_since, releases, raised_at, in_flight), new
 
 
-def damping(raised_at: tuple[float, ...]) -> float:
+def clear_delay(raised_at: tuple[float, ...]) -> float:
     """Return the seconds by which clearing an alert is delayed, given the times at which it was recently raised.
 
     The delay grows exponentially, so that a flapping alert is reported as one incident.

@@ -24,7 +24,7 @@ from reknit.service_runner.service import Runner, Service, run_process, run_serv
 from reknit.status.json_report import report
 from reknit.status.status import Status
 
-from .dashboard.auth import token_from
+from .dashboard.auth import load_token
 from .dashboard.routes import Jobs, worker_output
 from .dashboard.server import application, serving
 from .decide import decide
@@ -32,8 +32,8 @@ from .exporter import MetricsCollector, ProcessStatsPoller
 from .notifications import notification
 from .notifications.delivery import Notifier, recipients
 from .notifications.notification import Notification
-from .providers.provider import Wanted
-from .providers.provision import Provision
+from .providers.provider import ProviderRequest
+from .providers.provision import Provisioner
 from .state import View
 
 _log = log.get("monitor")
@@ -47,11 +47,11 @@ def main() -> None:
 async def _run() -> None:
     settings = from_environment(MonitorSettings, os.environ)
     notifier = Notifier(recipients(settings))
-    provision = Provision(settings)
+    provision = Provisioner(settings)
     instance_id = f"monitor-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
 
     async def act(bus: Bus, _job: str, action: Any) -> None:
-        if isinstance(action, Wanted):
+        if isinstance(action, ProviderRequest):
             provision.request(bus, action)
         else:
             assert isinstance(action, Notification)
@@ -114,7 +114,7 @@ def _status_handler(runner: Runner[View]) -> Any:
 def _token(file: str) -> str:
     """Load the dashboard's access token. On failure, return an empty string, which makes the dashboard read-only."""
     try:
-        return token_from(file)
+        return load_token(file)
     except UsageError as error:
         _log.error("dashboard is read-only: failed to load the access token", reason=str(error), hint=error.hint)
         return ""

@@ -6,13 +6,13 @@ from collections.abc import Iterable
 
 from reknit.config.scaling_goal import Goal, parse
 from reknit.events import NodesRequested
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 from reknit.service_runner.reducer_types import Publication
 from reknit.status.alerts import AlertType
 from reknit.status.status import GONE
 
 from .alerting import Finding
-from .providers.provider import Wanted
+from .providers.provider import ProviderRequest
 from .rules.rule import Rule
 from .scaling_policy import MANUAL_OVERRIDE_SECONDS, Bounds, choose
 from .state import View
@@ -54,7 +54,7 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
     suggestion = f"scaling the job to {choice.workers} automatically" if goal.act else f"reknit scale {choice.workers}"
     more = nodes - len(node_capacities(view))
     if more > 0 and not goal.act:
-        suggestion += f", with {counted(more, 'more node')}"
+        suggestion += f", with {format_count(more, 'more node')}"
     finding = Finding(
         AlertType.SCALING_RECOMMENDED,
         f"{choice.workers}-workers",
@@ -135,7 +135,7 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     if (nodes == before and not overdue) or (nodes < node_count and too_early):
         return ()
     current = f"the job has {node_count}"
-    reason = f"{counted(nodes, 'node')} needed for {counted(scaling.wanted, 'worker')}; {current}"
+    reason = f"{format_count(nodes, 'node')} needed for {format_count(scaling.wanted, 'worker')}; {current}"
     event = NodesRequested(run=view.status.run, nodes=nodes, reason=reason, decided_by=view.instance_id)
     return (
         Publication(
@@ -144,14 +144,14 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     )
 
 
-def provider_requests(view: View, event: object) -> tuple[Wanted, ...]:
+def provider_requests(view: View, event: object) -> tuple[ProviderRequest, ...]:
     """Return the request to start or stop nodes if `event` is a `NodesRequested` that this monitor published."""
     spec = view.status.spec
     if not isinstance(event, NodesRequested) or event.decided_by != view.instance_id or spec is None:
         return ()
     threads = view.status.terms.numerics.get("threads", "") if view.status.terms else ""
     number = int(threads) if threads.isdecimal() else 0
-    return (Wanted(view.job, event.nodes, tuple(sorted(node_capacities(view))), spec, number),)
+    return (ProviderRequest(view.job, event.nodes, tuple(sorted(node_capacities(view))), spec, number),)
 
 
 RULES = (Rule((AlertType.SCALING_RECOMMENDED,), scale, clears_at_end=True, heartbeat_seconds=SETTLE_SECONDS),)

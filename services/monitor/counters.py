@@ -20,7 +20,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.sampling.sample_order import known_schedule
-from reknit.sampling.step_time_histogram import LAST_BUCKET, bound, class_of
+from reknit.sampling.step_time_histogram import LAST_BUCKET, bound, bucket_index
 from reknit.status.status import Status
 
 
@@ -33,7 +33,7 @@ class Histogram:
 
     def observe(self, seconds: float) -> Histogram:
         """Return the histogram with one more duration, given in seconds."""
-        return self.merge({class_of(seconds): 1}, seconds)
+        return self.merge({bucket_index(seconds): 1}, seconds)
 
     def merge(self, counts: Mapping[int, int], seconds: float) -> Histogram:
         """Return the histogram with more observations, given as counts by bucket index and their total seconds."""

@@ -14,7 +14,7 @@ from .notifications import notification
 from .notifications.notification import Notification
 from .rules import RULES
 from .rules.stragglers import slowness
-from .state import View, up_to_date, with_event, with_heartbeat
+from .state import View, flush_heartbeats, with_event, with_heartbeat
 
 CLOCK_TOLERANCE = 0.05  # Seconds by which the estimated offset of the broker's clock must be wrong to be corrected.
 ALL_RULES = (*RULES, *autoscaler.RULES)
@@ -35,7 +35,7 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
         view = dataclasses.replace(view, listening=now)
     if isinstance(event, Heartbeat):
         return Decision(with_heartbeat(view, event, now) if item.live else view)
-    before = view = up_to_date(view)
+    before = view = flush_heartbeats(view)
     if isinstance(event, Event):
         view = with_event(view, event, item)
         if view.status.finished is event:
@@ -94,7 +94,7 @@ def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ..
     """Evaluate all alert rules, and return the new state and the events to publish."""
     view = dataclasses.replace(view, signals=view.signals.compare(slowness(view, now), now))
     if autoscaler.is_steady(view, now):
-        scalings = view.scalings.measured(view.fresh(now), view.status.slots, now)
+        scalings = view.scalings.measured(view.recent_heartbeats(now), view.status.slots, now)
         view = dataclasses.replace(view, scalings=scalings)
     findings: list[Finding] = []
     evaluated: set[AlertType] = set()

@@ -27,10 +27,10 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 from reknit.status.status import Status
 
-from .time_series import Point, Series, add, along_steps, between
+from .time_series import Point, Series, add, filter_increasing_steps, points_between
 
 # --------------------------------------------------------------------------------------------------- Membership changes
 # These details come from the event log alone, so they are available for every job, wherever its nodes ran. Details that
@@ -92,7 +92,7 @@ class Changes:
                 return self._changed(event, time, trace, step)
             case ShardsPlanned() if event.version == 1:
                 computing = sum(r.end > r.first for r in event.ranges)
-                message = f"{counted(event.slots, 'slot')} for {counted(computing, 'worker')}"
+                message = f"{format_count(event.slots, 'slot')} for {format_count(computing, 'worker')}"
                 return self._add_spans(event.generation, Span("assigned", source or "shards", time, time, message))
             case RingLinked():
                 return self._linked(event, time)
@@ -152,7 +152,7 @@ class Changes:
             if change.generation == generation:
                 change = dataclasses.replace(
                     change,
-                    spans=_slowest((*change.spans, *spans)),
+                    spans=_keep_slowest_spans((*change.spans, *spans)),
                     recovered=change.recovered if recovered is None else recovered,
                 )
                 return dataclasses.replace(self, known=(*self.known[:place], change, *self.known[place + 1 :]))
@@ -166,7 +166,7 @@ class Changes:
         )
 
     def _recovered(self, event: RingRecovered, time: float) -> Changes:
-        recomputed = f", {counted(event.computed_again, 'slot')} recomputed" if event.computed_again else ""
+        recomputed = f", {format_count(event.computed_again, 'slot')} recomputed" if event.computed_again else ""
         span = Span("first commit", event.worker, time - event.seconds, time, f"step {event.step}{recomputed}")
         return self._add_spans(event.generation, span, recovered=event.seconds)
 
@@ -236,7 +236,7 @@ def _observation(event: Event, time: float) -> tuple[str, Span] | None:  # noqa:
     return None
 
 
-def _slowest(spans: tuple[Span, ...]) -> tuple[Span, ...]:
+def _keep_slowest_spans(spans: tuple[Span, ...]) -> tuple[Span, ...]:
     """Limit the timeline of a membership change to the `MAX_LINKS` workers that took longest to connect."""
     links = [span for span in spans if span.stage in ("connected", "handshake")]
     if len(links) <= 2 * MAX_LINKS:
@@ -328,7 +328,7 @@ class History:
         """Return the history with downsampled time series, to limit the memory that finished jobs use."""
 
         def thin(series: Series) -> Series:
-            return (tuple(between(series, 0.0, math.inf, KEPT_AFTER)),) if series else ()
+            return (tuple(points_between(series, 0.0, math.inf, KEPT_AFTER)),) if series else ()
 
         return dataclasses.replace(
             self,
@@ -341,7 +341,7 @@ class History:
 
     def summary(self, status: Status) -> Run:
         """Return a summary of the current run."""
-        points = between(self.loss, 0.0, math.inf, SUMMARY_POINTS)
+        points = points_between(self.loss, 0.0, math.inf, SUMMARY_POINTS)
         return Run(
             run=status.run,
             started=self.started,
@@ -351,7 +351,7 @@ class History:
             samples=int(self.samples[0][-1].high) if self.samples else 0,
             changes=max(len(self.changes.known) + self.changes.discarded - 1, 0),
             workers=int(max((p.high for level in self.workers for p in level), default=0)),
-            loss=tuple(along_steps(points)),
+            loss=tuple(filter_increasing_steps(points)),
         )
 
 

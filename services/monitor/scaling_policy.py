@@ -63,10 +63,10 @@ class StepTimeModel:
         """Return the predicted parallel efficiency: the speedup over a single worker, divided by `workers`."""
         return self.step_seconds(1) / (workers * self.step_seconds(workers))
 
-    def useful(self, least: int, most: int) -> list[int]:
-        """Return the worker counts from `least` to `most` that are worth considering for autoscaling.
+    def candidate_counts(self, least: int, most: int) -> list[int]:
+        """Return the candidate worker counts for autoscaling, in the range from `least` to `most`.
 
-        These are `least` and each count at which a step is faster than with one worker fewer.
+        The candidates are `least` and every count whose predicted step time is lower than that of the preceding count.
         """
         return [
             n
@@ -160,24 +160,24 @@ def choose(goal: Goal, speed: StepTimeModel, bounds: Bounds, left: int, now: flo
         now: The current Unix time.
     """
     most = max(bounds.most, bounds.least)
-    useful = speed.useful(bounds.least, most)
+    useful = speed.candidate_counts(bounds.least, most)
     if speed.slot_seconds <= 0 or not useful:
         return None
     # A worker count outside the allowed range is evaluated as if it were at the nearest bound.
     current = min(max(bounds.now, bounds.least), most)
     match goal.kind:
         case "efficiency":
-            found = _efficient(goal.value, speed, useful, current)
+            found = _choose_by_efficiency(goal.value, speed, useful, current)
         case "deadline":
             found = _meet_deadline(goal.value - now, speed, useful, current, left)
         case _:
-            found = _cheapest(speed, useful, current, bounds.per_node)
+            found = _choose_by_cost(speed, useful, current, bounds.per_node)
     if found is None and current != bounds.now:
         found = Choice(current, f"the job has {bounds.now} workers, but the allowed range is {bounds.least} to {most}")
     return found if found is not None and found.workers != bounds.now else None
 
 
-def _efficient(share: float, speed: StepTimeModel, useful: list[int], current: int) -> Choice | None:
+def _choose_by_efficiency(share: float, speed: StepTimeModel, useful: list[int], current: int) -> Choice | None:
     """Choose the largest worker count whose parallel efficiency is at least `share`."""
     more = [n for n in useful if n > current and speed.efficiency(n) >= share + SLACK / 2]
     if more:
@@ -209,8 +209,8 @@ def _meet_deadline(seconds: float, speed: StepTimeModel, useful: list[int], curr
     return Choice(n, f"{summary}; {n} would need {_format_duration(needs[n])}")
 
 
-def _cheapest(speed: StepTimeModel, useful: list[int], current: int, per_node: int) -> Choice | None:
-    """Choose the worker count with the lowest node time per step. Ties go to the faster count."""
+def _choose_by_cost(speed: StepTimeModel, useful: list[int], current: int, per_node: int) -> Choice | None:
+    """Choose the worker count with the lowest node time per step. Ties are broken by step time."""
     cost = {n: -(-n // per_node) * speed.step_seconds(n) for n in {*useful, current}}
     n = min(useful, key=lambda n: (cost[n], -n))
     if n == current or cost[n] > COST_THRESHOLD * cost[current]:

@@ -118,7 +118,7 @@ OUTAGE_SECONDS = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class View:
-    """Everything that the monitor knows about one job. The alert rules and the dashboard read this state."""
+    """The monitor's state for one job, which the alert rules and the dashboard read."""
 
     status: Status  # Derived from the event log and from heartbeats.
     history: History = dataclasses.field(default_factory=History)  # The job's history, for the dashboard.
@@ -155,7 +155,7 @@ class View:
         """The active alerts, according to the event log."""
         return self.status.alerts
 
-    def since_listening(self, now: float) -> float:
+    def seconds_subscribed(self, now: float) -> float:
         """Return for how many seconds the monitor has been subscribed to live heartbeats."""
         return now - self.listening if self.listening is not None else 0.0
 
@@ -166,7 +166,7 @@ class View:
         """
         return now - self.last_heartbeat > OUTAGE_SECONDS
 
-    def fresh(self, now: float) -> list[WorkerHeartbeat]:
+    def recent_heartbeats(self, now: float) -> list[WorkerHeartbeat]:
         """Return the latest heartbeat of each member of the worker group that has sent one recently."""
         return [
             w.heartbeat
@@ -192,10 +192,10 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
 def with_heartbeat(view: View, heartbeat: AnyHeartbeat, now: float) -> View:
     """Buffer one heartbeat. Heartbeats are applied in batches, because a large job sends thousands per second."""
     view = dataclasses.replace(view, waiting=(*view.waiting, (heartbeat, now)), last_heartbeat=now)
-    return view if len(view.waiting) < MAX_QUEUED else up_to_date(view)
+    return view if len(view.waiting) < MAX_QUEUED else flush_heartbeats(view)
 
 
-def up_to_date(view: View) -> View:
+def flush_heartbeats(view: View) -> View:
     """Return the monitor's state after applying all buffered heartbeats."""
     if not view.waiting:
         return view

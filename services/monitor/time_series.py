@@ -42,7 +42,7 @@ def add(curve: Series, time: float, step: int, value: float, burst: float = BURS
     latest, *older = curve or ((),)
     point = Point(max(time, latest[-1].time) if latest else time, step, value, value, value)
     if latest and point.time - latest[-1].time < burst and latest[-1].weight < JOINED:
-        return ((*latest[:-1], join((latest[-1], point))), *older)
+        return ((*latest[:-1], merge_points((latest[-1], point))), *older)
     return _compact(((*latest, point), *older), 0)
 
 
@@ -51,12 +51,12 @@ def _compact(curve: Series, level: int) -> Series:
     points = curve[level]
     if len(points) < 2 * KEPT:
         return curve
-    joined = tuple(join(points[i : i + JOINED]) for i in range(0, KEPT, JOINED))
+    joined = tuple(merge_points(points[i : i + JOINED]) for i in range(0, KEPT, JOINED))
     older = curve[level + 1] if level + 1 < len(curve) else ()
     return _compact((*curve[:level], points[KEPT:], (*older, *joined), *curve[level + 2 :]), level + 1)
 
 
-def join(points: Sequence[Point]) -> Point:
+def merge_points(points: Sequence[Point]) -> Point:
     """Merge consecutive points of a time series into one point with their mean, minimum and maximum."""
     if len(points) == 1:
         return points[0]
@@ -65,16 +65,19 @@ def join(points: Sequence[Point]) -> Point:
     return Point(last.time, last.step, mean, min(p.low for p in points), max(p.high for p in points), weight)
 
 
-def between(curve: Series, since: float, until: float, most: int) -> list[Point]:
+def points_between(curve: Series, since: float, until: float, most: int) -> list[Point]:
     """Return the points of a time series in a time range, in order and downsampled to at most `most` points."""
     points = [p for level in reversed(curve) for p in level if since <= p.time <= until]
     if len(points) <= most:
         return points
     begin, width = points[0].time, (points[-1].time - points[0].time) / (most - 1)
-    return [join(list(group)) for _, group in groupby(points, lambda p: int((p.time - begin) / width) if width else 0)]
+    return [
+        merge_points(list(group))
+        for _, group in groupby(points, lambda p: int((p.time - begin) / width) if width else 0)
+    ]
 
 
-def along_steps(points: Iterable[Point]) -> list[Point]:
+def filter_increasing_steps(points: Iterable[Point]) -> list[Point]:
     """Filter a time series so that its training steps strictly increase.
 
     If steps were repeated after a checkpoint was restored, the latest values are kept.
@@ -86,7 +89,7 @@ def along_steps(points: Iterable[Point]) -> list[Point]:
     return kept[::-1]
 
 
-def speed(points: Sequence[Point]) -> list[Point]:
+def rate_of_change(points: Sequence[Point]) -> list[Point]:
     """Return the rate of increase per second between successive points of a cumulative series."""
     found: list[Point] = []
     before = points[0] if points else None

@@ -36,7 +36,7 @@ class Trend:
         return self.samples[-1][0] - self.samples[0][0] if self.samples else 0.0
 
     @property
-    def grown(self) -> float:
+    def growth(self) -> float:
         """The increase in value from the oldest to the latest measurement of the trend."""
         return self.samples[-1][1] - self.samples[0][1] if self.samples else 0.0
 
@@ -51,7 +51,7 @@ class Trend:
         return whole if _slope(self.samples[-max(len(self.samples) // 3, 3) :]) > whole / 2 else 0.0
 
 
-def runs_out(left: float, span: float, soon: float) -> bool:
+def is_exhaustion_imminent(left: float, span: float, soon: float) -> bool:
     """Return whether a resource that is predicted to last `left` more seconds should raise an alert.
 
     A trend observed for a `span` of at least a minute is extrapolated `soon` seconds ahead. A shorter trend is
@@ -119,7 +119,7 @@ class HealthSignals:
             case WorldChanged():
                 nodes = {m.worker: m.node for m in event.members}
                 recent = (b for b in self.breaks if at - b.at < LINK_FAILURE_WINDOW)
-                return dataclasses.replace(self, breaks=(*recent, *_broken_in(event, nodes, at)))
+                return dataclasses.replace(self, breaks=(*recent, *_broken_links(event, nodes, at)))
             case DrainRequested(replace=True, target=target) if _was_slow(event) and target in after.workers:
                 return dataclasses.replace(self, replaced=self.replaced | {after.workers[target].node})
         restarted = [w for w in self.memory if _incarnation(before, w) != _incarnation(after, w)]
@@ -139,7 +139,7 @@ class HealthSignals:
         return dataclasses.replace(self, memory=memory)
 
 
-def _broken_in(world: WorldChanged, nodes: Mapping[str, str], at: float) -> tuple[LinkFailure, ...]:
+def _broken_links(world: WorldChanged, nodes: Mapping[str, str], at: float) -> tuple[LinkFailure, ...]:
     """Return the broken connections between nodes that caused a membership change in which no worker was removed."""
     if world.removed or world.planned:
         return ()

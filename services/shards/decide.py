@@ -1,8 +1,8 @@
-"""The shards service's decision logic, which assigns micro-batches and leased work items to workers.
+"""The shards service's decision logic, which assigns micro-batches and work items to workers.
 
-A plan (an assignment of micro-batch slots to workers) takes effect only when the service reads it back from the event
-log. A service that was killed before publishing therefore decides again after its restart. If two instances decide at
-the same time, compare-and-set lets only one succeed.
+An assignment takes effect only after it is stored in the event log. If the service is killed before publishing an
+assignment, it recomputes the assignment after a restart. If two instances publish concurrently, compare-and-set ensures
+that only one succeeds.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.leases import state as lease_state
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 from reknit.sampling.micro_batch_assignment import split
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick, not_yet_requested
 
 from . import speed
 from .leases import grant_leases
-from .speed import by_speed, describe, expected_seconds, gain_of, relative_speeds
+from .speed import assign_by_speed, describe, expected_seconds, predicted_gain, relative_speeds
 from .state import Key, ShardsState, apply_event, apply_heartbeat, key_of
 
 
@@ -67,7 +67,7 @@ def _next_plan(state: ShardsState, tick: float | None) -> tuple[ShardsPlanned | 
     world, sample_schedule = state.world, state.sample_schedule
     if world is None or world.status != "running" or sample_schedule is None or not world.members:
         return None, state
-    chosen = _eligible_in(world, state.current, state.leaving, state.min_nodes)
+    chosen = _select_eligible_workers(world, state.current, state.leaving, state.min_nodes)
     present = state.plan if state.plan is not None and state.plan.generation == world.generation else None
     if present is None:
         ranges = _split(state, sample_schedule.slots, chosen.workers)
@@ -82,7 +82,7 @@ def _next_plan(state: ShardsState, tick: float | None) -> tuple[ShardsPlanned | 
 
 
 def _rebalance(
-    state: ShardsState, present: ShardsPlanned, chosen: Eligible, now: float
+    state: ShardsState, present: ShardsPlanned, chosen: EligibleWorkers, now: float
 ) -> tuple[ShardsPlanned | None, ShardsState]:
     """Reassign micro-batches according to the measured worker speeds, once several checks in a row predict a gain."""
     assert state.world is not None
@@ -91,8 +91,8 @@ def _rebalance(
     members = state.world.members
     expected = expected_seconds(state.speeds, members, state.seconds)
     seconds = {r.worker: expected[r.worker] for r in present.ranges}
-    better = by_speed(present.slots, seconds)
-    speed = state.tracker.check(gain_of(present.ranges, better, seconds), now)
+    better = assign_by_speed(present.slots, seconds)
+    speed = state.tracker.check(predicted_gain(present.ranges, better, seconds), now)
     if speed.promising < speed.required_checks:
         return None, dataclasses.replace(state, tracker=speed)
     reason = describe(present.ranges, better, seconds)
@@ -108,8 +108,8 @@ def _split(state: ShardsState, slots: int, workers: Sequence[str]) -> tuple[Rang
         return even
     expected = speed.expected_seconds(state.speeds, state.world.members, {})
     seconds = {worker: expected[worker] for worker in workers}
-    better = speed.by_speed(slots, seconds)
-    return better if speed.gain_of(even, better, seconds) > speed.MIN_GAIN else even
+    better = speed.assign_by_speed(slots, seconds)
+    return better if speed.predicted_gain(even, better, seconds) > speed.MIN_GAIN else even
 
 
 def _plan(
@@ -117,16 +117,16 @@ def _plan(
     version: int,
     ranges: tuple[Range, ...],
     why: str,
-    chosen: Eligible,
+    chosen: EligibleWorkers,
     *,
     speeds: Mapping[str, float] | None = None,
 ) -> ShardsPlanned:
     assert state.world is not None
     idle = sum(r.first == r.end for r in ranges)
     slots = ranges[-1].end
-    notes = [f"{counted(len(ranges), 'worker')}, {slots} slots"]
+    notes = [f"{format_count(len(ranges), 'worker')}, {slots} slots"]
     if idle:
-        none = f"{counted(idle, 'worker')} {'has' if idle == 1 else 'have'} no slots"
+        none = f"{format_count(idle, 'worker')} {'has' if idle == 1 else 'have'} no slots"
         notes = [f"{none}: {notes[0]}; {'it is a spare' if idle == 1 else 'they are spares'}"]
     if not speeds and ranges != split(slots, [r.worker for r in ranges]):
         notes.append("weighted by known speeds")
@@ -167,7 +167,7 @@ def _reason(plan: ShardsPlanned) -> str:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Eligible:
+class EligibleWorkers:
     """The workers that may be assigned micro-batches."""
 
     workers: tuple[str, ...]  # In ring order. Empty only if there are no members.
@@ -175,7 +175,9 @@ class Eligible:
     notes: tuple[str, ...] = ()  # Explanations of why the other members get no slots.
 
 
-def _eligible_in(world: WorldChanged, current: frozenset[Key], leaving: frozenset[Key], min_nodes: int = 1) -> Eligible:
+def _select_eligible_workers(
+    world: WorldChanged, current: frozenset[Key], leaving: frozenset[Key], min_nodes: int = 1
+) -> EligibleWorkers:
     """Choose the workers that may be assigned micro-batches: active ones that are synced and not leaving.
 
     If too few nodes would remain, leaving workers keep their micro-batches. They must continue until a checkpoint is
@@ -197,7 +199,7 @@ def _eligible_in(world: WorldChanged, current: frozenset[Key], leaving: frozense
     chosen = frozenset(workers)
     excluded = [m for m in world.members if m.worker not in chosen]
     gone = frozenset(key_of(m) for m in excluded if departing(m))
-    return Eligible(workers, forced=not active, notes=_notes(excluded, current, gone))
+    return EligibleWorkers(workers, forced=not active, notes=_notes(excluded, current, gone))
 
 
 def _notes(excluded: Sequence[Member], current: frozenset[Key], departing: frozenset[Key]) -> tuple[str, ...]:

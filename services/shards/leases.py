@@ -1,7 +1,7 @@
 """Distributes work items (shards) fairly among the workers that have requested them, in request order.
 
-Only one `lease.granted` event is in flight at a time, and the next one serves all requests that arrived meanwhile. The
-number of writes to the event log thus does not grow with the number of workers.
+Only one `lease.granted` event is pending at a time, and the next event covers all requests received in the meantime.
+The number of writes to the event log therefore does not grow with the number of workers.
 """
 
 from __future__ import annotations
@@ -54,21 +54,21 @@ def _grants(name: str, lease: Lease) -> Iterator[Grant]:
             yield Grant(lease=name, worker=worker, incarnation=incarnation, failed=failed, failed_count=count)
         elif rest := sum(map(ranges.size, free)):
             # Grants shrink toward the end, so that no worker holds many shards while others are idle.
-            taken = _first(free, min(lease.requests[holder], -(-rest // (2 * workers))))
-            free = tuple(ranges.minus(part, taken) for part in free)
+            taken = _first_shards(free, min(lease.requests[holder], -(-rest // (2 * workers))))
+            free = tuple(ranges.subtract(part, taken) for part in free)
             yield Grant(lease=name, worker=worker, incarnation=incarnation, shards=taken)
     # Returned shards go to prefetching workers immediately, without waiting for a request.
     takers, left = sorted(lease.ahead - lease.requests.keys()), free[0]
     for number, (worker, incarnation) in enumerate(takers if left else ()):
-        taken = ranges.take(left, -(-ranges.size(left) // (len(takers) - number)))
-        left = ranges.minus(left, taken)
+        taken = ranges.take_lowest(left, -(-ranges.size(left) // (len(takers) - number)))
+        left = ranges.subtract(left, taken)
         if taken:
             yield Grant(lease=name, worker=worker, incarnation=incarnation, shards=taken)
 
 
-def _first(parts: tuple[Spans, ...], count: int) -> Spans:
+def _first_shards(parts: tuple[Spans, ...], count: int) -> Spans:
     """Return the first `count` shard numbers from several sets of ranges, using up each set before the next."""
     taken: Spans = ()
     for part in parts:
-        taken = ranges.union(taken, ranges.take(part, count - ranges.size(taken)))
+        taken = ranges.union(taken, ranges.take_lowest(part, count - ranges.size(taken)))
     return taken

@@ -99,7 +99,7 @@ class SpeedTracker:
         mean = before + SMOOTHING * (heartbeat.compute_seconds - before)
         return dataclasses.replace(self, seconds={**self.seconds, key: mean})
 
-    def keep(self, keys: frozenset[tuple[str, int]]) -> SpeedTracker:
+    def retain_workers(self, keys: frozenset[tuple[str, int]]) -> SpeedTracker:
         """Discard the speed measurements of workers that are not in `keys`, and restart the wait before rebalancing."""
         kept = {key: value for key, value in self.seconds.items() if key in keys}
         return dataclasses.replace(self, seconds=kept, promising=0)
@@ -115,7 +115,7 @@ class SpeedTracker:
         return dataclasses.replace(self, promising=0, required_checks=min(MAX_CHECKS, 2 * self.required_checks))
 
 
-def by_speed(slots: int, seconds: Mapping[str, float]) -> tuple[Range, ...]:
+def assign_by_speed(slots: int, seconds: Mapping[str, float]) -> tuple[Range, ...]:
     """Return the assignment of micro-batches to workers that minimizes the step time.
 
     `seconds` holds each worker's compute time per micro-batch, in ring order.
@@ -123,20 +123,20 @@ def by_speed(slots: int, seconds: Mapping[str, float]) -> tuple[Range, ...]:
     return split(slots, list(seconds), shares(slots, list(seconds.values())))
 
 
-def predicted(ranges: Sequence[Range], seconds: Mapping[str, float]) -> float:
+def predict_compute_time(ranges: Sequence[Range], seconds: Mapping[str, float]) -> float:
     """Return the predicted compute time of a step, in seconds, for an assignment of micro-batches to workers."""
     return max((r.end - r.first) * seconds[r.worker] for r in ranges)
 
 
-def gain_of(current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]) -> float:
+def predicted_gain(current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]) -> float:
     """Return the fraction of a step's compute time that a new micro-batch assignment saves; 0 if it is negligible."""
-    before, after = predicted(current, seconds), predicted(proposed, seconds)
+    before, after = predict_compute_time(current, seconds), predict_compute_time(proposed, seconds)
     return (before - after) / before if before - after >= MIN_SAVING else 0.0
 
 
 def describe(current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]) -> str:
     """Explain why micro-batches are reassigned, naming the straggler (if any) and the predicted time saving."""
-    before, after = predicted(current, seconds), predicted(proposed, seconds)
+    before, after = predict_compute_time(current, seconds), predict_compute_time(proposed, seconds)
     saving = f"compute time per step drops from {before * 1e3:.0f} to {after * 1e3:.0f} ms"
     slowest = max(seconds, key=lambda w: (seconds[w], w))
     others = [s for w, s in seconds.items() if w != slowest]

@@ -83,18 +83,22 @@ def apply_event(state: ShardsState, event: Event, seq: int, trace: str) -> Shard
     """Return a job's work assignment state after applying one event from the event log."""
     match event:
         case JobSubmitted():
-            begins = lifecycle.begins(event, state.run, over=state.over)
-            return dataclasses.replace(_run(state, event.run), min_nodes=event.min_nodes) if begins else state
-        case JobFinished() if lifecycle.ends(event, state.run, over=state.over):
+            begins = lifecycle.is_run_start(event, state.run, over=state.over)
+            return (
+                dataclasses.replace(_reset_for_new_run(state, event.run), min_nodes=event.min_nodes)
+                if begins
+                else state
+            )
+        case JobFinished() if lifecycle.is_run_end(event, state.run, over=state.over):
             return dataclasses.replace(state, over=True)
         case AgentJoined() if (speed := labels.speed_of(event.labels)) is not None:
             return dataclasses.replace(state, speeds=with_node_label(state.speeds, event.node, speed))
         case WorkerRegistered():
-            return _registered(state, event)
+            return _record_registration(state, event)
         case WorldChanged(mode="ring"):
-            return _world(state if event.run == state.run else _run(state, event.run), event, trace)
+            return _world(state if event.run == state.run else _reset_for_new_run(state, event.run), event, trace)
         case WorkerCaughtUp():
-            return _caught_up(state, event)
+            return _mark_synced(state, event)
         case WorkerLeaving():
             return dataclasses.replace(state, leaving=state.leaving | {(event.worker, event.incarnation)})
         case DrainRequested(replace=False):  # A worker that is being replaced keeps its slots until it leaves.
@@ -102,7 +106,7 @@ def apply_event(state: ShardsState, event: Event, seq: int, trace: str) -> Shard
         case ShardsPlanned():
             return _planned(state, event, seq)
         case CheckpointRestored() if event.run == state.run:
-            return _restored(state, event)
+            return _mark_restored(state, event)
         case _:
             return state
 
@@ -116,7 +120,7 @@ def apply_heartbeat(state: ShardsState, heartbeat: WorkerHeartbeat) -> ShardsSta
     return dataclasses.replace(state, tracker=state.tracker.observe(heartbeat))
 
 
-def _registered(state: ShardsState, event: WorkerRegistered) -> ShardsState:
+def _record_registration(state: ShardsState, event: WorkerRegistered) -> ShardsState:
     """Record a worker's registration. A restarted worker counts as unsynced, but one that only reconnected does not."""
     now = (event.worker, event.incarnation)
     current = frozenset(key for key in state.current if key[0] != event.worker or key == now or key in state.members)
@@ -128,7 +132,7 @@ def _registered(state: ShardsState, event: WorkerRegistered) -> ShardsState:
     return state
 
 
-def _caught_up(state: ShardsState, event: WorkerCaughtUp) -> ShardsState:
+def _mark_synced(state: ShardsState, event: WorkerCaughtUp) -> ShardsState:
     """Mark a worker as having the training state, if it is a member or has registered in this run."""
     key, registration = (event.worker, event.incarnation), state.registered.get(event.worker)
     outside = (
@@ -137,13 +141,13 @@ def _caught_up(state: ShardsState, event: WorkerCaughtUp) -> ShardsState:
     return dataclasses.replace(state, current=state.current | {key}) if outside or key in state.members else state
 
 
-def _restored(state: ShardsState, event: CheckpointRestored) -> ShardsState:
+def _mark_restored(state: ShardsState, event: CheckpointRestored) -> ShardsState:
     """Mark the worker that restored a checkpoint as having the training state."""
     restored = {key_of(m) for m in state.world.members if m.worker == event.worker} if state.world else set()
     return dataclasses.replace(state, current=state.current | restored)
 
 
-def _run(state: ShardsState, run: str) -> ShardsState:
+def _reset_for_new_run(state: ShardsState, run: str) -> ShardsState:
     """Reset the shards service's state for a new run, keeping the speed estimates, leases and log positions."""
     kept = {w: r for w, r in state.registered.items() if r.run == run}
     fresh = ShardsState(state.job, run=run, registered=kept, plan_seq=state.plan_seq, speeds=state.speeds)
@@ -160,13 +164,13 @@ def _world(state: ShardsState, world: WorldChanged, trace: str) -> ShardsState:
         world_trace=trace,
         members=keys,
         sample_schedule=state.sample_schedule or _sample_schedule(state, world),
-        current=_current(state, world, keys),
+        current=_synced_workers(state, world, keys),
         leaving=state.leaving & keys,
-        tracker=state.tracker.keep(keys),
+        tracker=state.tracker.retain_workers(keys),
     )
 
 
-def _current(state: ShardsState, world: WorldChanged, keys: frozenset[Key]) -> frozenset[Key]:
+def _synced_workers(state: ShardsState, world: WorldChanged, keys: frozenset[Key]) -> frozenset[Key]:
     """Return the workers that have the current training state after a membership change."""
     inside = keys & state.current
     if world.status == "running" and not inside:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from reknit.events import Member, WorldChanged
-from reknit.run.ring_repair_without_broker import Death, bypassed_members, name_in_ring
+from reknit.run.ring_repair_without_broker import ConfirmedExit, bypassed_members, name_in_ring
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.ring import events as ev
 from reknit.worker.ring import protocol
@@ -43,7 +43,7 @@ class History:
         self.serves: dict[Member, WorldChanged] = {}
         self.known = {worker: self.start(worker) for worker in NAMES}  # The members as recorded in the event log.
         self.log: list[WorldChanged] = []
-        self.deaths: list[Death] = []
+        self.deaths: list[ConfirmedExit] = []
         self.latest_received = self.repaired = 0
         self.new_world()
 
@@ -76,14 +76,14 @@ class History:
 
     def kill(self) -> None:
         member = self.random_subset()[0]
-        self.deaths.append(Death(member.worker, member.pid, self.living.pop(member).generation))
+        self.deaths.append(ConfirmedExit(member.worker, member.pid, self.living.pop(member).generation))
         self.serves.pop(member, None)
         self.start(member.worker)
 
     def deliver_deaths(self) -> None:
         side, deaths = self.random_subset(), self.rng.sample(self.deaths, min(len(self.deaths), 2))
         if self.majority and (world := self.serves.get(side[0])) is not None:
-            silent = [Death(m.worker, m.pid, world.generation) for m in world.members if m not in side]
+            silent = [ConfirmedExit(m.worker, m.pid, world.generation) for m in world.members if m not in side]
             deaths = silent if 2 * len(silent) < len(world.members) else []
         for member in side:
             self.living[member].handle(ev.DeathsReported(tuple(deaths)), 0)
@@ -167,7 +167,7 @@ def test_majority_rule_would_cause_split_brain() -> None:
 
 
 def test_deaths_not_fenced_by_generation_would_cause_split_brain(monkeypatch: pytest.MonkeyPatch) -> None:
-    def unfenced(world: WorldChanged, deaths: set[Death], least: int) -> tuple[str, ...]:
+    def unfenced(world: WorldChanged, deaths: set[ConfirmedExit], least: int) -> tuple[str, ...]:
         ended = {m.worker for m in world.members if m not in history.living}
         moved = [dataclasses.replace(d, generation=world.generation) for d in deaths if d.worker in ended]
         return bypassed_members(world, moved, least)
@@ -186,5 +186,5 @@ def test_plain_worker_names_would_connect_workers_of_different_rings() -> None:
 
 def test_dead_worker_is_not_bypassed_below_minimum_nodes() -> None:
     world = WorldChanged(3, "r", "running", tuple(History(0).living))
-    assert bypassed_members(world, [Death("b", 7, 3)], 4) == ("b",)
-    assert bypassed_members(world, [Death("b", 7, 3)], 5) == ()
+    assert bypassed_members(world, [ConfirmedExit("b", 7, 3)], 4) == ("b",)
+    assert bypassed_members(world, [ConfirmedExit("b", 7, 3)], 5) == ()

@@ -10,7 +10,7 @@ import pytest
 
 from reknit.events import JobSubmitted
 from reknit.run import lifecycle
-from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
+from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.worker.ring.checkpoint_timing import LeaveCheckpoint
 from support.membership.run_model import GRACE, Job
 
@@ -116,7 +116,9 @@ def test_run_completes_under_random_signals_kills_and_joins() -> None:
 
 
 def ignore_dead_writers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reknit.services.checkpoint.state.without", lambda flight, _gone, _members: flight)
+    monkeypatch.setattr(
+        "reknit.services.checkpoint.state.mark_workers_unavailable", lambda flight, _gone, _members: flight
+    )
 
 
 def skip_final_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,9 +131,9 @@ def start_new_run_for_late_node(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def decide_join_wrongly(
         job: str, state: lifecycle.RunState, node: JoiningNode, alive: Collection[str]
-    ) -> Begin | Join | Late:
+    ) -> StartDecision | JoinDecision | ExitDecision:
         found = right(job, state, node, alive)
-        return Begin(node.spec, state.seq) if isinstance(found, Late) else found
+        return StartDecision(node.spec, state.seq) if isinstance(found, ExitDecision) else found
 
     monkeypatch.setattr(lifecycle, "decide_join", decide_join_wrongly)
 

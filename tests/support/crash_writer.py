@@ -44,7 +44,7 @@ def write_forever(root: Path, step: int, pipe: int) -> None:
             writer.close(60)
         commit(root, manifest_of(root, written))
         os.write(pipe, step.to_bytes(4, "big"))
-        cleanup.sweep(root, JOB, RUN, keep=KEEP)
+        cleanup.clean_up_checkpoints(root, JOB, RUN, keep=KEEP)
         step += 1
 
 
@@ -84,7 +84,7 @@ def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[st
         if path.is_file() and path.name != MANIFEST and (path.suffix == ".tmp" or not (path.parent / MANIFEST).exists())
     ]
     ids = [f"{RUN}-{step}" for step in range(max(1, first - KEEP - 2), found + 1)]
-    cleanup.sweep(root, JOB, RUN, keep=KEEP, aborted=[f"{RUN}-{found + 1}"], kept=ids)
+    cleanup.clean_up_checkpoints(root, JOB, RUN, keep=KEEP, aborted=[f"{RUN}-{found + 1}"], kept=ids)
     for path in (root / JOB).iterdir():
         assert (path / MANIFEST).exists(), f"{path} is left over"
         for file in path.iterdir():

@@ -116,7 +116,7 @@ EVENTS = [codec.encode(sample) for sample in SAMPLES]
 
 def event(data: bytes) -> None:
     area = next((area for area in AREAS if f"{area}.".encode() in data[:24]), "heartbeat")
-    decode_event(jetstream.Stored(f"reknit.j.{area}.changed", 1, {}, data))
+    decode_event(jetstream.StoredMessage(f"reknit.j.{area}.changed", 1, {}, data))
 
 
 def headers(data: bytes) -> None:
@@ -238,7 +238,7 @@ RESTORED = checkpoint()
 
 def skeleton(data: bytes) -> None:
     layout = msgspec.structs.replace(LAYOUT, skeleton=data)
-    state_dicts.of_modules(layout)
+    state_dicts.module_entries(layout)
     state_dicts.state_dicts(restore.Restored(RESTORED.manifest, layout, RESTORED.memory))
 
 

@@ -30,7 +30,7 @@ from reknit.gossip.dissemination import GossipEvent
 from reknit.runtime import log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 from reknit.runtime.prctl import adopt_orphans
 from reknit.worker.process import liveness_lock, packages_to_preload
 from reknit.worker.process.environment import choose_threads, foreign_variables
@@ -39,7 +39,7 @@ from reknit.worker.process.memory import NodeMemory
 from . import endpoints, procfs
 from .bandwidth import Bandwidth
 from .broker_outage import DeathNotices, restore_event_log
-from .decision.broker_outage import EventCache, OutageReporter, remember
+from .decision.broker_outage import EventCache, OutageReporter, cache_event
 from .decision.decide import decide
 from .decision.state import (
     Action,
@@ -60,7 +60,7 @@ from .decision.state import (
     StartupCompleted,
     Ticked,
     Watch,
-    fresh,
+    initial_state,
     next_incarnation,
 )
 from .forkserver import Forkserver
@@ -111,10 +111,10 @@ class Agent:
         self._event_cache = EventCache(context.run)
         self._ranks = Ranks(context, self._running, self._feed, self._post)
         self._store: ForkServerProcess | None = None
-        self._imports_file = packages_to_preload.beside(forkserver.sources)
+        self._imports_file = packages_to_preload.imports_path(forkserver.sources)
         self._recorded_imports = self._imports_file.with_suffix(".recorded")
         spares = context.spares if context.mode != "ring" else 0
-        state = fresh(
+        state = initial_state(
             context.node,
             context.job,
             context.run,
@@ -242,7 +242,7 @@ class Agent:
 
     def _on_event(self, received: Received) -> None:
         event = received.event
-        self._event_cache = remember(self._event_cache, event)
+        self._event_cache = cache_event(self._event_cache, event)
         if isinstance(event, AgentJoined) and event.run == self._context.run and event.gossip:
             self._gossip.meet([split(event.gossip)])
         if isinstance(event, ImportsRecorded) and event.run == self._context.run and not self._imports_file.exists():
@@ -315,7 +315,7 @@ class Agent:
                 self._bus.post(self._context.job, recorded, id=f"imports/{self._context.run}")
         if message := preloader.poll():
             self._report(message)
-        if preloader.address and not self._forkserver.takes_over:
+        if preloader.address and not self._forkserver.uses_preloader:
             async with self._forking:
                 self._forkserver.take_over()
             self._feed(Preloaded(time.monotonic()))
@@ -393,7 +393,7 @@ class Agent:
 
     def _post(self, action: Post) -> None:
         assert self._bus is not None
-        self._event_cache = remember(self._event_cache, action.event)  # Cache it in case the broker loses the log.
+        self._event_cache = cache_event(self._event_cache, action.event)  # Cache it in case the broker loses the log.
         self._publisher.post(self._bus, self._context.job, action)
 
     def _start_ranks(self, action: StartRanks) -> None:
@@ -439,7 +439,7 @@ class Agent:
     def _on_dying(self, worker: str, running: WorkerProcess) -> None:
         if not running.ended:
             rest = {w: r.handle.pid for w, r in self._running.items() if w != worker and not r.ended}
-            others = tuple(w for w, pid in rest.items() if procfs.is_doomed(pid))
+            others = tuple(w for w, pid in rest.items() if procfs.is_terminating(pid))
             self._feed(Dying(worker, running.handle.pid, time.monotonic(), others))
 
     async def _fork(self, action: Fork) -> None:
@@ -513,7 +513,7 @@ class Agent:
         left = await self._orphan_killer.gone(worker)
         if left:
             self._report(
-                f"{worker}: orphaned PID {', '.join(map(str, sorted(left)))} not reaped: still running after SIGKILL"
+                f"{worker}: orphaned processes are still running after SIGKILL: PID {', '.join(map(str, sorted(left)))}"
             )
         running.close()
 
@@ -579,7 +579,8 @@ def _prepare_environment(context: AgentContext, display: Console) -> int:
         del os.environ[name]
     if found:
         display.report(
-            context.node, f"removed another launcher's variables from the workers' environment: {some(found, 8)}"
+            context.node,
+            f"removed another launcher's variables from the workers' environment: {format_names(found, 8)}",
         )
     threads = choose_threads(context.threads, os.environ)
     # The libraries read these variables once, when the forkserver imports them.

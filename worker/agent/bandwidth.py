@@ -89,7 +89,7 @@ class Bandwidth:
                 peer, hello, own.secret, cancelled=lambda: self._quiet, made=id, tls=self._tls
             ) as sock,
         ):
-            self.measured = {**self.measured, peer.node: _rate(sock)}
+            self.measured = {**self.measured, peer.node: _measure_rate(sock)}
 
 
 def _send(sock: socket.socket) -> None:
@@ -97,7 +97,7 @@ def _send(sock: socket.socket) -> None:
         sock.sendall(bytes(BYTES // 64))
 
 
-def _rate(sock: socket.socket) -> float:
+def _measure_rate(sock: socket.socket) -> float:
     piece = memoryview(bytearray(BYTES // 64))
     peer_connection.receive_into(sock, piece)  # Exclude the peer's scheduling delay from the measurement.
     start, count = time.monotonic(), 0

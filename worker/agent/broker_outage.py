@@ -1,7 +1,7 @@
 """Keeps a job running when the broker fails.
 
-The agent reports dead workers directly to the surviving workers, and it republishes its cached events if the broker
-has lost the event log. `decision/broker_outage.py` holds the cache.
+The agent reports dead workers directly to the surviving workers, and it republishes its cached events if the broker has
+lost the event log. The cache is defined in `decision/broker_outage.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import RunContext
 from reknit.events import Event, Member, WorldChanged, kind_of
-from reknit.run.ring_repair_without_broker import PURPOSE, Death, bypassed_members
+from reknit.run.ring_repair_without_broker import PURPOSE, ConfirmedExit, bypassed_members
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError, StaleWorld
 from reknit.worker.links import peer_connection
@@ -38,8 +38,8 @@ class DeathNotices:
     def __init__(self, context: RunContext) -> None:
         self._context = context
         self._living: dict[int, tuple[str, LivenessLock]] = {}  # Worker ID and liveness lock by PID.
-        self._dead: dict[Death, float] = {}  # Monotonic time of each death.
-        self._sent: dict[tuple[Member, tuple[Death, ...]], Future[bool]] = {}
+        self._dead: dict[ConfirmedExit, float] = {}  # Monotonic time of each death.
+        self._sent: dict[tuple[Member, tuple[ConfirmedExit, ...]], Future[bool]] = {}
         self._pool = ThreadPoolExecutor(_MAX_CONNECTIONS, thread_name_prefix="death-notice")
 
     def forked(self, worker: str, pid: int, line: LivenessLock | None) -> None:
@@ -54,7 +54,7 @@ class DeathNotices:
         """Record the exit of a worker process for reporting to the other workers, unless its exit code is 0."""
         if (known := self._living.pop(pid, None)) is not None and code != 0:
             worker, line = known
-            self._dead[Death(worker, pid, line.note)] = time.monotonic()
+            self._dead[ConfirmedExit(worker, pid, line.note)] = time.monotonic()
 
     def poll(self, world: WorldChanged | None) -> str:
         """Notify the other workers of local worker deaths that have not yet caused a membership change.
@@ -86,7 +86,7 @@ class DeathNotices:
         self._dead = {}
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def _notify(self, member: Member, generation: int, deaths: tuple[Death, ...]) -> bool:
+    def _notify(self, member: Member, generation: int, deaths: tuple[ConfirmedExit, ...]) -> bool:
         context = self._context
         hello = Hello(context.job, PURPOSE, generation, context.node, 0, member.worker)
         with (

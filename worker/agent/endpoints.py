@@ -1,4 +1,4 @@
-"""The requests that an agent serves: HTTP health probes, the ownership of its node name, and worker output."""
+"""Request handlers of the agent: HTTP health probes, checks for duplicate node names, and worker logs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ _PROBE_READ_TIMEOUT = 5.0  # Seconds allowed for reading an HTTP request.
 def probe_response(state: State, path: str) -> tuple[HTTPStatus, str]:
     """Return the HTTP status and body for a health probe.
 
-    A node whose workers are still syncing is not ready, so that the scheduler does not evict another node in its favor.
+    A node is not ready until its workers have synced the training state. This keeps the cluster scheduler from evicting
+    another node too early.
     """
     if path == "/livez":
         return HTTPStatus.OK, state.mode

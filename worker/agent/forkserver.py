@@ -1,8 +1,9 @@
-"""The agent's client of its forkservers, which start a worker in tens of milliseconds instead of seconds.
+"""Starts worker processes through a forkserver, which takes tens of milliseconds instead of seconds.
 
-The first forkserver is the standard library's, with torch already imported. This module adds a guard process (see
-`preload`), pipes for stdout and stderr, and an exit status that is also correct if the forkserver was killed. Once
-the script's imports are known, a second forkserver takes over (see `preloading_forkserver`).
+The base forkserver is the one from `multiprocessing`, with torch already imported. This module adds a parent process
+that kills orphaned workers (see `orphan_guard`), pipes for stdout and stderr, and an exit status that remains correct
+if the forkserver is killed. Once the script's imports are known, workers are forked from a second forkserver that has
+preloaded them (see `preloading_forkserver`).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Any
 
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 from reknit.worker.process import packages_to_preload
 from reknit.worker.process.script_runner import WorkerSpec
 from reknit.worker.restart import rank_process, store
@@ -51,7 +52,7 @@ class ProcessHandle:
 
 
 class Forkserver:
-    """Controls the forkserver, from which workers are forked, and the orphan guard that is its parent."""
+    """Controls the forkserver that starts the workers, and its parent process, which kills orphaned workers."""
 
     def __init__(self, will: LastWill | None = None, *, preload_torch: bool = True) -> None:
         self.will = will
@@ -59,7 +60,7 @@ class Forkserver:
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload([_PRELOAD])
         self._stopped = False
-        self.preloader = PreloadingForkserver(self._context, packages_to_preload.beside(self.sources))
+        self.preloader = PreloadingForkserver(self._context, packages_to_preload.imports_path(self.sources))
         self._first = ""
         self.lost = False
         """Whether the forkserver exited unexpectedly."""
@@ -136,7 +137,7 @@ class Forkserver:
         return process
 
     @property
-    def takes_over(self) -> bool:
+    def uses_preloader(self) -> bool:
         """Whether workers are forked from the forkserver that has preloaded the script's imports."""
         return bool(self._first)
 
@@ -147,7 +148,7 @@ class Forkserver:
 
     def fall_back(self) -> bool:
         """Switch back to the base forkserver if only the preloading one died. Returns whether it switched."""
-        if not self._first or not self.preloader.alone_gone():
+        if not self._first or not self.preloader.is_base_running():
             return False
         stdlib._forkserver._forkserver_address = self._first  # type: ignore[attr-defined]  # noqa: SLF001
         self._first, self.lost = "", False
@@ -295,14 +296,14 @@ class PreloadingForkserver:
         packages, why = status
         self._without |= frozenset(packages)
         self.again()
-        return f"new workers start more slowly, because {some(packages, 4)} cannot be preloaded: {why}"
+        return f"new workers start more slowly, because {format_names(packages, 4)} cannot be preloaded: {why}"
 
-    def alone_gone(self) -> bool:
+    def is_base_running(self) -> bool:
         """Return whether the base forkserver is still running, after the connection to the preloading one was lost."""
         return bool(self.address) and not procfs.is_ending(self._first)
 
     def again(self) -> None:
-        """Forget the current preloading forkserver, so that a new one can be started."""
+        """Discard the handle of the current preloading forkserver, so that a new one can be started."""
         if self._status_pipe is not None:
             self._status_pipe.close()
         if self._process is not None and self._process.exitcode is not None:

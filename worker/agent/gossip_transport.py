@@ -77,8 +77,8 @@ class GossipTransport(asyncio.DatagramProtocol):
     def start(self, epoch: int) -> None:
         """Start the gossip protocol.
 
-        `epoch` is the sequence number of the agent's `node.joined` event. It tells which of two agents with the same
-        node name is newer.
+        `epoch` is the sequence number of the agent's `node.joined` event. If two agents use the same node name, the one
+        with the higher epoch takes precedence.
         """
         if self._transport is None or self._preset is None:
             return
@@ -97,7 +97,7 @@ class GossipTransport(asyncio.DatagramProtocol):
             self._flush()
 
     def close(self) -> None:
-        """Announce to the gossip peers that this node is leaving, and close the UDP socket."""
+        """Notify the gossip peers that this node is shutting down, and close the UDP socket."""
         if self._alarm is not None:
             self._alarm.cancel()
         if self._transport is not None:

@@ -115,7 +115,7 @@ class WillPublisher:
 
     def _run(self) -> None:
         with suppress(OSError):  # If the wait fails, the other failure detectors notice the death.
-            bus = self._connected()
+            bus = self._connect()
             if bus is None:
                 return
             while not self._line.broken(_WAIT_TIMEOUT):
@@ -123,7 +123,7 @@ class WillPublisher:
             if procfs.is_ending(self._agent):  # An exec also releases the lock.
                 self._publish(bus)
 
-    def _connected(self) -> BusThread | None:
+    def _connect(self) -> BusThread | None:
         """Connect to the broker with retries. Returns None if access is denied or the agent dies first."""
         pause = 0.0
         while not self._line.broken(pause):

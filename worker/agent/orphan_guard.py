@@ -1,8 +1,8 @@
-"""The orphan guard: a process between the agent and the forkserver that cleans up however the agent exits.
+"""The orphan guard: the parent process of the forkserver, which kills the remaining workers when the agent exits.
 
-The guard adopts and reaps orphaned descendants (PR_SET_CHILD_SUBREAPER). When the agent or the forkserver dies, it
-kills all descendants. If the agent could not publish `node.left`, the guard does so (see `last_will`). It is forked
-before torch is imported, and sleeps most of the time.
+The guard adopts and reaps orphaned descendants (PR_SET_CHILD_SUBREAPER). When the agent or the forkserver dies, the
+guard kills all of its descendants. It also publishes the `node.left` event if the agent could not (see `last_will`).
+The guard is forked before torch is imported, and is idle most of the time.
 """
 
 from __future__ import annotations

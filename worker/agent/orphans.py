@@ -1,4 +1,4 @@
-"""Finds and kills the processes that a dead worker left behind, before its replacement starts."""
+"""Finds and kills the orphaned child processes of a dead worker before its replacement starts."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class ProcessOwners:
                 self._unowned.add((pid, table[pid].started))
 
     def of(self, table: Table, worker: str, pid: int, others: Mapping[str, int], guard: int) -> set[int]:
-        """Return the PIDs of the processes that a dead worker left running.
+        """Return the PIDs of the orphaned processes of a dead worker.
 
         `others` maps the running workers to their PIDs, and `guard` is the PID of the process that adopts orphans.
         """
@@ -103,12 +103,12 @@ class OrphanKiller:
             self._process_owners.observe(procfs.table(), workers, guard)
 
     def start(self, worker: str, pid: int, others: Mapping[str, int], guard: int) -> None:
-        """Kill the processes that a dead worker left running, and rescan in the background until none is left."""
+        """Kill the orphaned processes of a dead worker, and rescan in the background until none remain."""
         self._kill(worker, pid, others, guard)
         self._sweeps[worker] = asyncio.get_running_loop().create_task(self._sweep(worker, pid, others, guard))
 
     async def gone(self, worker: str) -> set[int]:
-        """Wait for the processes that a dead worker left running to exit. Returns the PIDs still alive after 5 s."""
+        """Wait for the orphaned processes of a dead worker to exit. Returns the PIDs that are still alive after 5 s."""
         sweep = self._sweeps.get(worker)
         return await asyncio.shield(sweep) if sweep is not None else set()
 

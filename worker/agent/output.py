@@ -132,7 +132,7 @@ class TracebackFilter:
     def take(self, line: bytes) -> list[bytes]:
         """Process the next line of a worker's output, and return the lines to print.
 
-        Tracebacks are held until complete.
+        The lines of a traceback are buffered until the traceback is complete.
         """
         if not self._held:
             if line != _HEAD:
@@ -169,7 +169,7 @@ _LONGEST_LINE = 64 * 1024
 _MAX_READ = 256 * 1024
 """Maximum number of bytes to read from one pipe before returning to the event loop."""
 _PIPE = 1024 * 1024
-"""Maximum capacity of a pipe. Any further output comes from an orphan, not from the process that exited."""
+"""Maximum capacity of a pipe in bytes, which bounds the unread output of a process that has exited."""
 
 
 class Log:
@@ -193,15 +193,15 @@ class Log:
             except OSError as error:
                 self._problem = f"failed to open log file {self.path}: {error}"
 
-    def trouble(self) -> str:
-        """Return the first error that occurred while writing the log file, once. Otherwise return an empty string."""
+    def pop_error(self) -> str:
+        """Return the first error from writing the log file, or an empty string if there is none or it was reported."""
         if self._reported or not self._problem:
             return ""
         self._reported = True
         return self._problem
 
     def write(self, data: bytes) -> None:
-        """Append data to the log file. Errors such as a full disk are not raised; `trouble` reports them."""
+        """Append data to the log file. Errors such as a full disk are not raised; `pop_error` reports them."""
         if self._max_bytes and self._size + len(data) > self._max_bytes:
             self._rotate()
         self._size += len(data)

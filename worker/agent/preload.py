@@ -1,7 +1,7 @@
-"""The forkserver's first import. It starts the orphan guard and then imports the modules that every worker needs.
+"""The first module that the forkserver imports. It starts the orphan guard and preloads the workers' modules.
 
-Nothing here may start a thread, because a fork copies only the calling thread and leaves the locks of other threads
-held. NumPy's BLAS starts its thread pool on import, so it is limited to one thread.
+This module must not start threads, because a fork copies only the calling thread and never releases the locks of other
+threads. NumPy's BLAS starts its thread pool on import, so it is limited to one thread.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ def _enter() -> None:
         del sys.path[0]
     process_title.set_title("reknit guard: cleans up after the agent")
     start_guard(int(agent), will, scratch)
-    sigterm.spare()
+    sigterm.ignore_in_parent()
     process_title.set_title("reknit forkserver: parent of this node's workers")
     override = os.environ.get(PRELOAD)
     for name in os.environ.pop(TEMPORARY, "").split(","):
         os.environ.pop(name, None)
     for name in WARM if override is None else override.replace(",", " ").split():
-        _warm(name)
+        _preload_module(name)
     # Freeze the imported objects, so that garbage collection in workers does not trigger copy-on-write.
     gc.collect()
     gc.freeze()
@@ -58,7 +58,7 @@ def _enter() -> None:
         print(f"reknit: {threads - 1} extra threads are running in the forkserver; workers may hang", file=sys.stderr)  # noqa: T201
 
 
-def _warm(name: str) -> None:
+def _preload_module(name: str) -> None:
     try:
         import_module(name)
     except Exception as error:  # noqa: BLE001 - A worker that needs the module raises the same error.

@@ -62,7 +62,7 @@ def main(address: str, status_pipe: Connection, imports: Imports, without: froze
     """
     os.setsid()  # With autogroup scheduling, CPU priority can only be lowered for a whole session.
     die_with_parent(os.getppid())
-    sigterm.spare()
+    sigterm.ignore_in_parent()
     process_title.set_title("reknit forkserver: preloading the script's imports")
     try:
         with cpu_priority.lowered_priority(), _suppress_output():
@@ -108,9 +108,9 @@ def load(imports: Imports, without: frozenset[str]) -> None:
     without |= frozenset(imports.taken)
     quiet = {name: value for name, value in _WITHOUT_THREADS.items() if name not in os.environ}
     os.environ.update(quiet)
-    watch = _Watch(imports, without)
+    watch = _SideEffectDetector(imports, without)
     sys.meta_path.insert(0, watch)
-    os.environ.__class__ = _watched(watch)
+    os.environ.__class__ = _make_recording_environ(watch)
     sys.argv = list(imports.argv)
     try:
         for index, name in enumerate(imports.modules):
@@ -135,7 +135,7 @@ def load(imports: Imports, without: frozenset[str]) -> None:
             del os.environ[name]
 
 
-class _Watch:
+class _SideEffectDetector:
     """Detects side effects of a package while it is being imported."""
 
     def __init__(self, imports: Imports, without: frozenset[str]) -> None:
@@ -152,10 +152,11 @@ class _Watch:
         package = name.partition(".")[0]
         if package in self._without or package in self._own:
             raise NotPreloadable(
-                _importing(), f"it imports {package}" + ", one of your own modules" * (package in self._own)
+                _packages_being_imported(),
+                f"it imports {package}" + ", one of your own modules" * (package in self._own),
             )
         if self._started_threads():
-            raise NotPreloadable((*_importing(), self._last), "it starts threads")
+            raise NotPreloadable((*_packages_being_imported(), self._last), "it starts threads")
         self._last = package
         return None
 
@@ -174,7 +175,7 @@ class _Watch:
     def reads(self, variable: str) -> None:
         """Record that the package being imported has read an environment variable."""
         if variable in self._environment and variable not in self._read:
-            self._read[variable] = _importing()
+            self._read[variable] = _packages_being_imported()
 
     def check(self, name: str, new: Mapping[str, object], *, rng_unchanged: bool) -> None:
         """Check a completed import for side effects.
@@ -206,16 +207,16 @@ class _Watch:
         self._read.clear()
 
 
-def _watched(watch: _Watch) -> type:
-    class Watched(watch.plain):  # type: ignore[misc,name-defined]
+def _make_recording_environ(watch: _SideEffectDetector) -> type:
+    class RecordingEnviron(watch.plain):  # type: ignore[misc,name-defined]
         def __getitem__(self, name: str) -> str:
             watch.reads(name)
             return super().__getitem__(name)  # type: ignore[no-any-return]
 
-    return Watched
+    return RecordingEnviron
 
 
-def _importing() -> tuple[str, ...]:
+def _packages_being_imported() -> tuple[str, ...]:
     """Return the packages whose imports are in progress on the current call stack."""
     names: list[str] = []
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001

@@ -54,7 +54,7 @@ def is_ending(pid: int) -> bool:
     return len(fields) < 7 or fields[0] in "ZX" or bool(int(fields[6]) & _PF_EXITING)
 
 
-def is_doomed(pid: int) -> bool:
+def is_terminating(pid: int) -> bool:
     """Return whether a process is exiting or has a pending SIGKILL."""
     for line in _read(_PROC / str(pid) / "status").splitlines():
         if line.startswith(("SigPnd:", "ShdPnd:")) and int(line.split()[1], 16) & _SIGKILL:

@@ -131,7 +131,7 @@ class Ranks:
             OSError: If the log directory cannot be created.
         """
         self._generation, self._spec = world.generation, spec
-        # Reporting a stall is slow, so a rank only does it when half of the time to the first action is over.
+        # Reporting a stall is slow, so a rank waits for half of the shortest hang timeout before it reports one.
         stall_after = min(spec.hang_alert_after, spec.stuck_after or spec.hang_alert_after) / 2
         local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
         if not keep_ports:
@@ -198,7 +198,10 @@ class Ranks:
             self._send_deferred_signal(worker)
 
     def stop_waiting(self) -> None:
-        """Send the stop signals that were delayed to let the ranks save, which is impossible once a rank has failed."""
+        """Send the stop signals that were deferred to let the ranks save their state.
+
+        Called after a rank has failed.
+        """
         for worker in self._processes:
             self._send_deferred_signal(worker)
 

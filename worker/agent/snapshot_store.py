@@ -1,4 +1,4 @@
-"""Holds the snapshot files of ``reknit.State``, so that they outlive the ranks that wrote them."""
+"""Keeps the snapshot files of ``reknit.State`` open, so that they persist after the ranks exit."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Publishes the agent's events, and traces the starts and exits of its workers.
+"""Publishes the agent's events, and records trace spans for the starts and exits of its workers.
 
-The agent creates the trace of a worker's startup, because it outlives the worker. The exit of a member is recorded in
-the trace of the membership change that removed it. That change can arrive before or after the process is reaped.
+The agent creates the trace of a worker's startup, because the worker may exit before the startup completes. A worker's
+exit is recorded in the trace of the membership change that removed the worker. That membership change can arrive before
+or after the process is reaped.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 from reknit.bus.bus import Bus
 from reknit.events import Event, JobFinished, WorkerDying, WorkerExited, WorldChanged
 from reknit.runtime import telemetry
-from reknit.status.exit_status import in_words
+from reknit.status.exit_status import describe_exit_code
 
 from .decision.state import Post
 
@@ -21,7 +22,7 @@ Process = tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class _End:
+class _ExitRecord:
     start_ns: int
     ended: int
     description: str
@@ -41,7 +42,7 @@ class TracingPublisher:
         self._removal_traces: dict[Process, str] = {}
         """For each former member, the traceparent of the membership change that removed it."""
         self._dying: dict[Process, int] = {}
-        self._ends: dict[Process, _End] = {}
+        self._ends: dict[Process, _ExitRecord] = {}
 
     def startup_trace(self, worker: str) -> str:
         """Return the W3C `traceparent` under which the startup of a new worker process is traced."""
@@ -73,14 +74,16 @@ class TracingPublisher:
             case WorkerDying(worker=worker, pid=pid):
                 self._dying[worker, pid] = time.time_ns()
             case WorkerExited(worker=worker, pid=pid) as event:
-                trace = self._ended((worker, pid), event)
+                trace = self._record_exit((worker, pid), event)
         bus.post(job, action.event, id=action.id, trace=trace)
 
-    def _ended(self, process: Process, event: WorkerExited) -> str:
+    def _record_exit(self, process: Process, event: WorkerExited) -> str:
         """Record a worker's exit for tracing. Returns the `traceparent` of its startup if it never joined the job."""
         now = time.time_ns()
         startup_trace = self._startup_traces.pop(event.worker, "")
-        end = _End(self._dying.pop(process, now), now, in_words(event.code, out_of_memory=event.out_of_memory))
+        end = _ExitRecord(
+            self._dying.pop(process, now), now, describe_exit_code(event.code, out_of_memory=event.out_of_memory)
+        )
         if event.expected:
             self._removal_traces.pop(process, None)
             return ""

@@ -1,4 +1,4 @@
-"""The agent's handle of one worker process: its arguments, the early detection of its death, and its pipes."""
+"""The agent's handle for a worker process, including its arguments, exit detection and output pipes."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class LivenessLocks:
 
 
 class ExitWatcher:
-    """Waits in a thread for the death of one worker process. Owns the agent's end of the worker's liveness lock."""
+    """Waits in a thread for a worker process to terminate, using the agent's end of the worker's liveness lock."""
 
     def __init__(self, line: LivenessLock | None, pid: int) -> None:
         self._line, self._pid = line, pid
@@ -176,7 +176,7 @@ class WorkerProcess:
                 loop.call_later(_CONGESTION_PAUSE, resume, stream)
                 return
             stream.read()
-            if trouble := self.log.trouble():
+            if trouble := self.log.pop_error():
                 report(trouble)
             if stream.ended:
                 loop.remove_reader(stream.fd)

@@ -1,15 +1,19 @@
-"""The all-reduce of one step over the ring's links, from the perspective of one worker.
+"""One worker's side of the ring all-reduce, which sums gradients in micro-batch order.
 
-Places are counted from the owner of slot 0, and the owner of the last slot has place L. A chunk accumulates partial
-sums from place 0 to L. It is final at L, and is forwarded around the ring until the worker before L has it. Workers
-beyond L have no slots, and only forward final chunks. A link preserves order, so a frame out of order is an error.
+Ring positions (``place`` in the code) are numbered from the worker that computes the first micro-batch. Let L be the
+position of the worker that computes the last micro-batch. The workers at positions 0 to L each add their gradients to a
+chunk's partial sum. The fully reduced chunk is then forwarded from position L until every worker has received it.
+Workers after position L have no micro-batches and only forward reduced chunks. Connections preserve order, so an
+out-of-order frame is a protocol error.
 
-The control message follows the last chunk. It can therefore describe the computed slots, and no worker commits before
-it has seen that message. If L is 0, the only active worker needs nothing from the others and could outrun them. In that
-case the control message circles the whole ring, and its return proves that every worker has the result.
+A control message is sent after the last chunk, so it can include information about the computed micro-batches. No
+worker commits the step before receiving this message. If L is 0, the only active worker does not depend on the other
+workers and could get several steps ahead of them. To prevent this, it waits until the control message has passed
+through every worker, which confirms that all of them have the result.
 
-A worker can reduce the first chunks of its last slot while it still computes the rest (`Arrivals`). While it waits for
-its next chunk, it receives final chunks, and partial sums that it cannot add to yet.
+A worker can reduce the first chunks of its last micro-batch while the backward pass is still running (see
+`GradientChunkSource`). While waiting for its next local chunk, the worker continues to receive reduced chunks
+and partial sums.
 """
 
 from __future__ import annotations
@@ -57,7 +61,7 @@ class Route:
     own: int  # The number of slots that this worker adds.
 
     @property
-    def passes_final(self) -> bool:
+    def forwards_result(self) -> bool:
         """Whether this worker must forward fully reduced chunks, because the next worker still needs them."""
         return self.size > 1 and (self.place + 1) % self.size != self.last
 
@@ -76,7 +80,7 @@ def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
     return Route(place=mine, last=places[owners[-1].worker], size=len(ring), before=before, own=own)
 
 
-class Arrivals(Protocol):
+class GradientChunkSource(Protocol):
     """Provides this worker's gradients to the all-reduce chunk by chunk, as the backward pass finishes them.
 
     A chunk index beyond the last chunk requests the complete gradients.
@@ -120,7 +124,7 @@ class Reduction:
     # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has no weights). This is
     # only called if a single worker owns all slots, because no other worker would check its weights.
     witness: Callable[[], int] = lambda: 0
-    arrivals: Arrivals | None = None  # If None, only complete slots are used.
+    arrivals: GradientChunkSource | None = None  # If None, only complete slots are used.
     own_shape: Callable[[], Shape] | None = None  # Returns the shape of this worker's slots. By default it is `shape`.
     take: Callable[[Shape], Buffer] = Shape.empty  # Allocates a buffer.
     announce_shape: bool = False  # Place 0 sends the shape even if it has not changed.
@@ -144,7 +148,7 @@ class Reduction:
     def run(self) -> tuple[Settled, int]:
         """Run the all-reduce, and return the workers' decision for the step and the new rolling hash."""
         if self.route.place == 0:
-            self._own(0, blocking=True)
+            self._local_buffers(0, blocking=True)
             announced = self._shape_announcement()
             if announced:
                 self._send(Kind.SHAPE, 0, 0, announced)
@@ -224,7 +228,7 @@ class Reduction:
         if self.route.place != self.route.last:
             self._frames[Kind.FINAL] = first
         while not self._done(len(self.chunks)):
-            own = self._next_own(len(self.chunks))
+            own = self._next_local_buffers(len(self.chunks))
             if own is None:
                 self._receive_frame(digest)
             elif self._reduced < len(self.chunks):
@@ -238,20 +242,20 @@ class Reduction:
         adds_last = self.route.place == self.route.last
         return (self._reduced if adds_last else self._frames[Kind.FINAL]) > end
 
-    def _next_own(self, end: int) -> Sequence[Buffer] | None:
+    def _next_local_buffers(self, end: int) -> Sequence[Buffer] | None:
         """Return this worker's gradient buffers for the next chunk, or None if a frame must be received first."""
         route, frames = self.route, self._frames
         summed = frames.get(Kind.REDUCE, end + 1)
         while self._reduced < summed:
             results = route.place != route.last and frames[Kind.FINAL] < self._reduced
-            if results and route.place == 0 and self._congested():
+            if results and route.place == 0 and self._is_congested():
                 return None
-            own = self._own(self._reduced, blocking=not results and summed > end)
+            own = self._local_buffers(self._reduced, blocking=not results and summed > end)
             if own is not None or self._link_is_readable():
                 return own
         return None
 
-    def _own(self, chunk: int, *, blocking: bool) -> Sequence[Buffer] | None:
+    def _local_buffers(self, chunk: int, *, blocking: bool) -> Sequence[Buffer] | None:
         """Return this worker's gradient buffers once a chunk is ready. Without `blocking`, this may return None."""
         arrivals = self.arrivals
         if arrivals is None and self._complete_slots is None:
@@ -267,7 +271,7 @@ class Reduction:
                 arrivals.wait(chunk)
         return self._complete_slots
 
-    def _congested(self) -> bool:
+    def _is_congested(self) -> bool:
         """Return whether the send queue to the next worker is full while an incoming frame is waiting."""
         assert self.previous is not None
         assert self.following is not None
@@ -297,7 +301,7 @@ class Reduction:
         elif is_control:
             self._incoming_requests = self.previous.receive_payload(header)
         else:
-            own = self._own(header.piece, blocking=False) if header.piece == self._reduced else None
+            own = self._local_buffers(header.piece, blocking=False) if header.piece == self._reduced else None
             if own is None:
                 self._receive(self.chunks[header.piece])
             else:
@@ -311,7 +315,7 @@ class Reduction:
         chunk = self.chunks[number]
         mine = self.result[chunk.start : chunk.end]
         final = route.place == route.last
-        out = mine if final or (route.place == 0 and len(own) == 1) else self._reserved(mine)
+        out = mine if final or (route.place == 0 and len(own) == 1) else self._reserve_buffer(mine)
         if route.place == 0:
             start, own = own[0][chunk.start : chunk.end], own[1:]
             if not own and not final:
@@ -368,13 +372,13 @@ class Reduction:
                 f"{settled.after:016x} on the last active worker",
                 diverged=True,
             )
-        if self.route.passes_final or self.route.last == 0:
+        if self.route.forwards_result or self.route.last == 0:
             self._send(Kind.FINAL, len(self.chunks), self.slots, payload)
         return settled
 
     def _take_final(self, number: int, digest: xxhash.xxh3_64) -> None:
         view = self._receive(self.chunks[number])
-        if self.route.passes_final:
+        if self.route.forwards_result:
             self._forward(Kind.FINAL, number, self.slots, view)
         digest.update(view.data)
 
@@ -384,7 +388,7 @@ class Reduction:
         self.previous.receive_into(view.data)
         return view
 
-    def _reserved(self, otherwise: Buffer) -> Buffer:
+    def _reserve_buffer(self, otherwise: Buffer) -> Buffer:
         """Reserve shared memory for the next outgoing chunk, or return `otherwise`. Call `_forward` next."""
         place = self.following.reserve(otherwise.nbytes) if self.following is not None else None
         self._in_shared_memory = place is not None
@@ -426,7 +430,7 @@ class Reduction:
             )
 
 
-def _readable(milliseconds: int | None, *sources: Link | Arrivals) -> list[int]:
+def _readable(milliseconds: int | None, *sources: Link | GradientChunkSource) -> list[int]:
     poll = select.poll()
     for source in sources:
         poll.register(source.fileno(), select.POLLIN)

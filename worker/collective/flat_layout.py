@@ -1,7 +1,8 @@
-"""The layout of the flat buffer that a step reduces, and the arithmetic on such buffers.
+"""The layout of the flat gradient buffer that is all-reduced in each step, and operations on such buffers.
 
-A buffer consists of sections, one for each data type, and it is sent in chunks. Its schema names the tensors that it
-contains. Every element is reduced as ``((g0 + g1) + g2) + ...`` in slot order, whichever worker owns which slot.
+A buffer has one section per dtype and is sent in chunks. Its schema lists the tensors that it contains. Every element
+is summed as ``((g0 + g1) + g2) + ...`` in micro-batch order, regardless of how the micro-batches are assigned to
+workers.
 """
 
 from __future__ import annotations

@@ -1,11 +1,13 @@
-"""A transport that reduces over a torch process group, such as NCCL, so that gradients move directly between GPUs.
+"""An all-reduce transport that uses a torch process group, such as NCCL, for direct transfers between GPUs.
 
-In each step, the members first confirm over the ring's links that their slots are computed. `OrderedReduce` then
-reduces the chunks over the process group. Finally the control message is sent over the links, as with TCP.
+In each step, the workers first confirm over their ring connections that all micro-batches are computed. `OrderedReduce`
+then reduces the gradients over the process group. Finally, the control message is sent over the ring connections, as in
+the TCP transport.
 
-The ring thread never blocks inside the process group. A helper thread does, while the ring thread watches the links. If
-a link breaks, the group and the helper thread are abandoned, and the next ring creates its own. The groups are not
-registered with ``torch.distributed``, so they cannot interfere with the script's groups or with earlier generations.
+Blocking process group calls run on a helper thread, so that the ring thread can monitor the connections. If a
+connection fails, the process group and the helper thread are abandoned, and new ones are created when the ring is
+rebuilt. The groups are not registered with ``torch.distributed``, so they cannot interfere with each other or with the
+script's own groups.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # It is publi
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.links.connect_neighbors import WorldMoved
+from reknit.worker.links.connect_neighbors import MembershipChangedError
 from reknit.worker.links.link import Link, LinkBroken
 
 from .all_reduce import Reduction, Route
@@ -195,7 +197,7 @@ class OrderedReduce:
                 self._add(number, mine)
             out = outgoing_chunks(tick, route.place, route, count)
             into = outgoing_chunks(tick, (route.place - 1) % route.size, route, count)
-            finish = _nothing
+            finish = _noop
             if group is not None and (out or into):
                 finish = group.exchange([self._view(n) for n in out], [self._view(n) for n in into])
             mine = self._upload(number + 1)  # The upload overlaps with the transfers.
@@ -240,7 +242,7 @@ class OrderedReduce:
         self._result[chunk.start : chunk.end].copy_(self._view(number), non_blocking=True)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing. This is the wait function for an iteration in which no transfer was started."""
 
 
@@ -283,7 +285,7 @@ class GroupTransport:
         self._make = make
         self._interrupted = interrupted
         self._previous: Link | None = None
-        self._watch: LinkWatch | None = None
+        self._watch: LinkMonitor | None = None
         self._backend: Any = None
         # A separate stream does not wait for the script's computations.
         self._stream: torch.cuda.Stream | None = None
@@ -297,7 +299,7 @@ class GroupTransport:
             if work.previous is not self._previous or (work.previous is not None and self._backend is None):
                 self._create_group(work.route, work.previous, work.following)
             summary = self._reduce_chunks(work, own)
-        except (LinkBroken, WorldMoved):
+        except (LinkBroken, MembershipChangedError):
             self._destroy_group()
             raise
         except ReknitError:  # This worker's own slots have caused the error.
@@ -336,7 +338,7 @@ class GroupTransport:
         if previous is None or following is None:
             return
         self._previous = previous
-        self._watch = LinkWatch(previous, following, self._interrupted)
+        self._watch = LinkMonitor(previous, following, self._interrupted)
         store = RendezvousStore(functools.partial(all_gather, route.place, route.size, previous, following))
         make = functools.partial(self._make, store, route.place, route.size)
         self._backend = self._watch.run_in_thread(make, on_late_result=abort_backend)
@@ -355,7 +357,7 @@ class GroupTransport:
 
         Raises:
             LinkBroken: If a ring connection was closed, or if no cause was found and the ring should reconnect.
-            WorldMoved: If the membership has changed.
+            MembershipChangedError: If the membership has changed.
             ProcessGroupUnusable: If no cause was found several times in a row.
         """
         try:
@@ -381,10 +383,11 @@ class GroupTransport:
             thread.join(max(0.0, deadline - time.monotonic()))
 
 
-class LinkWatch:
-    """Waits for a process group operation while watching the ring's connections for failures.
+class LinkMonitor:
+    """Waits for a process group operation while monitoring the ring connections for failures.
 
-    A process group reports neither the death of a neighbor nor a membership change, but both close a link.
+    A process group does not report peer failures or membership changes. Both can be detected because they close a ring
+    connection.
     """
 
     def __init__(self, previous: Link | None, following: Link | None, interrupted: Callable[[], bool]) -> None:
@@ -439,7 +442,7 @@ class LinkWatch:
         deadline = None if seconds is None else time.monotonic() + seconds
         while not condition():
             if self._interrupted():
-                raise WorldMoved("the membership changed during a process group operation")
+                raise MembershipChangedError("the membership changed during a process group operation")
             left = _POLL_INTERVAL if deadline is None else min(_POLL_INTERVAL, deadline - time.monotonic())
             if left <= 0:
                 return False

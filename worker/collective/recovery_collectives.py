@@ -1,4 +1,4 @@
-"""The collectives that a ring needs besides the all-reduce: an all-gather, and the broadcast of a stored result."""
+"""The collectives used during recovery: an all-gather, and a broadcast of a stored all-reduce result."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .step_agreement import Committed
 def all_gather(place: int, size: int, previous: Link | None, following: Link | None, item: Any) -> list[Any]:
     """All-gather one value from each worker, and return the values in ring order.
 
-    A token travels around the ring twice. The first lap collects the values, and the second lap distributes them.
+    A message is passed around the ring twice. The first pass collects the values, and the second distributes them.
     """
     if size == 1 or previous is None or following is None:
         return [item]

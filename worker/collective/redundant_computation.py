@@ -1,9 +1,10 @@
-"""Detects silent data corruption by computing some micro-batch slots on two workers. All functions are pure.
+"""Pure functions that detect silent data corruption by computing some micro-batches on two workers.
 
-A step is audited at the start of a run and after a worker has joined, then at growing intervals, and also once in
-`INTERVAL` steps. In an audited step, each worker also computes one slot of another worker. Both report an `Attempt` in
-the control message of that step, so the comparison precedes the commit. If the attempts differ, the step is not
-committed. All workers then compute the contested slot `ATTEMPTS` times, and `evaluate` finds the cause.
+This check (an *audit*) runs at the start of a run and after a worker joins, then at increasing intervals, and also once
+every `INTERVAL` steps. In an audited step, each worker recomputes one micro-batch of another worker. Both workers
+report their digests (an `Attempt`) in the step's control message, so the comparison happens before the step is
+committed. If the digests differ, the step is not committed. All workers then compute that micro-batch `ATTEMPTS` times,
+and `evaluate` determines the cause.
 """
 
 from __future__ import annotations
@@ -93,18 +94,19 @@ def gradient_digest(shape: Shape, buffer: Buffer) -> int:
     return hasher.intdigest() or 1
 
 
-def due(step: int, start_step: int = 0) -> bool:
-    """Return whether a step includes redundant computation. `start_step` is the newest worker's first step.
+def is_audit_due(step: int, start_step: int = 0) -> bool:
+    """Return whether a step includes redundant computation.
 
-    The intervals double after the initial steps, because untracked state in a script diverges gradually.
+    `start_step` is the first step of the worker that joined most recently. The interval between checks doubles after
+    the initial steps, because differences in a script's untracked state can take many steps to appear.
     """
     elapsed = step - start_step
     return 0 <= elapsed < INITIAL_STEPS or (elapsed > 0 and elapsed.bit_count() == 1) or step % INTERVAL == 0
 
 
-def checks(step: int, owners: Sequence[Range], used: int, start_step: int = 0) -> tuple[Check, ...]:
+def select_checks(step: int, owners: Sequence[Range], used: int, start_step: int = 0) -> tuple[Check, ...]:
     """Choose, in rotation, the micro-batch of a peer that each worker recomputes for verification in a step."""
-    if not due(step, start_step):
+    if not is_audit_due(step, start_step):
         return ()
     turn = step % INTERVAL + step // INTERVAL
     busy = [(r.worker, r.first, min(r.end, used)) for r in owners if r.first < min(r.end, used)]
@@ -135,7 +137,7 @@ def evaluate(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
             "data",
             ORDER,
             orders,
-            _majority(orders, reported, drawn) or orders[_first_established(drawn, reported)],
+            _majority(orders, reported, drawn) or orders[_find_reference_worker(drawn, reported)],
             reported,
             in_batch=True,
         )
@@ -167,22 +169,22 @@ def _judge(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Ver
     digests = {worker: next(iter(group)) for worker, group in batches.items()}
     if len(set(digests.values())) > 1:
         # Any dataset is acceptable, but all workers must use the same one.
-        right = _majority(digests, voters, attempts) or digests[_first_established(attempts, voters)]
+        right = _majority(digests, voters, attempts) or digests[_find_reference_worker(attempts, voters)]
         return _outvote("data", slot, digests, right, voters, in_batch=True)
-    return _judge_gradients(slot, attempts, voters)
+    return _find_faulty_workers(slot, attempts, voters)
 
 
-def _first_established(attempts: Iterable[Attempt], voters: Sequence[str]) -> str:
+def _find_reference_worker(attempts: Iterable[Attempt], voters: Sequence[str]) -> str:
     """Return the first of `voters` that has not joined recently, whose data therefore serves as the reference."""
     new = {t.worker for t in attempts if t.new}
     return next((worker for worker in voters if worker not in new), voters[0])
 
 
-def _judge_gradients(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Verdict:
+def _find_faulty_workers(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Verdict:
     """Identify the faulty workers when the same micro-batch has produced different gradients.
 
-    A worker whose gradient varies between attempts has no vote. Without a majority, a joining worker that has never
-    agreed with another worker is considered faulty.
+    A worker whose gradient varies between attempts is excluded from the vote. Without a majority, a joining worker
+    whose results have never matched those of another worker is considered faulty.
     """
     gradients = _by_worker(attempts, lambda t: t.gradient)
     stable = {worker: next(iter(group)) for worker, group in gradients.items() if len(group) == 1}

@@ -1,8 +1,10 @@
-"""The control message, with which the workers of a ring agree on everything about a step other than its gradient.
+"""The control message that workers exchange after each all-reduce to agree on checkpoints and other actions.
 
-Each worker from the first to the last owner adds its requests (`merge`). The owner of the last slot turns them into a
-decision (`settle`), which is sent to all workers with the result. An agreement thus needs no service and no additional
-message. All functions are pure. The names of the fields, and of the two message classes, are part of the wire format.
+Each worker that computed micro-batches adds its requests to the message (`merge`). The worker that computed the last
+micro-batch derives a decision from them (`settle`), which is sent to all workers with the all-reduce result. No
+external service or additional round trip is needed.
+
+All functions are pure. The field names and the names of the two message classes are part of the wire format.
 """
 
 from __future__ import annotations
@@ -249,10 +251,10 @@ def decode(data: bytes) -> StepRequests | Settled:
     raise WireError("not a control message")
 
 
-def relieved(worker: str, settled: Settled, owners: Sequence[Range]) -> bool:
+def can_exit(worker: str, settled: Settled, owners: Sequence[Range]) -> bool:
     """Return whether a worker may exit: its request to leave was granted, and an active worker remains.
 
-    The remaining worker must have computed micro-batches in this step, that is, be in `owners`. An idle worker cannot
-    add its requests to the control message, so it may be about to leave too.
+    The remaining worker must be in `owners`, the workers that computed micro-batches in this step. An idle worker does
+    not count, because it cannot add requests to the control message and may also be about to leave.
     """
     return worker in settled.leaving and any(one.worker not in settled.leaving for one in owners)

@@ -83,7 +83,7 @@ class TransportChoice:
 
     def __init__(self, name: str, parameters: Iterable[torch.Tensor]) -> None:
         tensors = list(parameters)
-        self._spec = available(name)
+        self._spec = get_transport_spec(name)
         self._device = self._spec.check_parameters(tensors)
         self._on_gpu = any(tensor.device.type == "cuda" for tensor in tensors)
         self.supports_overlap = self._spec.supports_overlap
@@ -97,7 +97,7 @@ class TransportChoice:
         return self._spec.create(self._device, interrupted)
 
 
-def available(name: str) -> TransportSpec:
+def get_transport_spec(name: str) -> TransportSpec:
     """Look up a transport. Raises `UsageError` if it does not exist or cannot work on this machine."""
     if name not in TRANSPORTS:
         choices = ", or ".join(known + spec.usage for known, spec in TRANSPORTS.items())
@@ -109,7 +109,7 @@ def available(name: str) -> TransportSpec:
 def main() -> int:
     """Check the transport that is named on the command line, and return the exit status."""
     try:
-        available(sys.argv[1])
+        get_transport_spec(sys.argv[1])
     except UsageError as error:
         print(json.dumps({"error": str(error), "hint": error.hint}))  # noqa: T201 - This is the command's output.
         return UsageError.exit_code

@@ -13,7 +13,7 @@ from torch.utils.data import default_collate
 
 from reknit.events import Content
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.sampling.drawn_order import Drawn
+from reknit.sampling.drawn_order import EpochOrder
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.sampling.stream_position import LaneNote
 
@@ -107,7 +107,7 @@ class Batches:
         self._own = ReachableGenerators(dataset=dataset, collate=collate)
         self._got = Fetched(None, 0)
         self._fetched = False
-        self.declared_generators: list[tuple[str, Any]] = []  # See `random_generators.declared`.
+        self.declared_generators: list[tuple[str, Any]] = []  # See `random_generators.find_declared`.
         # Returns the slots that this worker is expected to compute in a step. It is used for prefetching.
         self.owned: Callable[[int], Sequence[int]] = lambda _step: ()
         self.first_order = 0  # Digest of the first epoch's sample order, if a sampler determines that order.
@@ -117,7 +117,7 @@ class Batches:
 
     def content(self, seconds: float, /) -> Content:
         """Return a fingerprint of the dataset's content, spending at most about ``seconds`` of CPU time on it."""
-        return dataset_fingerprint.take(self.dataset, self.schedule.samples, self.seed, seconds=seconds)
+        return dataset_fingerprint.compute(self.dataset, self.schedule.samples, self.seed, seconds=seconds)
 
     def epoch_of(self, step: int) -> int:
         """Return the epoch that contains ``step``."""
@@ -158,7 +158,7 @@ class Batches:
         first, end = self.schedule.span(step)
         return end - first
 
-    def drawn(self, _step: int, /) -> Drawn | None:
+    def drawn(self, _step: int, /) -> EpochOrder | None:
         """Return the sample order of the step's epoch, if a sampler has already produced it. Thread-safe."""
         return None
 

@@ -1,7 +1,8 @@
 """Computes a fingerprint of the dataset, so that the membership service can reject workers that have different data.
 
-The worker hashes as many samples as its time budget allows before it registers. If fetching the first sample twice
-gives different results, the fingerprint is empty, and the redundant computation in the first steps reports the cause.
+Before a worker registers with the job, it hashes as many samples as its time budget allows. If loading the first sample
+twice gives different results, the fingerprint is empty. The nondeterminism is then reported during the first training
+steps, in which two workers compute the same micro-batch and compare the results.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ WALL_TIME_FACTOR = 4.0
 _CHUNK = 64
 
 
-def take(
+def compute(
     dataset: Any,
     samples: int,
     seed: Callable[[int], None],  # Seeds all random generators that a sample may use.
@@ -54,7 +55,7 @@ def take(
             if len(digests) < FEW or len(digests) == begin:
                 seed(slot_seed(0, sample, 0))
             digests.append((sample, fetch(sample)))
-            if digests[-1][1] == 0 or (len(digests) == 1 and _differs(digests[0], seed, fetch)):
+            if digests[-1][1] == 0 or (len(digests) == 1 and _is_nondeterministic(digests[0], seed, fetch)):
                 return Content()
             if len(digests) == sizes[0]:
                 sums[str(sizes.pop(0))] = combine(digests, samples)
@@ -63,7 +64,7 @@ def take(
     return _fingerprint(digests, sums)
 
 
-def _differs(first: tuple[int, int], seed: Callable[[int], None], fetch: Callable[[int], int]) -> bool:
+def _is_nondeterministic(first: tuple[int, int], seed: Callable[[int], None], fetch: Callable[[int], int]) -> bool:
     """Return whether the sample has a different digest when it is fetched a second time."""
     seed(slot_seed(0, first[0], 0))
     return fetch(first[0]) != first[1]

@@ -10,7 +10,7 @@ from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.sampling.sample_order import SampleSchedule
 
 from .batches import Batches, Collate, Draws, length_of
-from .loader import batches_of_loader, own_collate
+from .loader import batches_of_loader, custom_collate
 from .stream import batches_of_stream
 
 
@@ -45,7 +45,7 @@ def batches_of(
             slots=slots,
             epochs=epochs,
             seed=seed,
-            collate=collate if bare else own_collate(data),
+            collate=collate if bare else custom_collate(data),
             steps=steps,
         )
     if isinstance(data, DataLoader):
@@ -88,7 +88,7 @@ def _draws(steps: int | None, slots: int, seed: int, *, other: bool) -> Draws:
     return Draws(steps, slots, seed)
 
 
-def evaluated(data: Any, micro_batch: int | None, collate: Collate | None) -> tuple[Any, int, Collate | None]:
+def resolve_eval_inputs(data: Any, micro_batch: int | None, collate: Collate | None) -> tuple[Any, int, Collate | None]:
     """Return the dataset, the micro-batch size and the collate function for ``ring.evaluate``.
 
     Raises:
@@ -111,4 +111,4 @@ def evaluated(data: Any, micro_batch: int | None, collate: Collate | None) -> tu
     dataset, drawn = data.dataset, batches.drawn(0)
     if drawn is not None:
         dataset = Subset(dataset, [index for batch in drawn.batches for index in batch])
-    return dataset, micro_batch or batches.schedule.micro_batch, collate or own_collate(data)
+    return dataset, micro_batch or batches.schedule.micro_batch, collate or custom_collate(data)

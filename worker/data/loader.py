@@ -1,8 +1,8 @@
 """Provides micro-batches from a map-style ``DataLoader``, using its sampler, batch size and worker processes.
 
-All workers must see the same order of samples, whenever they join. ``SamplerOrder`` therefore iterates over a copy of
-the sampler, with a seed that depends only on the epoch. Changes that the script makes to its sampler between epochs
-take effect.
+All workers must use the same sample order, regardless of when they join the job. ``SamplerOrder`` therefore iterates
+over a copy of the sampler, with a seed that depends only on the epoch. If the script modifies its sampler between
+epochs, the change applies to the next epoch.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from torch.utils.data import (
 
 from reknit.events.common import Order
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.sampling.drawn_order import Batch, Drawn, cut, fit, interleave, of_ranks
+from reknit.sampling.drawn_order import Batch, EpochOrder, interleave, rebatch, split_batches, split_by_rank
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
 
 from . import content_digest
 from .batches import Batches, Collate, Fetch, Fetched, length_of
-from .prefetch import AHEAD, Key, LoaderFetch, Wanted
+from .prefetch import AHEAD, BatchRequest, Key, LoaderFetch
 from .random_generators import ReachableGenerators, preserve_rng, seed_all
 
 _KEPT = 2
@@ -73,7 +73,7 @@ class SamplerOrder:
     ) -> None:
         self._sampler, self._size, self._drop_last = sampler, size, drop_last
         self._seed, self._seed_all = seed, seed_all
-        self._epochs: dict[int, Drawn] = {}
+        self._epochs: dict[int, EpochOrder] = {}
         self._count = 0
         self._samples, self._batch = samples, size or 1
         self._iterators: tuple[int, list[Iterator[Any]]] = (-1, [])
@@ -89,11 +89,11 @@ class SamplerOrder:
         """The number of micro-batches in each epoch."""
         return self._count
 
-    def known(self, epoch: int) -> Drawn | None:
+    def known(self, epoch: int) -> EpochOrder | None:
         """Return the cached sample order of an epoch, or None if it is not cached. Thread-safe."""
         return self._epochs.get(epoch)
 
-    def draw(self, epoch: int) -> Drawn:
+    def draw(self, epoch: int) -> EpochOrder:
         """Return the sample order of an epoch, running the sampler if necessary.
 
         Raises:
@@ -107,33 +107,33 @@ class SamplerOrder:
             batches = self._next_epoch(epoch) if self.endless else self._batches(epoch)
         if self._count and len(batches) != self._count:
             try:
-                batches = fit(batches, self._count)
+                batches = rebatch(batches, self._count)
             except ValueError as error:
                 raise UnsupportedInRingMode(
                     f"{type(self._sampler).__name__} yields an epoch that does not match the length of the first "
                     f"one: {error}",
                     hint="all epochs of a run must have the same number of steps",
                 ) from error
-        drawn = _known(batches)
+        drawn = _summarize_order(batches)
         self._epochs = {e: d for e, d in self._epochs.items() if abs(e - epoch) < _KEPT} | {epoch: drawn}
         return drawn
 
     def _batches(self, epoch: int) -> list[Batch]:
         sampler_copy = _copy(self._sampler)
-        shared = _with_ranks(sampler_copy)
+        shared = _find_distributed(sampler_copy)
         if shared is None:
-            return self._iterate(_in_epoch(sampler_copy, epoch), epoch)
+            return self._iterate(_set_epoch(sampler_copy, epoch), epoch)
         if (
             shared is sampler_copy
             and self._size is not None
             and type(sampler_copy).__iter__ is DistributedSampler.__iter__
         ):
-            return self._distributed(_in_epoch(sampler_copy, epoch))
+            return self._distributed(_set_epoch(sampler_copy, epoch))
         each = []
         for rank in range(shared.num_replicas):
             one = _copy(sampler_copy)
             (one if shared is sampler_copy else one.sampler).rank = rank
-            _in_epoch(one, epoch)  # The rank is set first, because some samplers select their shard in set_epoch.
+            _set_epoch(one, epoch)  # The rank is set first, because some samplers select their shard in set_epoch.
             each.append(self._iterate(one, epoch))
         self._check_ranks(each)
         return interleave(each)
@@ -164,7 +164,7 @@ class SamplerOrder:
         for iterator in self._iterators[1]:
             self._seed_for(epoch)
             taken = list(itertools.islice(iterator, count))
-            found.append([list(batch) for batch in taken] if self._size is None else cut(taken, self._batch))
+            found.append([list(batch) for batch in taken] if self._size is None else split_batches(taken, self._batch))
         self._iterators = epoch + 1, self._iterators[1]
         self._check_ranks(found)
         return interleave(found)
@@ -197,7 +197,7 @@ class SamplerOrder:
         ReachableGenerators(sampler=sampler).seed(self._seed_for(epoch))
         if self._size is None:
             return [list(batch) for batch in sampler]
-        return cut(list(sampler), self._size, drop_last=self._drop_last)
+        return split_batches(list(sampler), self._size, drop_last=self._drop_last)
 
     def _distributed(self, sampler: DistributedSampler[Any]) -> list[Batch]:
         """Draw the samples of all ranks in one pass. Each rank's samples are a strided slice of the result."""
@@ -205,7 +205,7 @@ class SamplerOrder:
         sampler.num_replicas, sampler.rank, sampler.num_samples = 1, 0, sampler.total_size
         assert self._size is not None
         padding = max(0, sampler.total_size - samples)
-        return of_ranks(list(sampler), ranks, self._size, padding=padding, drop_last=self._drop_last)
+        return split_by_rank(list(sampler), ranks, self._size, padding=padding, drop_last=self._drop_last)
 
 
 def _sampler_order(
@@ -222,14 +222,14 @@ def _sampler_order(
     return order, max(map(len, order.draw(0).batches))
 
 
-def _in_epoch(sampler: Any, epoch: int) -> Any:
+def _set_epoch(sampler: Any, epoch: int) -> Any:
     for one in (sampler, getattr(sampler, "sampler", None), getattr(sampler, "batch_sampler", None)):
         if callable(getattr(one, "set_epoch", None)):
             one.set_epoch(epoch)  # type: ignore[union-attr]
     return sampler
 
 
-def _with_ranks(sampler: Any) -> Any:
+def _find_distributed(sampler: Any) -> Any:
     return next((one for one in (sampler, getattr(sampler, "sampler", None)) if _has_ranks(one)), None)
 
 
@@ -244,7 +244,7 @@ def _has_ranks(sampler: Any) -> bool:
     return all(isinstance(getattr(sampler, name, None), int) for name in ("num_replicas", "rank"))
 
 
-def _known(batches: list[Batch]) -> Drawn:
+def _summarize_order(batches: list[Batch]) -> EpochOrder:
     flat = list(itertools.chain.from_iterable(batches))
     sizes = np.fromiter(map(len, batches), np.int64, len(batches)).tobytes()
     # The sampler may yield names or (index, size) pairs instead of integers.
@@ -253,13 +253,13 @@ def _known(batches: list[Batch]) -> Drawn:
         if ids.ndim == 1 and ids.dtype.kind in "iu":
             ids = ids.astype(np.int64)
             distinct = 1 + int(np.count_nonzero(np.diff(np.sort(ids))))  # `np.unique` is ten times slower.
-            return Drawn(batches, xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1, len(flat), distinct)
+            return EpochOrder(batches, xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1, len(flat), distinct)
     digest = content_digest.digest(flat)
     try:
         distinct = len(set(flat))
     except TypeError:
         distinct = -1
-    return Drawn(batches, xxhash.xxh3_64_intdigest(sizes, seed=digest) or 1, len(flat), distinct)
+    return EpochOrder(batches, xxhash.xxh3_64_intdigest(sizes, seed=digest) or 1, len(flat), distinct)
 
 
 def _copy(sampler: Any) -> Any:
@@ -293,11 +293,11 @@ class LoaderBatches(Batches):
     """
 
     def __init__(self, loader: DataLoader[Any], schedule: SampleSchedule, order: SamplerOrder | None) -> None:
-        collate = own_collate(loader)
+        collate = custom_collate(loader)
         super().__init__(loader.dataset, schedule, collate)
         self.order = order
         self.first_order = order.draw(0).digest if order is not None else 0
-        self._named: tuple[Drawn | None, tuple[int, int], tuple[int, ...]] = None, (-1, -1), ()
+        self._named: tuple[EpochOrder | None, tuple[int, int], tuple[int, ...]] = None, (-1, -1), ()
         whole = loader.batch_sampler is None
         self._load = LoaderFetch(
             loader, _Fetch(loader.dataset, loader.collate_fn, collate, whole), self._wanted, self._ahead
@@ -313,7 +313,7 @@ class LoaderBatches(Batches):
             return super().count(step)
         return sum(map(len, self._drawn(step).batches[slice(*self.schedule.span(step))]))
 
-    def drawn(self, step: int, /) -> Drawn | None:
+    def drawn(self, step: int, /) -> EpochOrder | None:
         """Return the sample order of the step's epoch, if a sampler has already produced it. Thread-safe."""
         return None if self.order is None else self.order.known(self.schedule.epoch_of(step))
 
@@ -329,7 +329,7 @@ class LoaderBatches(Batches):
             known = self._named = drawn, (step, slot), self._names(drawn, step, slot)
         return known[2]
 
-    def _names(self, drawn: Drawn | None, step: int, slot: int) -> tuple[int, ...]:
+    def _names(self, drawn: EpochOrder | None, step: int, slot: int) -> tuple[int, ...]:
         first, end = self.schedule.span(step)
         if drawn is None or not first <= first + slot < end:
             return ()
@@ -351,16 +351,16 @@ class LoaderBatches(Batches):
             self._drawn(step)
         super().begin(step)
 
-    def _drawn(self, step: int) -> Drawn:
+    def _drawn(self, step: int) -> EpochOrder:
         assert self.order is not None
         return self.order.draw(self.schedule.epoch_of(step))
 
-    def _wanted(self, key: Key) -> Wanted:
+    def _wanted(self, key: Key) -> BatchRequest:
         _, step, slot = key
         seed = slot_seed(self.schedule.seed, step, slot)
         if self.order is None:
-            return Wanted(key, seed, self.schedule.slot_samples(step, slot).tolist())
-        return Wanted(key, seed, self._drawn(step).batches[self.schedule.span(step)[0] + slot])
+            return BatchRequest(key, seed, self.schedule.slot_samples(step, slot).tolist())
+        return BatchRequest(key, seed, self._drawn(step).batches[self.schedule.span(step)[0] + slot])
 
     def _ahead(self, key: Key) -> Iterator[Key]:
         """Yield the keys of the micro-batches that this worker should prefetch after ``key``.
@@ -381,7 +381,7 @@ class _Fetch:
         self._own = ReachableGenerators(dataset=dataset, collate=convert)
         self._fetched = False
 
-    def __call__(self, wanted: Wanted) -> Fetched:
+    def __call__(self, wanted: BatchRequest) -> Fetched:
         seed_all(wanted.seed)
         self._own.seed(wanted.seed)
         if self._fetch is None:  # Each item of the dataset is a whole batch.
@@ -411,7 +411,7 @@ def batches_of_loader(
     stock = type(loader.batch_sampler) is BatchSampler and loader.batch_sampler.sampler is loader.sampler
     size, sampler = loader.batch_size, loader.sampler
     # This order can be computed without storing a list of indices.
-    if stock and size is not None and _each_once(sampler, samples):
+    if stock and size is not None and _is_permutation(sampler, samples):
         order: Order = "shuffled" if type(sampler) is RandomSampler else "in order"
         left_out = samples % size if loader.drop_last else 0
         schedule = SampleSchedule(samples, size, slots, epochs, seed, order=order, left_out=left_out)
@@ -426,11 +426,11 @@ def batches_of_loader(
     return LoaderBatches(loader, schedule if steps is None else schedule.of_steps(steps), drawn)
 
 
-def own_collate(loader: DataLoader[Any]) -> Collate | None:
+def custom_collate(loader: DataLoader[Any]) -> Collate | None:
     """Return the loader's collate function, or None if it is torch's default."""
     return None if loader.collate_fn is default_collate else loader.collate_fn
 
 
-def _each_once(sampler: Any, samples: int) -> bool:
+def _is_permutation(sampler: Any, samples: int) -> bool:
     kinds = (SequentialSampler, RandomSampler)
     return type(sampler) in kinds and len(sampler) == samples and not getattr(sampler, "replacement", False)

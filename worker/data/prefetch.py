@@ -1,8 +1,8 @@
 """Prefetches the micro-batches that this worker is expected to compute, using a ``DataLoader``'s worker processes.
 
-A second ``DataLoader`` does the work, with a sampler that yields the requested slots. If the slot assignment changes,
-batches that are no longer needed are discarded, and newly assigned ones are fetched next. Each micro-batch is fetched
-with the seed of its slot, so its content does not depend on the process that fetches it or on earlier fetches.
+An internal ``DataLoader`` loads the micro-batches that are assigned to this worker. If the assignment changes,
+micro-batches that are no longer needed are discarded, and the newly assigned ones are loaded next. Each micro-batch has
+its own random seed, so its content does not depend on the process that loads it or on the loading order.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ Key = tuple[int, int, int]
 _NOTHING = (-1, -1, -1)
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class BatchRequest(msgspec.Struct, frozen=True):
     """A request to fetch one micro-batch."""
 
     key: Key
@@ -76,8 +76,8 @@ class LoaderFetch:
     def __init__(
         self,
         loader: DataLoader[Any],
-        fetch: Callable[[Wanted], Fetched],
-        wanted: Callable[[Key], Wanted],
+        fetch: Callable[[BatchRequest], Fetched],
+        wanted: Callable[[Key], BatchRequest],
         ahead: Callable[[Key], Iterable[Key]],
         home: Callable[[Key], int] | None = None,
     ) -> None:
@@ -105,7 +105,7 @@ class LoaderFetch:
                 "multiprocessing_context": loader.multiprocessing_context,
             }
         self._loader = DataLoader(
-            _Slots(fetch),
+            _MicroBatchDataset(fetch),
             batch_size=None,
             sampler=_Requests(self),
             collate_fn=_identity,
@@ -158,7 +158,7 @@ class LoaderFetch:
         """Restart the loader processes if the script has changed its dataset, because they hold their own copies."""
         if not self._loader.num_workers:
             return
-        now = _dataset_marks(self._roots)
+        now = _dataset_signature(self._roots)
         if now != self._marks and self._marks is not None:
             self._changes += 1
             if self._changes == _WARN_AFTER_CHANGES:
@@ -169,7 +169,7 @@ class LoaderFetch:
             self.close()
         self._marks, self._epoch = now, epoch
 
-    def next_wanted(self) -> Wanted:
+    def next_wanted(self) -> BatchRequest:
         """Return the next micro-batch request to send to a data loader process.
 
         Raises:
@@ -189,7 +189,7 @@ class LoaderFetch:
                 return self._wanted(key)
             others = True
         if others:
-            return Wanted(_NOTHING)  # The pending requests belong to other processes.
+            return BatchRequest(_NOTHING)  # The pending requests belong to other processes.
         raise StopIteration
 
 
@@ -199,23 +199,23 @@ class _Requests:
     def __init__(self, fetch: LoaderFetch) -> None:
         self._fetch = fetch
 
-    def __iter__(self) -> Iterator[Wanted]:
+    def __iter__(self) -> Iterator[BatchRequest]:
         return self
 
-    def __next__(self) -> Wanted:
+    def __next__(self) -> BatchRequest:
         return self._fetch.next_wanted()
 
 
-class _Slots(Dataset[Any]):
+class _MicroBatchDataset(Dataset[Any]):
     """The dataset of the prefetching loader. Each item is a micro-batch.
 
     Exceptions are returned instead of raised, because the worker may never need a prefetched batch.
     """
 
-    def __init__(self, fetch: Callable[[Wanted], Fetched]) -> None:
+    def __init__(self, fetch: Callable[[BatchRequest], Fetched]) -> None:
         self._fetch = fetch
 
-    def __getitem__(self, wanted: Wanted) -> tuple[Any, ...]:
+    def __getitem__(self, wanted: BatchRequest) -> tuple[Any, ...]:
         info = get_worker_info()
         if wanted.key == _NOTHING:
             return _NOTHING, None, 0
@@ -245,20 +245,20 @@ class ProcessInit:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
         info = get_worker_info()
         if info is not None:
-            ForkingPickler.register(torch.UntypedStorage, _sent)
+            ForkingPickler.register(torch.UntypedStorage, _reduce_storage)
             object.__setattr__(info, "dataset", self._dataset)  # WorkerInfo is frozen.
         if self._own is not None:
             self._own(number)
 
 
-def _sent(storage: torch.UntypedStorage) -> Any:
+def _reduce_storage(storage: torch.UntypedStorage) -> Any:
     """Pickle small CPU storages by value, because torch opens a connection for each tensor in shared memory."""
     if storage.device.type != "cpu" or not 0 < storage.nbytes() <= _BY_VALUE:
         return reduce_storage(storage)
-    return _received, (ctypes.string_at(storage.data_ptr(), storage.nbytes()),)
+    return _rebuild_storage, (ctypes.string_at(storage.data_ptr(), storage.nbytes()),)
 
 
-def _received(data: bytes) -> torch.UntypedStorage:
+def _rebuild_storage(data: bytes) -> torch.UntypedStorage:
     storage = torch.UntypedStorage(len(data), device="cpu")
     ctypes.memmove(storage.data_ptr(), data, len(data))
     return storage
@@ -280,7 +280,7 @@ class _ByIdentity:
     __hash__ = None  # type: ignore[assignment]
 
 
-def _dataset_marks(roots: Mapping[str, Any]) -> tuple[object, ...]:
+def _dataset_signature(roots: Mapping[str, Any]) -> tuple[object, ...]:
     """Return a summary of the objects reachable from ``roots`` that changes when one of them is modified.
 
     Numbers and strings are recorded by value, tensors by version counter, and other objects by identity.

@@ -1,9 +1,9 @@
 """Seeds random number generators, so that results do not depend on which worker computes a micro-batch.
 
-The global generators of torch, NumPy and ``random`` are always reseeded. Another generator is reseeded only if the
-script has handed it to reknit: it is reachable from the dataset, the sampler or the collate function, it is an
-attribute of a tracked module, or it was passed to ``ring.track``. The check in ``worker/training/untracked_state.py``
-warns about all other generators that the script draws from.
+The global generators of torch, NumPy and ``random`` are always reseeded. Any other generator is reseeded only if it is
+referenced by the dataset, the sampler or the collate function, is an attribute of a tracked module, or was passed to
+``ring.track``. If the script uses a generator that is not reseeded, ``worker/training/untracked_state.py`` prints a
+warning.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ def seed_all(seed: int) -> None:
     torch.default_generator.manual_seed(seed)
     if torch.cuda.is_initialized():  # This includes a device that was not visible when the devices were counted.
         torch.cuda.manual_seed_all(seed)
-    elif (seed_devices := _seeds_devices()) is not None:
+    elif (seed_devices := _get_device_seeder()) is not None:
         seed_devices(seed)
     np.random.seed(seed & 0xFFFFFFFF)
     random.seed(seed)
 
 
 @functools.cache
-def _seeds_devices() -> Callable[[int], object] | None:
+def _get_device_seeder() -> Callable[[int], object] | None:
     accelerator = torch.accelerator.current_accelerator()
     if accelerator is not None and accelerator.type != "cuda":
         return torch.manual_seed
@@ -85,7 +85,7 @@ class ReachableGenerators:
         self._found = None
 
 
-def declared(
+def find_declared(
     generators: Mapping[str, Any], modules: Mapping[str, torch.nn.Module], stateful: Mapping[str, Any]
 ) -> list[tuple[str, Any]]:
     """Return the generators that a script has declared with ``ring.track``, each with the key for its seed.

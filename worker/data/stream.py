@@ -1,14 +1,11 @@
-"""Micro-batches from an iterable dataset. The stream is split into one partition (a lane) per slot.
+"""Builds micro-batches from an iterable dataset, which is split into one partition per micro-batch of a step.
 
-``Split`` creates the partitions. A dataset that calls ``get_worker_info()`` is split as torch splits it among loader
-processes, and a Hugging Face dataset is split as it is among nodes. Every worker reads any other dataset in full and
-keeps its own samples.
+A dataset that calls ``get_worker_info()`` is split in the same way as among ``DataLoader`` worker processes. A Hugging
+Face dataset is split with ``split_dataset_by_node``. Any other dataset is read in full by every worker, which discards
+the samples of other workers.
 
-``Part`` reads one partition and can reopen it at an earlier position. The seed of each sample depends only on its
-position, so the result does not depend on which worker read the preceding samples.
-
-``StreamReader`` builds the micro-batch of a slot, possibly in a loader process. ``StreamBatches`` tracks the position
-of the run in every partition.
+The random seed for each sample depends only on the sample's position, so the result does not depend on which worker
+read the preceding samples.
 """
 
 from __future__ import annotations
@@ -35,11 +32,11 @@ from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.sampling import stream_position
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
-from reknit.sampling.stream_position import Cut, LaneNote, Position
+from reknit.sampling.stream_position import LaneNote, Position, StreamLayout
 
 from . import content_digest
 from .batches import Batches, Collate, Fetch, Fetched
-from .prefetch import AHEAD, Key, LoaderFetch, Wanted
+from .prefetch import AHEAD, BatchRequest, Key, LoaderFetch
 from .random_generators import ReachableGenerators, seed_all
 
 _STATE_BYTES = 1 << 16
@@ -54,7 +51,7 @@ Opened = tuple[Iterator[Any], Callable[[], Any] | None]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Mark:
+class ResumePoint:
     """A saved position in a partition of an iterable dataset, with a hash to verify resuming from it."""
 
     place: int = 0
@@ -63,7 +60,7 @@ class Mark:
     digest: int = 0  # Digest of those samples.
 
 
-class Part:
+class PartitionReader:
     """Reads one partition of an iterable dataset, and reopens it to seek to an earlier or much later position.
 
     Args:
@@ -87,7 +84,7 @@ class Part:
         self._next = 0
         self._held: collections.deque[tuple[int, Any]] = collections.deque()
 
-    def samples(self, begin: int, end: int, mark: Mark | None = None, *, kept: int | None = None) -> list[Any]:
+    def samples(self, begin: int, end: int, mark: ResumePoint | None = None, *, kept: int | None = None) -> list[Any]:
         """Return the samples at positions ``[begin, end)`` of this dataset partition, or fewer if it ends earlier.
 
         Args:
@@ -109,15 +106,15 @@ class Part:
                 self._held.popleft()
         return [sample for place, sample in self._held if begin <= place < end]
 
-    def mark(self, place: int, samples: int) -> Mark | None:
+    def mark(self, place: int, samples: int) -> ResumePoint | None:
         """Return the saved dataset state at a buffered position, or None if reading cannot resume from there."""
         state = self._states.get(place)
         if state is None or self._resume_differs:
             return None
         digest = content_digest.digest([sample for at, sample in self._held if place <= at < place + samples])
-        return Mark(place, state, samples, digest) if digest else None
+        return ResumePoint(place, state, samples, digest) if digest else None
 
-    def _open(self, begin: int, mark: Mark | None) -> None:
+    def _open(self, begin: int, mark: ResumePoint | None) -> None:
         """Reopen the dataset partition at the saved position ``mark``, or from the start as a fallback.
 
         The fallback is used if the dataset yields different samples after resuming, for example because it loses the
@@ -155,8 +152,8 @@ class Part:
         return True
 
 
-class Info:
-    """Stands in for the result of ``get_worker_info()``, and records whether the dataset reads ``num_workers``."""
+class WorkerInfoProbe:
+    """A replacement for torch's ``WorkerInfo`` that records whether the dataset accesses ``num_workers``."""
 
     worker_method = "multiprocessing"
     rng = None
@@ -177,7 +174,7 @@ class Info:
         return self.parts
 
 
-class Split:
+class Partitioner:
     """Splits an iterable dataset into partitions.
 
     Args:
@@ -231,7 +228,7 @@ class Split:
 
         Returns their digest (0 if the partition is empty), and whether the dataset read ``num_workers``.
         """
-        info = Info(part, parts, 0, self.dataset)
+        info = WorkerInfoProbe(part, parts, 0, self.dataset)
         self._seed(0)
         try:
             samples = list(itertools.islice(self._open(part, 0, None, info)[0], 2))
@@ -239,12 +236,14 @@ class Split:
             samples = []
         return content_digest.digest(samples) if samples else 0, info.read_num_workers
 
-    def _open(self, part: int, epoch: int, state: Any, info: Info | None) -> Opened:
+    def _open(self, part: int, epoch: int, state: Any, info: WorkerInfoProbe | None) -> Opened:
         data = self.dataset
         with suppress(TypeError):  # An object that cannot be copied is iterated directly.
             data = copy.copy(data)
         own = self._by_node is None
-        info = info or Info(part if own else 0, self.parts if own else 1, slot_seed(self._root, epoch, part), data)
+        info = info or WorkerInfoProbe(
+            part if own else 0, self.parts if own else 1, slot_seed(self._root, epoch, part), data
+        )
         info.dataset = data
         if self._prepare is not None:
             with _torch_compat.worker_info(info):
@@ -276,7 +275,7 @@ def _by_node(dataset: Any) -> Any:
     return importlib.import_module("datasets.distributed").split_dataset_by_node
 
 
-def _read(iterator: Iterator[Any], info: Info | None) -> Iterator[Any]:
+def _read(iterator: Iterator[Any], info: WorkerInfoProbe | None) -> Iterator[Any]:
     while True:
         with _torch_compat.worker_info(info):
             try:
@@ -287,7 +286,7 @@ def _read(iterator: Iterator[Any], info: Info | None) -> Iterator[Any]:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Place:
+class BatchPosition:
     """The position of one micro-batch in an iterable dataset."""
 
     epoch: int
@@ -309,34 +308,36 @@ class StreamReader:
         seed: The seed from which the seeds of the samples are derived.
     """
 
-    def __init__(self, split: Split, cut: Cut, collate: Collate | None, *, whole: bool, seed: int) -> None:
+    def __init__(
+        self, split: Partitioner, cut: StreamLayout, collate: Collate | None, *, whole: bool, seed: int
+    ) -> None:
         self._split, self._cut, self._collate, self._whole, self._root = split, cut, collate, whole, seed
         self._collated = Fetch(None, collate)
         self._generators = ReachableGenerators(dataset=split.dataset, collate=collate)
-        self._parts: dict[tuple[int, int], Part] = {}
+        self._parts: dict[tuple[int, int], PartitionReader] = {}
 
     def first(self) -> list[Any]:
         """Return the first two samples of the first and the last partition of the iterable dataset."""
         return [self._open(0, lane).samples(0, 2) for lane in sorted({0, self._split.parts - 1})]
 
-    def __call__(self, wanted: Wanted) -> Fetched:
+    def __call__(self, wanted: BatchRequest) -> Fetched:
         """Read the requested micro-batch from the iterable dataset.
 
         The result's ``about`` field holds the range of samples and the position report for the other workers.
         """
-        place: Place = wanted.items
+        place: BatchPosition = wanted.items
         items, about = self._items(place)
         self._seed(wanted.seed)
         if not items:
             return Fetched(None, 0, about=about)
         if self._collate is not None or self._whole:
             # Copy them: the script may modify samples that are needed again.
-            items = _torch_compat.tree_map(_own, items)
+            items = _torch_compat.tree_map(_clone, items)
         if self._whole:
             return Fetched(items[0] if self._collate is None else self._collate(items[0]), 1, about=about)
         return msgspec.structs.replace(self._collated.collated(items), about=about)
 
-    def _items(self, place: Place) -> tuple[list[Any], tuple[int, int, LaneNote | None]]:
+    def _items(self, place: BatchPosition) -> tuple[list[Any], tuple[int, int, LaneNote | None]]:
         cut, into, slot = self._cut, place.into, place.slot
         lane = cut.lane(slot)
         key = place.epoch, lane
@@ -358,34 +359,34 @@ class StreamReader:
         left, right = cut.samples(following, part.length)
         note = LaneNote(end - first, left == right, place.last)
         if into and cut.marked(lane, begin):
-            note = dataclasses.replace(note, state=_packed(part.mark(begin, end - first)))
+            note = dataclasses.replace(note, state=_pack_resume_point(part.mark(begin, end - first)))
         plain = note.size == cut.size and not note.ended and not note.state
         return held[first - begin : end - begin], (first, end, None if plain else note)
 
-    def _mark(self, place: Place) -> Mark | None:
+    def _mark(self, place: BatchPosition) -> ResumePoint | None:
         if place.state is None:
             return None
         state, samples, digest = msgpack_codec.unpack(place.state[1])
-        return Mark(self._cut.begin(place.state[0], 0), state, samples, digest)
+        return ResumePoint(self._cut.begin(place.state[0], 0), state, samples, digest)
 
-    def _open(self, epoch: int, lane: int) -> Part:
+    def _open(self, epoch: int, lane: int) -> PartitionReader:
         def seed(place: int) -> None:
             self._seed(xxhash.xxh3_64_intdigest(f"lane/{self._root}/{epoch}/{lane}/{place}".encode()) >> 1)
 
-        return Part(partial(self._split.open, lane, epoch), seed, partial(self._cut.marked, lane))
+        return PartitionReader(partial(self._split.open, lane, epoch), seed, partial(self._cut.marked, lane))
 
     def _seed(self, seed: int) -> None:
         seed_all(seed)
         self._generators.seed(seed)
 
 
-def _own(value: Any) -> Any:
+def _clone(value: Any) -> Any:
     if isinstance(value, torch.Tensor):
         return value.clone()
     return value.copy() if isinstance(value, np.ndarray) else value
 
 
-def _packed(mark: Mark | None) -> bytes:
+def _pack_resume_point(mark: ResumePoint | None) -> bytes:
     """Serialize a saved dataset position for other workers. Returns ``b""`` if it is None, too large or unsupported."""
     if mark is None:
         return b""
@@ -415,7 +416,7 @@ class StreamBatches(Batches):
         collate: Collate | None,
         *,
         reader: StreamReader,
-        cut: Cut,
+        cut: StreamLayout,
     ) -> None:
         super().__init__(loader.dataset, schedule, collate)
         self._cut = cut
@@ -513,13 +514,15 @@ class StreamBatches(Batches):
         self.seed_all(slot_seed(self.schedule.seed, step, slot) ^ 1)
         return self._got.batch
 
-    def _wanted(self, key: Key) -> Wanted:
+    def _wanted(self, key: Key) -> BatchRequest:
         _, step, slot = key
         position = self._at(step)
         last = self.schedule.endless and position.epoch + 1 >= self.schedule.epochs
         state = position.states.get(self._cut.lane(slot))
-        place = Place(position.epoch, step - position.first, slot, last, state, guessed=0 < step == self._guessed)
-        return Wanted(key, slot_seed(self.schedule.seed, step, slot), place)
+        place = BatchPosition(
+            position.epoch, step - position.first, slot, last, state, guessed=0 < step == self._guessed
+        )
+        return BatchRequest(key, slot_seed(self.schedule.seed, step, slot), place)
 
     def _ahead(self, key: Key) -> Iterator[Key]:
         """Yield the keys of the micro-batches that this worker should prefetch after ``key``.
@@ -564,7 +567,7 @@ def batches_of_stream(
             "torch.utils.data.IterableDataset",
         )
     schedule = SampleSchedule.of_stream(size or 1, slots, epochs, seed, steps=steps)
-    split = Split(dataset, slots, Batches(dataset, schedule, collate).seed, seed, loader.worker_init_fn)
-    cut = Cut(slots, size or 1, split.parts, drop_last=loader.drop_last and size is not None)
+    split = Partitioner(dataset, slots, Batches(dataset, schedule, collate).seed, seed, loader.worker_init_fn)
+    cut = StreamLayout(slots, size or 1, split.parts, drop_last=loader.drop_last and size is not None)
     reader = StreamReader(split, cut, collate, whole=size is None, seed=seed)
     return StreamBatches(loader, schedule, collate, reader=reader, cut=cut)

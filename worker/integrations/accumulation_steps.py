@@ -17,8 +17,8 @@ from . import substitution
 def processes(context: WorkerContext | None) -> int:
     """Return the world size that a Trainer emulates in ring mode, which determines the global batch size.
 
-    A Trainer that ``--ring`` replaces automatically keeps the global batch size that it has under torchrun. A Trainer
-    that the script imports from reknit counts as one process. ``--slots`` overrides both.
+    If ``--ring`` replaced the script's Trainer, the result is the world size that torchrun would use. If the script
+    imports the Trainer from reknit, the result is 1. ``--slots`` overrides both values.
     """
     if context is None:
         return 1

@@ -1,7 +1,7 @@
-"""Failover for a Trainer's checkpoint: if the main process dies before it has saved, its successor saves instead.
+"""Failover for Trainer checkpoints: if the main process fails during a save, the new main process repeats it.
 
-The other workers wait at the same point of the script until the event log reports that the checkpoint is on disk. They
-cannot continue earlier, because the next step overwrites the weights that the checkpoint must contain.
+The other workers block in the save call until the event log reports that the checkpoint is on disk. They cannot
+continue earlier, because the next step overwrites the weights that the checkpoint must contain.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from reknit.events import CheckpointRestored, TrainerSaveProgress
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.training import once_per_machine
-from reknit.worker.training.evaluation import run_start
+from reknit.worker.training.evaluation import find_run_start
 from reknit.worker.training.session import Session
 from reknit.worker.training.step_loop import StepLoop
 
@@ -38,7 +38,7 @@ class _SaveLog:
         self._lock = threading.Lock()
         self._events: list[TrainerSaveProgress] = []
         self._restores: list[CheckpointRestored] = []
-        start, _ = run_start(bus, loop.job.context.job, loop.job.context.run, loop.raise_if_ended)
+        start, _ = find_run_start(bus, loop.job.context.job, loop.job.context.run, loop.raise_if_ended)
         bus.follow(self._receive, job=loop.job.context.job, areas=("checkpoint",), from_seq=start)
 
     def publish(self, save: str, step: int, *, finished: bool) -> None:
@@ -143,7 +143,7 @@ class CoordinatedSaves:
 
 
 class PostTrainingSaves:
-    """After training, makes the workers on the main process's node wait until it has saved the model."""
+    """Blocks the other workers on the main process's node until the main process has saved the final model."""
 
     def __init__(self, session: Session) -> None:
         context, world = session.context, session.loop.driver.state.world if session.loop else None

@@ -1,9 +1,9 @@
-"""Handling of the libraries' own Trainer classes in a ring worker.
+"""Replaces or rejects the standard Trainer classes of transformers and Lightning in ring mode.
 
-A ring worker has no process group, so a plain Trainer would train a separate model in each worker. With ``--ring``,
-the Trainers of transformers and Lightning become ring Trainers when they start to train. Without ``--ring``, they
-raise an error. The hooks wrap the libraries' training methods, so they also apply to a Trainer that ``LightningCLI``
-or an installed package creates.
+A ring worker has no process group, so a standard Trainer would train a separate model in each worker. With ``--ring``,
+a standard Trainer is converted to reknit's ring-mode Trainer when training starts. Without ``--ring``, it raises an
+error. The hooks wrap the libraries' training methods, so they also apply to a Trainer that ``LightningCLI`` or an
+installed package creates.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import is_user_class
 from reknit.worker.state.tracked import Tracked
@@ -50,7 +50,7 @@ class AttributeCheck:
         warn_not_restored(state.keys())
 
     def before_step(self) -> None:
-        """Periodically check for user attributes that changed without being saved. The first call records them."""
+        """Periodically check for unsaved changes to user attributes. The first call records their initial values."""
         if self._detector is None:
             self._detector = ChangeDetector(self._attributes(), self._tracked)
         elif is_check_due(self._steps):
@@ -66,7 +66,7 @@ class AttributeCheck:
         saved += ["._".join(prefix.split(".", 1)) for prefix in saved]
         changed = self._detector.compare(self._attributes())
         if names := [path for path in changed if not f"{path}.".startswith(tuple(saved))]:
-            listed = some(names, MAX_NAMES)
+            listed = format_names(names, MAX_NAMES)
             script_misuse.warn_once(
                 f"attributes {listed}",
                 f"these attributes change during training, but no saved state has their names: {listed}. Joining "

@@ -1,6 +1,7 @@
-"""Opens and closes a worker's two ring links for one generation.
+"""Opens and closes a worker's connections to its two neighbors in the all-reduce ring.
 
-Each worker connects to the next worker in the ring and accepts the connection from the previous one.
+Each worker connects to the next worker in the ring and accepts a connection from the previous one. The connections are
+reopened after every membership change.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ HELLO_TIMEOUT = 10.0
 """Seconds to wait for the handshake. It takes longer than connecting, because the peer's process may be busy."""
 
 
-class WorldMoved(ReknitError):
+class MembershipChangedError(ReknitError):
     """Raised when the set of workers changes while an operation is waiting for a peer."""
 
 
@@ -74,7 +75,7 @@ class Neighbors:
         self._listener.forget_before(generation)
         me = name_in_ring(context.worker, without)
         greeting = Hello(context.job, "ring", generation, me, incarnation, following.worker)
-        self.following = link_next(
+        self.following = connect_next(
             following.address,
             greeting,
             context.secret,
@@ -83,7 +84,7 @@ class Neighbors:
             share_memory=context.shared_memory,
             tls=MutualTls.of(context),
         )
-        self.previous = take_previous(
+        self.previous = accept_previous(
             self._listener,
             generation,
             name_in_ring(previous.worker, without),
@@ -92,7 +93,7 @@ class Neighbors:
             moved=self._moved,
         )
         if self._moved():
-            raise WorldMoved("the membership changed while connecting the ring")
+            raise MembershipChangedError("the membership changed while connecting the ring")
 
     def drain(self) -> None:
         """Wait until all frames for the next worker are sent, the link is aborted, or the membership changes."""
@@ -126,7 +127,7 @@ class Neighbors:
             previous.interrupt()
 
 
-def link_next(
+def connect_next(
     address: str,
     greeting: Hello,
     secret: str,
@@ -143,12 +144,12 @@ def link_next(
 
     Raises:
         LinkBroken: The peer's port is closed, the peer does not respond, or one end rejected the other.
-        WorldMoved: The membership changed.
+        MembershipChangedError: The membership changed.
     """
 
     def raise_if_cancelled() -> None:
         if moved():
-            raise WorldMoved("the membership changed while connecting")
+            raise MembershipChangedError("the membership changed while connecting")
 
     deadline = None
     while not moved():
@@ -178,13 +179,13 @@ def link_next(
                 raise LinkBroken("next", f"the handshake timed out after {HELLO_TIMEOUT:g} s", unmade=True) from error
             time.sleep(_RETRY_DELAY)
             continue
-        except WorldMoved:
+        except MembershipChangedError:
             sock.close()
             raise
         finally:
             outgoing = offer.settle(taken=taken)
         return Link(sock, "next", greeting.generation, on_error, outgoing=outgoing)
-    raise WorldMoved("the membership changed while connecting")
+    raise MembershipChangedError("the membership changed while connecting")
 
 
 def _no_offer(_name: str) -> bytes:
@@ -214,12 +215,12 @@ class _HandshakeSocket:
             with contextlib.suppress(TimeoutError):
                 return self._sock.recv(count)
             if self._moved():
-                raise WorldMoved("the membership changed during the handshake")
+                raise MembershipChangedError("the membership changed during the handshake")
             if time.monotonic() > self._deadline:
                 raise TimeoutError("the peer did not respond")
 
 
-def take_previous(
+def accept_previous(
     listener: Listener,
     generation: int,
     worker: str,
@@ -234,4 +235,4 @@ def take_previous(
         if arrived is not None:
             return Link(arrived.sock, "previous", generation, on_error, incoming=arrived.segment)
         wait(POLL_INTERVAL)  # The timeout covers a connection that arrives between the check and the wait.
-    raise WorldMoved("the membership changed while waiting for the previous worker")
+    raise MembershipChangedError("the membership changed while waiting for the previous worker")

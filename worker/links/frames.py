@@ -75,7 +75,7 @@ def check(data: bytes | bytearray | memoryview) -> int:
     return xxhash.xxh3_64_intdigest(data) & 0xFFFFFFFF
 
 
-def check_of(payload: memoryview) -> int:
+def payload_checksum(payload: memoryview) -> int:
     """Return the checksum field for a payload, which is 0 if the payload is empty or large."""
     return check(payload) if 0 < payload.nbytes < CHECKED else 0
 

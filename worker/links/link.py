@@ -1,10 +1,10 @@
 """A connection to a ring neighbor, with ordered non-blocking sends and receives that can be aborted.
 
-`Link.send` returns a ticket, and the caller must not modify the payload until `link.done >= ticket`. Any thread may
-call `Link.abort`, which shuts down the socket and thereby interrupts all blocked calls.
+`Link.send` returns a sequence number (a ticket), and the caller must not modify the payload until `link.done >=
+ticket`. Any thread may call `Link.abort`, which shuts down the socket and thereby interrupts all blocked calls.
 
-Between workers on the same host, large payloads go through shared memory, while headers and small payloads still use
-the socket. To avoid copies, the sender can then compute a payload in place (`reserve`, `send_reserved`), and the
+Between workers on the same host, large payloads are sent through shared memory, while headers and small payloads still
+use the socket. To avoid copies, the sender can compute a payload in place (`reserve`, `send_reserved`), and the
 receiver can read it in place (`payload`, `release`).
 """
 
@@ -116,7 +116,7 @@ class Link:
         """
         view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
         shared = self._outgoing is not None and shared_memory.fits(view.nbytes)
-        check = 0 if shared else frames.check_of(view)
+        check = 0 if shared else frames.payload_checksum(view)
         header = memoryview(Header(kind, self.generation, step, piece, coverage, view.nbytes, shared, check).pack())
         if shared:
             return self._issue(_Frame([header], view))
@@ -124,7 +124,9 @@ class Link:
 
     def send_with_next(self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview) -> None:
         """Copy a small frame and send it together with the next frame, so that the peer wakes up only once."""
-        header = Header(kind, self.generation, step, piece, coverage, payload.nbytes, check=frames.check_of(payload))
+        header = Header(
+            kind, self.generation, step, piece, coverage, payload.nbytes, check=frames.payload_checksum(payload)
+        )
         self._kept += header.pack() + payload
 
     def reserve(self, size: int) -> Buffer | None:
@@ -137,7 +139,7 @@ class Link:
         return self._outgoing.chunk(size)
 
     def send_reserved(self, kind: Kind, step: int, piece: int, coverage: int, size: int) -> int:
-        """Send the payload that was written to the shared-memory buffer from `reserve`. Returns like `send`."""
+        """Send the payload that was written to the buffer from `reserve`, and return the frame's sequence number."""
         assert self._outgoing is not None
         self._outgoing.filled()
         header = memoryview(Header(kind, self.generation, step, piece, coverage, size, shared=True).pack())
@@ -152,7 +154,7 @@ class Link:
         with self._cv:
             if self._aborted:
                 raise LinkBroken(self.side, "aborted")
-            if not self._queue and self.done == frame.ticket - 1 and self._try(frame):
+            if not self._queue and self.done == frame.ticket - 1 and self._try_send(frame):
                 self.done = frame.ticket
                 return frame.ticket
             self._queue.append(frame)
@@ -162,19 +164,19 @@ class Link:
             self._cv.notify_all()
         return frame.ticket
 
-    def _try(self, frame: _Frame) -> bool:
+    def _try_send(self, frame: _Frame) -> bool:
         """Send as much as possible without blocking, and return whether the whole frame was sent."""
-        if not self._place(frame):
+        if not self._copy_to_shared_memory(frame):
             return False
         try:
             frame.parts = _skip(frame.parts, self._sock.sendmsg(frame.parts, (), socket.MSG_DONTWAIT))
         except BlockingIOError:
             return False
         except OSError as error:
-            raise LinkBroken(self.side, _text(error)) from error
+            raise LinkBroken(self.side, _format_error(error)) from error
         return not frame.parts
 
-    def _place(self, frame: _Frame) -> bool:
+    def _copy_to_shared_memory(self, frame: _Frame) -> bool:
         """Copy the frame's shared-memory payload, if it has one, to a free chunk. Return False if no chunk is free."""
         if frame.shared_payload is None:
             return True
@@ -196,14 +198,14 @@ class Link:
                     return
                 frame = self._queue[0]
             try:
-                while not self._place(frame):
+                while not self._copy_to_shared_memory(frame):
                     assert self._outgoing is not None
                     self._outgoing.wait(self._sock)
                 while frame.parts:
                     frame.parts = _skip(frame.parts, self._sock.sendmsg(frame.parts))
             except OSError as error:
                 if not self._aborted:
-                    self.failure = _text(error)
+                    self.failure = _format_error(error)
                 self.abort()
                 self._on_error()
                 return
@@ -264,7 +266,7 @@ class Link:
 
     def _receive_checked(self, view: memoryview) -> None:
         self._receive(view)
-        if frames.check_of(view) != self._check:
+        if frames.payload_checksum(view) != self._check:
             raise LinkBroken(self.side, "a payload was corrupted in transit")
 
     def _receive(self, view: memoryview) -> None:
@@ -272,7 +274,7 @@ class Link:
             try:
                 count = self._sock.recv_into(view, view.nbytes, socket.MSG_WAITALL)
             except OSError as error:
-                raise LinkBroken(self.side, "aborted" if self._aborted else _text(error)) from error
+                raise LinkBroken(self.side, "aborted" if self._aborted else _format_error(error)) from error
             if count == 0:
                 raise LinkBroken(self.side, "aborted" if self._aborted else "closed by the peer")
             view = view[count:]
@@ -344,5 +346,5 @@ def _skip(parts: list[memoryview], count: int) -> list[memoryview]:
     return rest
 
 
-def _text(error: OSError) -> str:
+def _format_error(error: OSError) -> str:
     return f"{error.strerror or type(error).__name__} (errno {error.errno})"

@@ -1,8 +1,8 @@
-"""The listening socket of a worker or an agent. It authenticates connections and holds them until they are claimed.
+"""The listening socket of a worker or an agent, which authenticates incoming connections and queues them.
 
-A connection for a future generation is held, because its client may have received the membership change first.
-Connections for past generations are rejected. Each handshake runs on its own thread, so that a slow or malicious client
-does not delay the others.
+A connection for a future membership generation stays queued, because its client may have received the membership change
+first. Connections for past generations are rejected. Each handshake runs on its own thread, so that a slow or malicious
+client does not delay other clients.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class Listener:
             threading.Thread(target=self._handshake, args=(sock, host), name="ring-hello", daemon=True).start()
 
     def _drop_one(self) -> None:
-        """Abort the oldest pending handshake of the host with the most, so that one host cannot block other peers."""
+        """Abort the oldest handshake of the host with the most pending handshakes, so that no host can block others."""
         ((busiest_host, _),) = collections.Counter(self._pending.values()).most_common(1)
         oldest = next(sock for sock, host in self._pending.items() if host == busiest_host)
         del self._pending[oldest]

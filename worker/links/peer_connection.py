@@ -1,9 +1,9 @@
-"""The client and server of all peer-to-peer connections other than ring links.
+"""The client and server for all peer-to-peer connections other than those of the all-reduce ring.
 
-These connections carry state transfers, the catch-up stream, cached files, snapshots and agents' notices. Each uses a
-blocking socket and its own thread. A message is a u32 length followed by a msgpack dict, and may announce raw bytes
-that follow it. Every blocking call ends when the socket's timeout expires, when the connection closes, or when another
-thread calls `shutdown`.
+These connections carry training state and gradients for joining workers, cached files, snapshots, and failure
+notifications from agents. Each connection uses a blocking socket and its own thread. A message is a u32 length followed
+by a msgpack dict, and optionally by raw bytes. Every blocking call returns when the socket's timeout expires, when the
+connection closes, or when another thread calls `shutdown`.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
-"""The shared-memory transport for the payloads of a ring link between two workers on the same host.
+"""The shared-memory transport for all-reduce payloads between two workers on the same host.
 
-The sender creates a segment (`Outgoing`) and passes two descriptors to the receiver (`Incoming`): the memory, sealed so
-that no other process can resize or write it, and an eventfd on which the receiver counts the chunks that it has
-released. The sender writes a chunk and then sends the frame's header through the link's socket, so the socket still
-orders the frames and signals the loss of the peer. A chunk is reused only after the receiver has released it.
+The sender creates a segment (`Outgoing`) and passes two file descriptors to the receiver (`Incoming`). The first is the
+memory, which is sealed so that no other process can resize or write it. The second is an eventfd on which the receiver
+counts the chunks that it has released. The sender writes a chunk and then sends the frame header over TCP, so the TCP
+socket still orders the frames and detects a lost peer. A chunk is reused only after the receiver has released it.
 
 The descriptors are passed through an abstract Unix datagram socket (`HandoffSocket`), whose random name the server
-sends during the hello handshake. Such a name is reachable only within one network namespace, which proves that the
-client is on the same host. The client (`Offer`) sends the descriptors with a random token, and repeats the token along
-with its proof of the job's secret. Descriptors whose token no authenticated client presents are never used.
+sends during the authentication handshake. The name is reachable only within one network namespace, which proves that
+the client is on the same host. The client (`Offer`) sends the descriptors with a random token, and sends the token
+again when it authenticates. The server only uses descriptors whose token it has received from an authenticated client.
 """
 
 from __future__ import annotations
@@ -76,10 +76,10 @@ class Outgoing:
 
     @property
     def descriptors(self) -> list[int]:
-        """The file descriptors that give the receiver access to the shared memory. Valid until `handed_over`."""
+        """The file descriptors that give the receiver access to the shared memory. Valid until `close_memory_fd`."""
         return [self._memory_fd, self._release_fd]
 
-    def handed_over(self) -> None:
+    def close_memory_fd(self) -> None:
         """Close the file descriptor of the shared memory after the receiver has mapped it."""
         os.close(self._memory_fd)
         self._memory_fd = -1
@@ -247,7 +247,7 @@ class Offer:
         """Return the offered shared-memory segment if the peer accepted it. Otherwise close it and return None."""
         segment, self.segment = self.segment, None
         if segment is not None and taken:
-            segment.handed_over()
+            segment.close_memory_fd()
             return segment
         if segment is not None:
             segment.close()

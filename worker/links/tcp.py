@@ -1,9 +1,9 @@
-"""Opens TCP connections that can be cancelled, and selects their congestion control.
+"""Opens TCP connections that can be cancelled, and selects their congestion control algorithm.
 
-CUBIC and Reno treat every lost packet as congestion. With a round-trip time of 30 ms and 1 % loss, a connection reaches
-about 5 Mbit/s regardless of the available bandwidth. High-latency connections therefore use BBR, which sends at the
-rate that it measures. Parallel connections are no alternative: a gigabit would need two hundred of them, and each frame
-would wait for the slowest.
+CUBIC and Reno treat every lost packet as congestion. With a round-trip time of 30 ms and 1% packet loss, a connection
+reaches about 5 Mbit/s regardless of the available bandwidth. High-latency connections therefore use BBR, which sends at
+the measured bandwidth. Parallel connections would not help: 1 Gbit/s would require 200 connections, and each frame
+would be delayed by the slowest one.
 """
 
 from __future__ import annotations

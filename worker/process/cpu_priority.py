@@ -1,12 +1,12 @@
 """Lowers the CPU priority of background work, so that it does not slow down training.
 
-A joining worker starts up, builds its model and syncs the state while other workers train on the same host, and those
-workers run threads that send it the state. At equal priority, this added 0.15 to 0.3 s to a training step (25 M
-parameters, two cores). At lower priority it added 0.04 s.
+A joining worker builds its model and receives the training state while other workers train on the same host. At normal
+priority, this work added 0.15 to 0.3 s to a training step (25 M parameters, two cores). At lower priority, it added
+0.04 s.
 
-A thread that only serves other workers lowers its priority permanently. A joining worker lowers the priority of its
-whole process until it is a member, but only if it can restore the priority afterward, which requires CAP_SYS_NICE or
-RLIMIT_NICE (`ulimit -e`). A timeout restores the priority so that the worker can still join when all cores are busy.
+Threads that only send data to other workers run at low priority permanently. A joining worker runs at low priority
+until it has joined, but only if it can restore its priority afterward, which requires CAP_SYS_NICE or RLIMIT_NICE
+(`ulimit -e`). The priority is also restored after a timeout, so that the worker can join even if all cores are busy.
 """
 
 from __future__ import annotations

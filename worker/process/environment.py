@@ -1,4 +1,4 @@
-"""Decides the environment of a worker: its number of threads, and which inherited variables to remove."""
+"""Configures the environment of a worker: its number of threads, and the inherited variables to remove."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Builds the failure report that a worker publishes, before it closes its connections, when the script raises."""
+"""Builds the failure report that a worker publishes when the training script raises an exception."""
 
 from __future__ import annotations
 

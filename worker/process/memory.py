@@ -1,4 +1,4 @@
-"""The memory of a node: how much is available, and the shared memory that holds snapshots of the state."""
+"""Measures a node's available memory, and manages the shared memory for snapshots of the training state."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _NO_LIMIT = 1 << 62  # cgroup v1 represents "no limit" as a very large number.
 
 def free_memory(root: Path = ROOT, own: Path = OWN) -> int:
     """Return the available memory in bytes: the minimum over the machine and this process's cgroups."""
-    return min([int(psutil.virtual_memory().available), *_left_in_groups(root, own)])
+    return min([int(psutil.virtual_memory().available), *_available_in_cgroups(root, own)])
 
 
-def _left_in_groups(root: Path, own: Path) -> Iterator[int]:
+def _available_in_cgroups(root: Path, own: Path) -> Iterator[int]:
     """Yield the bytes available under each cgroup memory limit. Reclaimable page cache counts as available."""
     for directory, limit, used, files in _groups(root, own):
         try:
@@ -110,7 +110,7 @@ class NodeMemory:
 
     def heartbeat_fields(self) -> SnapshotMetrics:
         """Return the step of the latest snapshot (-1 if there is none) and the total memory used by snapshots."""
-        steps = [sealed.step for file in self._files if (sealed := sealed_in(file)) is not None]
+        steps = [sealed.step for file in self._files if (sealed := read_header(file)) is not None]
         return SnapshotMetrics(
             copied=max(steps, default=-1), copied_bytes=sum(os.fstat(f).st_blocks for f in self._files) * 512
         )
@@ -122,7 +122,7 @@ def seal(file: int, sealed: Sealed | None) -> None:
     os.pwrite(file, xxhash.xxh3_64_digest(encoded) + len(encoded).to_bytes(2) + encoded, 0)
 
 
-def sealed_in(file: int) -> Sealed | None:
+def read_header(file: int) -> Sealed | None:
     """Return the header of a snapshot file, or None if the file holds no valid snapshot."""
     head = os.pread(file, HEAD, 0)
     encoded = head[10 : 10 + int.from_bytes(head[8:10])]

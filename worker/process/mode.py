@@ -1,7 +1,7 @@
-"""Selection of ring mode by a running script.
+"""Switches a running script to ring mode.
 
-Unless ``--ring`` is given, ``reknit run`` starts every script as a rank with torchrun's environment. The first call
-into ring mode's API converts that rank into a ring worker.
+Unless ``--ring`` is given, ``reknit run`` starts every script as a rank with torchrun's environment variables. The
+script's first call to the ring mode API, such as ``reknit.join()``, converts the process into a ring worker.
 """
 
 from __future__ import annotations

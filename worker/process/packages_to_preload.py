@@ -1,8 +1,8 @@
 """Records the installed packages that a script imports, so that a forkserver can preload them for later workers.
 
-    begin()         in the worker, before the script starts
-    keep(file)      in the worker, when the script reaches its training loop
-    read(file)      in the agent, to get the modules to preload
+    record_baseline()     in the worker, before the script starts
+    save_imports(file)    in the worker, when the script reaches its training loop
+    read(file)            in the agent, to get the modules to preload
 
 A package may read environment variables on import, so digests of the variables that the script changed are recorded
 too.
@@ -49,7 +49,7 @@ class Imports(msgspec.Struct, frozen=True):
     environment: dict[str, str]  # Digest of each environment variable that changed since the process started.
     omitted: str = ""  # Why `modules` ends early, if it does.
     unseeded: int = 0
-    """How many of `modules` were imported before `random` was seeded. These may draw numbers from it at import."""
+    """Number of `modules` that were imported before `random` was seeded. They may draw random numbers on import."""
 
 
 class _ImportRecorder:
@@ -104,7 +104,7 @@ _recorder: _ImportRecorder | None = None
 
 
 def record_import_order(rank_variables: Iterable[str], is_distributed: Callable[[], bool]) -> None:
-    """Record the imports of a rank, so that `keep` only lists what can be preloaded without a visible effect.
+    """Record the imports of a rank, so that `save_imports` only lists what can be preloaded without a visible effect.
 
     Packages that the script first imports after it has created a process group are not listed, because they may be
     imported conditionally, and loading them earlier would reorder their side effects. The list also ends before the
@@ -129,7 +129,7 @@ def stop_recording() -> None:
     _recorder = None
 
 
-def begin() -> None:
+def record_baseline() -> None:
     """Record the loaded modules and the environment before the script starts."""
     global _before, _loaded  # This state is process-wide.
     _before, _loaded = dict(os.environ), frozenset(sys.modules)
@@ -145,19 +145,21 @@ def launcher_changes() -> Iterator[None]:
     _before.update({name: value for name, value in os.environ.items() if earlier.get(name) != value})
 
 
-def keep_with_script(sources: str) -> dict[str, str]:
+def save_sources_and_imports(sources: str) -> dict[str, str]:
     """Save the script's source and imports for later workers, and return the digests of the source files."""
-    texts = script_snapshot.loaded()
-    script_snapshot.keep(Path(sources), texts)
-    keep(beside(sources))
+    texts = script_snapshot.read_loaded_sources()
+    script_snapshot.save(Path(sources), texts)
+    save_imports(imports_path(sources))
     return script_snapshot.digests(texts)
 
 
-def keep(file: Path) -> None:
-    """Write the script's imports to a file, unless another worker already has or `begin` was not called."""
+def save_imports(file: Path) -> None:
+    """Write the script's imports to a file, unless another worker already has or `record_baseline` was not called."""
     if not _loaded or file.exists():
         return
-    names = tuple(name for name, module in list(sys.modules.items()) if name not in _loaded and installed(name, module))
+    names = tuple(
+        name for name, module in list(sys.modules.items()) if name not in _loaded and is_installed(name, module)
+    )
     # `sys.modules` lists rich before the log module that imported it, but only that module undoes rich's random draw.
     if (log := sys.modules.get(_LOG)) is not None and log.IMPORTED_RICH and _LOG in names:
         names = tuple(dict.fromkeys((_LOG, *names)))
@@ -209,13 +211,13 @@ def _is_extension(name: str, installed_modules: set[str]) -> bool:
     return name in installed_modules and str(sys.modules[name].__file__).endswith(tuple(EXTENSION_SUFFIXES))
 
 
-def beside(sources: str) -> Path:
+def imports_path(sources: str) -> Path:
     """Return the path of the recorded imports, which is next to the snapshot of the script's source."""
     return Path(f"{sources}.imports")
 
 
 def read(file: Path) -> Imports | None:
-    """Read the imports that `keep` recorded. Returns None if the file does not exist yet or is invalid."""
+    """Read the imports that `save_imports` recorded. Returns None if the file does not exist yet or is invalid."""
     try:
         found: Imports = msgpack_codec.decode(file.read_bytes(), Imports)
     except (OSError, WireError):
@@ -228,7 +230,7 @@ def digest(value: str | None) -> str:
     return "" if value is None else hashlib.sha256(os.fsencode(value)).hexdigest()
 
 
-def installed(name: str, module: object) -> bool:
+def is_installed(name: str, module: object) -> bool:
     """Return whether a module belongs to an installed package, rather than to the standard library or the user."""
     if name.partition(".")[0] in sys.stdlib_module_names or not isinstance(module, ModuleType):
         return False

@@ -1,7 +1,7 @@
 """Reports incorrect use of ring mode by a script: as an error early in a run, and as a one-time warning later.
 
-A new run should not train something that the author did not intend, but a warning should not stop a run that has
-trained for hours.
+Failing early prevents a new run from training incorrectly. Warning later avoids aborting a run that has already trained
+for hours.
 """
 
 from __future__ import annotations

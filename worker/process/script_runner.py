@@ -20,7 +20,7 @@ from typing import Any
 from .liveness_lock import LivenessLock
 
 _MAIN_PROCESS: type = type(multiprocessing.current_process())
-"""multiprocessing's private class of the main process. The forkserver imports this module, and is a main process."""
+"""The private `multiprocessing` class of a main process, captured when the forkserver imports this module."""
 
 
 def become_main_process() -> None:

@@ -1,7 +1,7 @@
 """Snapshots the source of the script and the user's modules, so that workers that start later run the same code.
 
-    keep(file, texts)      in the node's first worker, when the script reaches its training loop
-    use(file)              in a later worker, before the script starts
+    save(file, texts)      in the node's first worker, when the script reaches its training loop
+    activate(file)         in a later worker, before the script starts
 
 A module is the user's if its file belongs neither to the standard library nor to an installed package.
 """
@@ -36,7 +36,7 @@ _REKNIT_DIRS = tuple(
 )
 
 
-def loaded() -> dict[str, bytes]:
+def read_loaded_sources() -> dict[str, bytes]:
     """Return the source of the script and of the user's loaded modules by path, with the script first."""
     texts: dict[str, bytes] = {}
     main = sys.modules.get("__main__")
@@ -63,7 +63,7 @@ def digests(texts: Mapping[str, bytes]) -> dict[str, str]:
     }
 
 
-def keep(file: Path, texts: Mapping[str, bytes]) -> None:
+def save(file: Path, texts: Mapping[str, bytes]) -> None:
     """Atomically write the source snapshot to a file, unless another worker has already written it."""
     draft = file.with_name(f"{file.name}.{os.getpid()}")
     # If the disk is full, later workers load the current files, and their digests are compared.
@@ -74,7 +74,7 @@ def keep(file: Path, texts: Mapping[str, bytes]) -> None:
     draft.unlink(missing_ok=True)
 
 
-def use(file: Path) -> tuple[str, ...]:
+def activate(file: Path) -> tuple[str, ...]:
     """Make this process load the script and the user's modules from the snapshot.
 
     Returns the files that have changed.

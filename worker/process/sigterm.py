@@ -1,7 +1,7 @@
-"""Handles SIGTERM in a worker, which then leaves at the next step boundary. The script's own handler also runs.
+"""Handles SIGTERM in a worker by exiting gracefully after the current step. The script's own handler also runs.
 
-Scripts and libraries often install a SIGTERM handler to save and exit. That replaces reknit's handler, so the worker
-would not leave gracefully. Before each step, `keep` therefore reinstalls reknit's handler and chains the script's.
+Scripts and libraries often install a SIGTERM handler to save and exit, which replaces reknit's handler. Before each
+step, reknit therefore reinstalls its handler and chains it to the script's handler.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _inside = False
 _pid = 0
 
 
-def take(leave: Callable[[], None]) -> None:
+def install_handler(leave: Callable[[], None]) -> None:
     """Install a SIGTERM handler that calls `leave`. Processes that the script forks do not inherit it."""
     global _leave, _pid
     _leave, _pid = leave, os.getpid()
@@ -29,7 +29,7 @@ def take(leave: Callable[[], None]) -> None:
     os.register_at_fork(after_in_child=_forget)
 
 
-def keep() -> None:
+def reinstall_handler() -> None:
     """Reinstall reknit's SIGTERM handler if the script replaced it, and chain to the script's handler.
 
     Has no effect outside the main thread or without `reknit run`.
@@ -46,12 +46,12 @@ def keep() -> None:
         _script_handler = now
 
 
-def scripts() -> bool:
+def has_script_handler() -> bool:
     """Return whether the script has installed its own SIGTERM handler."""
     return callable(_script_handler)
 
 
-def spare() -> None:
+def ignore_in_parent() -> None:
     """Ignore SIGTERM in this process but not in its children, so that a forkserver survives a node-wide SIGTERM."""
     own, signals = os.getpid(), {signal.SIGTERM}
 

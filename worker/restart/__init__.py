@@ -1,5 +1,5 @@
-"""Restart mode: each rank is a process that runs the unmodified script with torch's own process groups.
+"""Implements restart mode, in which each rank runs the unmodified training script with ``torch.distributed``.
 
-The agent (``worker/agent/ranks.py``) forks the processes and talks to them through a channel. See
+The node's agent (``worker/agent/ranks.py``) forks the rank processes and communicates with them over Unix sockets. See
 docs/design/restart-mode.md.
 """

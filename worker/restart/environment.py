@@ -63,8 +63,8 @@ def rank_environment(
 def uses_agent_store(world: WorldChanged) -> bool:
     """Return whether the agent hosts the ``TCPStore`` for the ranks. Otherwise the script's rank 0 hosts it.
 
-    A single process may spawn its own ranks and choose its own port. If the agent claimed to host the store, those
-    ranks would all wait for a server on that port.
+    The agent does not host the store for a job with a single process, because that process may spawn its own ranks and
+    choose its own port. Those ranks would wait indefinitely for the agent to listen on that port.
     """
     return len(world.members) > 1
 

@@ -70,9 +70,10 @@ class LogDirectory:
 
 
 class Writer:
-    """Writes to files and to the console in a thread, in order and without dropping anything.
+    """Writes the output of ranks to log files and the console on a background thread, preserving its order.
 
-    A terminal or a file server can block for a long time, and the agent must keep sending heartbeats meanwhile.
+    A write to a terminal or a network file system can block for a long time, which must not delay the agent's
+    heartbeats.
     """
 
     def __init__(self) -> None:

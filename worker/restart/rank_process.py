@@ -1,6 +1,6 @@
-"""The entry point of a rank process, which waits for its rank and then runs the script as torchrun would.
+"""The entry point of a rank process, which waits to be assigned a rank and then runs the script as torchrun would.
 
-If the script selects ring mode, the process becomes a ring worker and continues in the functions of ``RingMode``.
+If the script selects ring mode, the process becomes a ring worker by calling the callbacks in ``RingMode``.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _MAX_TRACEBACK_CHARACTERS = 16_000
 
 @dataclass(frozen=True, slots=True)
 class RingMode:
-    """The functions with which a rank process continues as a ring worker.
+    """The callbacks that a rank process uses if its script selects ring mode.
 
     Attributes:
         enter: Sets up the process as a ring worker. Receives the pipes for standard output and standard error.
@@ -118,11 +118,11 @@ class _Rank:
         self._pid = os.getpid()
         self._is_ring_worker = False
         imports_file = for_os(start.imports_file)
-        record = functools.partial(packages_to_preload.keep, Path(imports_file)) if imports_file else None
+        record = functools.partial(packages_to_preload.save_imports, Path(imports_file)) if imports_file else None
         self._reporter = ProgressReporter(agent, start.stall_after, record)
 
     def run(self, context: WorkerContext, args: list[str]) -> NoReturn:
-        packages_to_preload.begin()
+        packages_to_preload.record_baseline()
         if self._start.imports_file:
             packages_to_preload.record_import_order(self._start.environment, process_group_exists)
         mode.on_select_ring(self._select_ring)

@@ -1,6 +1,7 @@
-"""The process that hosts the ``TCPStore`` of one attempt, as torchrun's agent does.
+"""The process that hosts the ``TCPStore`` for the ranks until their next restart, as torchrun's agent does.
 
-It is a separate process so that the agent does not have to import torch, and so that the store outlives rank 0.
+A separate process is used so that the agent does not have to import torch, and so that the store remains available if
+rank 0 exits.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ class BufferPool:
                 self.give(result.buffer)
 
     def sent(self, result: Result) -> None:
-        """Recycle a result buffer that was sent to a joining worker, if it is unused and the pool is low."""
+        """Recycle a result buffer after it was sent to a joining worker, if the pool has few free buffers."""
         with self._lock:
             if result.released and not result.sending:
                 result.released = False

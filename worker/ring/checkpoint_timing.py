@@ -1,4 +1,4 @@
-"""Decides when a worker needs a checkpoint on its own: before it leaves, and while the broker is unreachable."""
+"""Schedules the checkpoints that a worker requests itself: before leaving, and during a broker outage."""
 
 from __future__ import annotations
 
@@ -30,8 +30,9 @@ class CheckpointPolicy:
 class LeaveCheckpoint:
     """Tracks the checkpoint that a leaving worker waits for, so that no training progress is lost.
 
-    The worker waits for up to half of the grace period until the ring has agreed on a checkpoint, and for most of the
-    rest until the checkpoint is on disk. It leaves anyway if that takes longer or if the checkpoint fails.
+    The worker spends up to half of its grace period waiting for the other workers to agree on a checkpoint, and most of
+    the remainder waiting for the checkpoint to be written. It leaves regardless if either wait times out or the
+    checkpoint fails.
     """
 
     def __init__(self, policy: CheckpointPolicy) -> None:
@@ -86,7 +87,7 @@ class LeaveCheckpoint:
         return self._waits(now, _WRITE_SHARE) and (self.saved < self._leave_step or bool(self._requested))
 
     def is_urgent(self, now: float) -> bool:
-        """Return whether the leaving worker has too little of its grace period left to wait for joining workers."""
+        """Return whether this leaving worker's grace period is too short to keep waiting for joining workers."""
         deadline = self._leave_time + _AGREEMENT_SHARE * self._grace
         return self._policy.enabled and self._leave_step >= 0 and now >= deadline
 

@@ -21,7 +21,7 @@ from reknit.events import Terms, WorkerRefused
 from reknit.runtime.errors import RefusedByJob
 from reknit.sampling.sample_order import SampleSchedule
 from reknit.worker.collective.flat_layout import Shape
-from reknit.worker.links.connect_neighbors import WorldMoved
+from reknit.worker.links.connect_neighbors import MembershipChangedError
 from reknit.worker.process.liveness_lock import note_generation
 
 from . import events as ev
@@ -57,7 +57,7 @@ class RingDriver:
     Args:
         shape: The shape of the flat buffer for the parameters that the script trains at the start.
         data: Answers the protocol's questions about the training data. By default, only `schedule` is used.
-        loss_of: Reads the global mean loss from a result, for the ledger.
+        evaluate_loss: Reads the global mean loss from a result, for the ledger.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class RingDriver:
         shape: Shape,
         *,
         data: DataQueries | None = None,
-        loss_of: Callable[[Result], float | None] = lambda _result: None,
+        evaluate_loss: Callable[[Result], float | None] = lambda _result: None,
     ) -> None:
         data = data or DataQueries(schedule.used)
         # Both threads ask for the same step many times.
@@ -86,7 +86,7 @@ class RingDriver:
         self.pool = BufferPool(shape, self.lock)
         self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
         self.partial_slot = PartialSlot(self.state, self.lock, self._abort_links)
-        self._loss_of = loss_of
+        self._loss_of = evaluate_loss
 
     def send(self, event: ev.Event) -> None:
         """Pass an event to the ring protocol, and perform the resulting side effects. This is thread-safe."""
@@ -150,13 +150,13 @@ class RingDriver:
             return bool(self.lock.wait_for(condition, timeout))
 
     def wait_in_ring(self, query: Callable[[], _T | None]) -> _T:
-        """Wait until `query` returns a value. Raises `WorldMoved` on a membership change or a shutdown."""
+        """Wait until `query` returns a value. Raises `MembershipChangedError` on a membership change or a shutdown."""
         with self.lock:
             while not self.state.interrupted:
                 if (value := query()) is not None:
                     return value
                 self.lock.wait()
-        raise WorldMoved("the membership changed while the ring was waiting for the training thread")
+        raise MembershipChangedError("the membership changed while the ring was waiting for the training thread")
 
     def wait(self, timeout: float | None = None) -> None:
         """Block until the ring protocol's state changes, `notify` is called, or the timeout expires."""

@@ -17,7 +17,7 @@ from .step_timeline import StepTrace
 
 
 class EventSink:
-    """The base class for publishing a worker's events. It discards them, as needed for a run without a launcher."""
+    """Base class for publishing a worker's events. It discards all events, and is used in standalone runs."""
 
     @property
     def offline(self) -> bool:

@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, CheckpointRestored, WorldChanged
-from reknit.run.ring_repair_without_broker import Death
+from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Plan, Settled, SlotNote
@@ -39,7 +39,7 @@ class MembershipChanged(Event, frozen=True):
 class DeathsReported(Event, frozen=True):
     """An agent has reported failed workers directly, because it cannot reach the broker."""
 
-    deaths: tuple[Death, ...]
+    deaths: tuple[ConfirmedExit, ...]
 
 
 class PlanReceived(Event, frozen=True):
@@ -55,7 +55,7 @@ class CheckpointEventReceived(Event, frozen=True):
 
 
 class LeaveRequested(Event, frozen=True):
-    """This worker should leave gracefully."""
+    """Signals that this worker was asked to leave the job gracefully."""
 
     reason: str
 
@@ -73,7 +73,7 @@ class RunEnded(Event, frozen=True):
 
 
 class Failed(Event, frozen=True):
-    """This worker cannot continue. The training thread raises the error when it asks for its next task."""
+    """Signals a fatal error, which the training thread raises when it requests its next task."""
 
     error: BaseException
 
@@ -93,7 +93,7 @@ class Initialized(Event, frozen=True):
 
 
 class ResumeStepDeclared(Event, frozen=True):
-    """The script has loaded its own saved state, which contains `step` steps."""
+    """Signals that the script has loaded its own checkpoint, which was saved after `step` steps."""
 
     step: int
 

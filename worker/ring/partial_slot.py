@@ -1,7 +1,7 @@
 """Lets the all-reduce start on the first gradient chunks of a micro-batch slot during its backward pass.
 
     training thread:  begin(step, slot, buffer), advance(chunks) repeatedly, send `SlotComputed`, end()
-    ring thread:      start_all_reduce(generation), then the methods of `all_reduce.Arrivals`
+    ring thread:      start_all_reduce(generation), then the methods of `all_reduce.GradientChunkSource`
 
 Only a worker's last slot can be partial, because a chunk is needed from all of its slots at once. A chunk that was
 handed out can still turn out to be wrong as long as one chunk is held back. The training thread then calls
@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Sequence
 
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.links.connect_neighbors import WorldMoved
+from reknit.worker.links.connect_neighbors import MembershipChangedError
 from reknit.worker.links.link import LinkBroken
 
 from .protocol import RingProtocol
@@ -140,7 +140,7 @@ class PartialSlot:
     def _ready(self, chunk: int) -> Sequence[Buffer] | None:
         state = self._state
         if state.interrupted:
-            raise WorldMoved("the membership changed while slots were being computed")
+            raise MembershipChangedError("the membership changed while slots were being computed")
         if self.invalidated:
             raise LinkBroken("next", self.invalidated)
         if (buffers := state.computed_slots()) is not None:

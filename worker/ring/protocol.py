@@ -2,10 +2,10 @@
 
 A driver calls it under one lock, and passes in the current time:
 
-    protocol.handle(event, now)     # Something has happened.
-    protocol.next_task(now)         # What should the training thread do? None: wait for `Wake`.
-    protocol.next_operation(now)    # What should the ring thread do? None: wait for `Wake`.
-    protocol.take_effects()         # After each of these calls.
+    protocol.handle(event, now)     # Process an input event.
+    protocol.next_task(now)         # Get the training thread's next task. If None, wait for `Wake`.
+    protocol.next_operation(now)    # Get the ring thread's next operation. If None, wait for `Wake`.
+    protocol.take_effects()         # Collect the side effects after each of the calls above.
 
 Other code may read the public attributes, but only this module changes them. docs/design/ring-protocol.md describes
 the stages and the invariants.
@@ -40,13 +40,13 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events import Event as JobEvent
-from reknit.run.ring_repair_without_broker import Death, bypassed_members
+from reknit.run.ring_repair_without_broker import ConfirmedExit, bypassed_members
 from reknit.runtime.errors import RefusedByJob, UsageError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import redundant_computation
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.redundant_computation import Verdict
-from reknit.worker.collective.step_agreement import NEVER, Committed, Plan, Settled, SlotNote, StepRequests, relieved
+from reknit.worker.collective.step_agreement import NEVER, Committed, Plan, Settled, SlotNote, StepRequests, can_exit
 
 from . import events as ev
 from . import instructions as op
@@ -158,7 +158,7 @@ class RingProtocol:
         self.evicted = False  # A generation has excluded this worker, and it has not registered again yet.
         self.examined_generation = 0  # The latest generation in which this worker was found to have no part.
         self._admitted = False  # Some generation has included this incarnation.
-        self._deaths: set[Death] = set()
+        self._deaths: set[ConfirmedExit] = set()
         self._ring_world = WorldChanged(generation=0, run=self.config.run, status="running", members=())
         self._ring: tuple[str, ...] = ()  # The names of the members of `_ring_world`, which omits bypassed workers.
         self._nodes: dict[str, str] = {}  # The nodes of the members of the latest ring that has recovered.
@@ -965,7 +965,7 @@ class RingProtocol:
 
     def _discard_state(self, reason: str, mismatch: Mismatch) -> None:
         """Discard this worker's corrupted state, and abort its connections so that the recovery resyncs it."""
-        self.weights.found_wrong(reason, mismatch)
+        self.weights.record_corruption(reason, mismatch)
         self.up_to_date = self.has_state = False
         self.syncing = True
         self._report_mismatch(mismatch, self.training_step or 0, self.incarnation, self.config.node)
@@ -1221,7 +1221,7 @@ class RingProtocol:
             return
         idle = all(r.worker != self.worker for r in settled.owners)
         if self.worker in self._leavers:
-            may_go = relieved(self.worker, settled, committed.owners)
+            may_go = can_exit(self.worker, settled, committed.owners)
         else:  # A spare does not write the control message. If too few members remain, it waits for a checkpoint.
             staying = [worker for worker in self._nodes if worker != self.worker and worker not in self._leavers]
             may_go = idle and not (self._too_few(staying) and self.leave_checkpoint.is_unwritten(self._now))

@@ -1,8 +1,10 @@
-"""The decisions that all members of a ring derive from the same inputs. All functions are pure.
+"""Pure functions for the recovery decisions that all workers in a ring compute from the same inputs.
 
-`plan_recovery` turns the reports of the recovery handshake into a plan. It relies on two invariants. An up-to-date
-member has the result of the furthest step that any member has, or lacks only that result. And a surviving worker keeps
-its slots of the step in progress. `settle_step` decides what happens when scripts leave the training loop.
+`plan_recovery` computes a recovery plan from the workers' progress reports. It relies on two invariants: an up-to-date
+worker is at most one all-reduce result behind any other worker, and a surviving worker keeps its micro-batches for the
+current step.
+
+`settle_step` handles training scripts that exit the training loop early.
 """
 
 from __future__ import annotations
@@ -84,7 +86,7 @@ def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> Rec
         return _cold_start(reports)
     furthest = max(e.held for e in current)
     holders = [e for e in current if e.held == furthest]
-    diverged, need_digest = _diverged(holders)
+    diverged, need_digest = _find_diverged(holders)
     if need_digest:
         description = f"the weights for step {furthest + 1} differ; waiting for the digest of {', '.join(need_digest)}"
         return RecoveryPlan(furthest + 1, description, furthest, need_digest=need_digest)
@@ -139,7 +141,7 @@ def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> Rec
     )
 
 
-def _diverged(holders: Sequence[Report]) -> tuple[tuple[Mismatch, ...], tuple[str, ...]]:
+def _find_diverged(holders: Sequence[Report]) -> tuple[tuple[Mismatch, ...], tuple[str, ...]]:
     """Return the workers whose digests differ from the majority, and the workers whose digests are missing.
 
     Results are compared first, because a different result is enough to explain different weights.
@@ -158,7 +160,7 @@ def _diverged(holders: Sequence[Report]) -> tuple[tuple[Mismatch, ...], tuple[st
     wrong = {w.worker for w in found}
     states = [verification.Ballot(e.worker, e.state, e.vouched) for e in rest if e.worker not in wrong and e.state]
     # After the last step, a tie between optimizer states cannot be repaired, but the weights are still valid.
-    vote = verification.minority if all(e.finished for e in holders) else _outvoted
+    vote = verification.find_minority if all(e.finished for e in holders) else _outvoted
     return (*found, *vote("state", f"in step {furthest + 1}", states)), ()
 
 
@@ -167,14 +169,15 @@ def _outvoted(what: verification.Subject, where: str, ballots: Sequence[verifica
 
 
 def final_states_agree(ends: Sequence[tuple[int, int]]) -> bool:
-    """Return whether a run may end, given each member's digests of the weights and of the optimizer state.
+    """Return whether a run may end, given each worker's digests of the weights and of the optimizer state.
 
-    If only the optimizer states differ and there is no majority, nothing can be repaired, and the weights are valid.
+    If only the optimizer states differ and there is no majority, the run still ends: the correct optimizer state cannot
+    be identified, and the weights are valid.
     """
     if len({weights for weights, _ in ends}) > 1:
         return False
     states = [verification.Ballot(str(number), state) for number, (_, state) in enumerate(ends) if state]
-    return not verification.minority("state", "", states)
+    return not verification.find_minority("state", "", states)
 
 
 def reassign_slots(
@@ -286,12 +289,14 @@ def settle_step(
     used: int | None = None,
     too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
 ) -> Settled:
-    """Make the end-of-step decision like `step_agreement.settle`, and handle scripts that have left the loop.
+    """Make the end-of-step decision like `step_agreement.settle`, also handling early exits from the loop.
 
-    A script that has left the loop contributes empty slots, so the step is not committed. If the script that has run
-    the most steps has left, the run ends for all workers. A script that started later, such as that of a replacement
-    worker, may decide differently because its untracked variables started later too. It neither continues alone nor
-    ends the run for the others. In that case the step is repeated without the scripts that have left.
+    A worker whose script has exited the training loop contributes no gradients, so the step is not committed. If the
+    script that has run the most steps has exited the loop, the run ends on all workers.
+
+    A script that started later, for example on a replacement worker, may exit at a different step, because its
+    untracked variables have different values. Such a script cannot end the run or continue it alone. If it exits the
+    loop first, the remaining workers repeat the step without it.
     """
     if not requests.away:
         return step_agreement.settle(

@@ -1,4 +1,4 @@
-"""The ring thread, which performs the protocol's network operations, and the servers that other workers connect to."""
+"""The thread that performs the ring protocol's network operations, and the servers that peers connect to."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, assert_never
 
 from reknit.events import WorldChanged
-from reknit.run.ring_repair_without_broker import PURPOSE, Death
+from reknit.run.ring_repair_without_broker import PURPOSE, ConfirmedExit
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError, WireError
 from reknit.runtime.large_buffers import Buffer
@@ -21,7 +21,7 @@ from reknit.worker.collective.step_agreement import StepRequests
 from reknit.worker.collective.transport import TcpTransport, Transport
 from reknit.worker.data.file_cache.peer_files import FileServer
 from reknit.worker.links import peer_connection
-from reknit.worker.links.connect_neighbors import Neighbors, WorldMoved
+from reknit.worker.links.connect_neighbors import MembershipChangedError, Neighbors
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.mutual_tls import MutualTls
@@ -152,7 +152,7 @@ class RingThread(Network):
     def _receive_death_notice(self, sock: socket.socket) -> None:
         payload = peer_connection.receive(sock, _MAX_NOTICE_BYTES)["deaths"]
         try:
-            deaths: tuple[Death, ...] = msgpack_codec.decode(payload, tuple[Death, ...])
+            deaths: tuple[ConfirmedExit, ...] = msgpack_codec.decode(payload, tuple[ConfirmedExit, ...])
         except WireError:
             return
         self._driver.send(ev.DeathsReported(deaths))
@@ -166,7 +166,7 @@ class RingThread(Network):
             while not isinstance(operation := driver.next_operation(), op.Stop):
                 try:
                     reply = self._perform(operation)
-                except WorldMoved:
+                except MembershipChangedError:
                     reply = ev.OperationCancelled()
                 except LinkBroken as error:
                     reply = self._link_failed(error)
@@ -305,7 +305,7 @@ class RingThread(Network):
                 if driver.state.leave_reason and driver.sink.offline and waited > _OFFLINE_SHARE * driver.context.grace:
                     return
                 if driver.interrupted():
-                    raise WorldMoved("the membership changed while the ledger was being stored")
+                    raise MembershipChangedError("the membership changed while the ledger was being stored")
                 driver.wait(0.25)
 
     def _link_failed(self, error: LinkBroken) -> ev.LinkFailed:

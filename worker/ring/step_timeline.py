@@ -1,7 +1,7 @@
-"""Records the phases of sampled steps as spans. All workers add their spans of a step to the same trace.
+"""Records the phases of sampled training steps as trace spans, with one trace per step for all workers.
 
-A step's trace starts with the result of the previous step and ends with its own result. The training thread is always
-in some phase, so each span starts where the previous one ends. Only the optimizer's spans are nested.
+A step's trace starts when the previous all-reduce finishes, and ends when the step's own all-reduce finishes. The spans
+are consecutive, without gaps. Only the optimizer's spans are nested.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ MIN_INTERVAL = 10  # The steps between two traces at the start of a run.
 def is_traced(step: int) -> bool:
     """Return whether a step is traced. Steps 10, 20, ..., 100, 120, ..., 1000, 1200, ... are traced.
 
-    All workers thus choose the same steps. A run of any length has few traces, and the latest one is always recent.
+    The choice depends only on the step number, so all workers trace the same steps. The interval grows with the step
+    number, which keeps the number of traces small in long runs.
     """
     return step > 0 and step % max(MIN_INTERVAL, 2 * 10 ** (len(str(step)) - 2)) == 0
 

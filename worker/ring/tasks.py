@@ -1,4 +1,4 @@
-"""The tasks that the protocol assigns to the training thread, and the data that they carry."""
+"""The tasks that the ring protocol assigns to the training thread, and their payloads."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Detects and attributes silent data corruption, with digests of the weights and with redundantly computed slots.
+"""Detects silent data corruption and identifies the faulty worker, using digests and redundant computation.
 
-Every worker that computes slots takes a digest of its weights after its last slot, and the step commits only if all
-digests are equal. A worker without slots compares its digest before it applies the result. After a mismatch, the
-recovery handshake holds a `majority_vote`. ``collective.redundant_computation`` describes the audit of slots.
+Each worker hashes its weights after its last micro-batch of a step, and the step is committed only if all digests are
+equal. A worker that has no micro-batches compares its digest before it applies the all-reduce result. After a mismatch,
+`majority_vote` determines the correct state during recovery. For redundant computation, see
+``collective.redundant_computation``.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _DIFFERENT: dict[Subject, str] = {
 
 
 class Diverged(ReknitError):
-    """The members of a ring have different states, and it is impossible to tell which one is correct."""
+    """Raised when the workers' training states differ and no majority identifies the correct state."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -107,7 +108,7 @@ def majority_vote(what: Subject, where: str, ballots: Sequence[Ballot]) -> VoteR
     )
 
 
-def minority(what: Subject, where: str, ballots: Sequence[Ballot]) -> tuple[Mismatch, ...]:
+def find_minority(what: Subject, where: str, ballots: Sequence[Ballot]) -> tuple[Mismatch, ...]:
     """Return the workers whose digests differ from the majority, or an empty tuple if there is no majority."""
     try:
         return majority_vote(what, where, ballots).wrong
@@ -157,7 +158,7 @@ class WeightsCheck:
         self.invalidate()
         self.verified, self.mismatch = False, ""
 
-    def found_wrong(self, reason: str, mismatch: Mismatch) -> None:
+    def record_corruption(self, reason: str, mismatch: Mismatch) -> None:
         """Record that this worker has detected corruption in its own weights or in a stored all-reduce result."""
         self.mismatch, self.corrupted = reason, True
         if mismatch.what == "weights":
@@ -221,11 +222,11 @@ class AuditState:
 
     def covers(self, step: int, slot: int) -> bool:
         """Return whether a micro-batch is computed redundantly, so that this worker must report its digests."""
-        return step == self._view.step and slot in self._required()
+        return step == self._view.step and slot in self._required_attempts()
 
     def next_slot(self) -> int | None:
         """Return the next micro-batch that this worker must compute for comparison in this step, or None."""
-        required = self._required()
+        required = self._required_attempts()
         if not required:
             return None
         done = collections.Counter(attempt.slot for attempt in self._current_attempts())
@@ -293,13 +294,13 @@ class AuditState:
     def _current_attempts(self) -> list[Attempt]:
         return self._attempts if self._step == self._view.step else []
 
-    def _required(self) -> dict[int, int]:
+    def _required_attempts(self) -> dict[int, int]:
         """Return how often this worker must compute each micro-batch that is compared in the current step."""
         view, step = self._view, self._view.step
         if self._step == step and self._contested is not None:  # A skipped slot is contested even without an audit.
             return {self._contested: redundant_computation.ATTEMPTS} if view.own_slots() else {}
-        due = self.enabled and step < view.total and redundant_computation.due(step, self.start_step)
+        due = self.enabled and step < view.total and redundant_computation.is_audit_due(step, self.start_step)
         if not due or not self._data.auditable(step):
             return {}
-        checks = redundant_computation.checks(step, view.owners, self._data.used_slots(step), self.start_step)
+        checks = redundant_computation.select_checks(step, view.owners, self._data.used_slots(step), self.start_step)
         return collections.Counter(c.slot for c in checks for worker in (c.owner, c.checker) if worker == view.worker)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 import torch
 import xxhash
 
-from reknit.checkpoint.formats.non_tensor_codec import dtype_named
+from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.checkpoint.tensor_layout import Layout
 
 from .serialization import capture
@@ -103,7 +103,7 @@ def _digest_of(named: Sequence[Named], layout: Layout, memory: memoryview) -> in
     hasher = xxhash.xxh3_64()
     for name, live in named:
         entry = entries[name]
-        part = flat[entry.offset : entry.offset + entry.size].view(dtype_named(entry.dtype)).view(entry.shape)
+        part = flat[entry.offset : entry.offset + entry.size].view(parse_dtype(entry.dtype)).view(entry.shape)
         order = _order(live)
         hasher.update(_raw(part if order is None else part.permute(order).contiguous()))
     return hasher.intdigest() or 1

@@ -20,13 +20,13 @@ import numpy.typing as npt
 import xxhash
 
 from reknit.runtime.errors import StateError
-from reknit.worker.process.memory import HEAD, Sealed, free_memory, seal, sealed_in
+from reknit.worker.process.memory import HEAD, Sealed, free_memory, read_header, seal
 
 from .snapshot import SnapshotMemory
 
 _PIECE = 4 * 1024 * 1024  # Bytes that are hashed per call.
 SHARE = 8
-"""A file may use at most 1/SHARE of the free memory, so both files together use at most a quarter."""
+"""A snapshot file may use at most 1/SHARE of the free memory, so a node's two files use at most a quarter."""
 
 
 class MemoryFile(SnapshotMemory):
@@ -82,7 +82,7 @@ class MemoryFile(SnapshotMemory):
 
     def sealed(self) -> Sealed | None:
         """Return the header of the file's snapshot, or None if the file is empty."""
-        return sealed_in(self._fd)
+        return read_header(self._fd)
 
     def read(self) -> tuple[Sealed, memoryview, bytes]:
         """Verify the snapshot in shared memory, and return its header, serialized state and metadata.
@@ -116,7 +116,7 @@ class MemoryFile(SnapshotMemory):
         return self._map
 
 
-def opened(paths: Sequence[str]) -> tuple[MemoryFile, ...]:
+def open_files(paths: Sequence[str]) -> tuple[MemoryFile, ...]:
     """Open the snapshot files. Return an empty tuple if the agent provides none or they are inaccessible."""
     try:
         return tuple(MemoryFile(path) for path in paths)
@@ -131,7 +131,7 @@ def latest(files: Sequence[MemoryFile]) -> MemoryFile | None:
 
 
 @contextlib.contextmanager
-def unchanged(files: Sequence[MemoryFile]) -> Iterator[bool]:
+def read_lock(files: Sequence[MemoryFile]) -> Iterator[bool]:
     """Lock the snapshot files against writes inside the block. Yields False if a worker holds the write lock."""
     held = bool(files) and files[0].lock(fcntl.LOCK_SH)
     try:

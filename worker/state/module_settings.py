@@ -57,7 +57,7 @@ class ModuleSettings:
             self._watched = []
             for name, module in self._named():
                 keys = tuple(key for key in _settings(module) if key != "training")
-                if keys and not _is_torchs(module):
+                if keys and not _is_torch_module(module):
                     self._watched.append((name, vars(module), keys, operator.itemgetter(*keys)))
         self._seen = self._read()
 
@@ -118,7 +118,7 @@ class ModuleSettings:
 
         Attributes that the forward pass modifies, or that may describe a cached tensor, are specific to one worker.
         """
-        if key == "training" or _is_torchs(module):
+        if key == "training" or _is_torch_module(module):
             return True
         kept = any(isinstance(value, torch.Tensor) for value in vars(module).values()) or any(
             f"{name}.{buffer}" in self._caches for buffer in _torch_compat.own_buffers(module)
@@ -134,5 +134,5 @@ def _settings(module: torch.nn.Module) -> list[str]:
     ]
 
 
-def _is_torchs(module: torch.nn.Module) -> bool:
+def _is_torch_module(module: torch.nn.Module) -> bool:
     return type(module).__module__.partition(".")[0] == "torch"

@@ -37,11 +37,11 @@ def regroup(tracked: Tracked, name: str, optimizer: torch.optim.Optimizer, group
 
 
 @contextlib.contextmanager
-def added_already(objects: Iterable[object]) -> Iterator[None]:
-    """Make ``add_param_group`` skip groups that an optimizer already has, while code that added them runs again."""
+def skip_existing_groups(objects: Iterable[object]) -> Iterator[None]:
+    """Temporarily make ``add_param_group`` ignore existing groups, so that setup code can safely run again."""
     optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
     for optimizer in optimizers:
-        vars(optimizer)["add_param_group"] = functools.partial(_add_unless_there, optimizer)
+        vars(optimizer)["add_param_group"] = functools.partial(_add_group_if_missing, optimizer)
     try:
         yield
     finally:
@@ -49,7 +49,7 @@ def added_already(objects: Iterable[object]) -> Iterator[None]:
             vars(optimizer).pop("add_param_group", None)
 
 
-def _add_unless_there(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
+def _add_group_if_missing(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
     given = group["params"]
     group["params"] = given = [given] if isinstance(given, torch.Tensor) else list(given)
     tensors = [one[1] if isinstance(one, tuple) else one for one in given]  # An entry can be a (name, tensor) pair.
@@ -58,7 +58,7 @@ def _add_unless_there(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -
         type(optimizer).add_param_group(optimizer, group)
 
 
-def alike(one: list[list[str]], other: list[list[str]]) -> bool:
+def has_same_groups(one: list[list[str]], other: list[list[str]]) -> bool:
     """Return whether two optimizers have the same parameter groups, ignoring the order within each group."""
     return [sorted(group) for group in one] == [sorted(group) for group in other]
 

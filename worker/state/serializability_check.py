@@ -1,8 +1,8 @@
 """Checks during training that the tracked state can still be serialized for checkpoints and joining workers.
 
 A ``state_dict`` can gain new values after the initial check. For example, an optimizer creates its state in its first
-step. A value that cannot be serialized does not affect the running workers, so this is reported once as a warning,
-instead of being discovered when the first worker has to be replaced.
+step. A value that cannot be serialized does not affect the running workers, so the problem would otherwise go unnoticed
+until a worker has to be replaced. This module reports it early with a single warning.
 """
 
 from __future__ import annotations
@@ -68,7 +68,11 @@ class SerializabilityCheck:
         names = [here.get(id(p), "") for group in optimizer.param_groups for p in group["params"]]
         name = next(filter(None, names), "")
         late = self._steps > self._first
-        if not name or not (late or any(optimizer.state.values())) or belongs(optimizer, self._tracked.others.values()):
+        if (
+            not name
+            or not (late or any(optimizer.state.values()))
+            or is_tracked(optimizer, self._tracked.others.values())
+        ):
             return
         updates = "has started to update" if late else "updates"
         self._tracked.obstacle = f"the {type(optimizer).__name__} that {updates} {name} is not tracked"
@@ -91,7 +95,7 @@ class SerializabilityCheck:
             self._sizes = sizes
             self._tracked.check()
         for name, other in self._tracked.others.items():
-            form = _form(other)
+            form = _state_size(other)
             if form == self._forms.get(name) and now < self._due.get(name, 0.0):
                 continue
             self._forms[name] = form
@@ -107,7 +111,7 @@ class SerializabilityCheck:
                 self.found.pop(name, None)
 
 
-def belongs(one: object, others: Iterable[object]) -> bool:
+def is_tracked(one: object, others: Iterable[object]) -> bool:
     """Return whether an object is tracked, or is held by a tracked object that is expected to save it."""
     # A scheduler refers to its optimizer, but does not save it.
     skipped = (torch.Tensor, torch.nn.Module, *([LRScheduler] if isinstance(one, torch.optim.Optimizer) else []))
@@ -115,7 +119,7 @@ def belongs(one: object, others: Iterable[object]) -> bool:
     return any(value is one for _, _, value in walk(roots, 4, lambda held: not isinstance(held, skipped)))
 
 
-def _form(other: Stateful) -> tuple[int, ...]:
+def _state_size(other: Stateful) -> tuple[int, ...]:
     """Return the number of an optimizer's state entries and groups, as a cheap way to detect that it has grown."""
     if not isinstance(other, torch.optim.Optimizer):
         return ()

@@ -17,14 +17,14 @@ import torch
 import xxhash
 
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
-from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, dtype_named, size_of
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, parse_dtype, size_of
 from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
 from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import StateError, WireError
 from reknit.worker.process import script_misuse
 
-from .optimizer_metadata import alike, check_order, load_object, regroup
-from .tracked import OURS, Place, Tracked, signature_line
+from .optimizer_metadata import check_order, has_same_groups, load_object, regroup
+from .tracked import OURS, TensorLocation, Tracked, signature_line
 
 Memory = memoryview | bytearray | bytes
 
@@ -55,7 +55,7 @@ def capture(tracked: Tracked) -> Capture:
         number = None if place.tensor is None else walk.take(place.tensor, place.name)
         if place.tensor is not None and number == known:
             signature.append(signature_line(place.name, place.tensor))
-        places.append([place.name, place.kind, number, _mark(tracked, place)])
+        places.append([place.name, place.kind, number, _encode_flags(tracked, place)])
     walk.steady_now = False
     objects = {name: _encode_module_values(name, module, walk) for name, module in tracked.modules.items()}
     for name, other in tracked.others.items():
@@ -96,7 +96,7 @@ def write(captured: Capture, memory: Memory) -> None:
         flat[end:following] = 0
         if not entry.size:
             continue
-        targets.append(flat[entry.offset : end].view(dtype_named(entry.dtype)).view(entry.shape))
+        targets.append(flat[entry.offset : end].view(parse_dtype(entry.dtype)).view(entry.shape))
         sources.append(tensor)
         waiting += entry.size
         if waiting >= _COPY_TOGETHER:
@@ -142,7 +142,7 @@ def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
     _check_places(places, saved, layout)
     with torch.no_grad():
         _load_places(tracked, places, saved, fresh)
-    _take_marks(tracked, marks)
+    _restore_flags(tracked, marks)
     tracked.settings.take(skeleton.get("settings", {}))
     built, groups = skeleton.get("built", {}), skeleton.get("groups", {})
     for name, module in tracked.modules.items():
@@ -155,7 +155,7 @@ def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
             isinstance(other, torch.optim.Optimizer)
             and name in groups
             and name in built
-            and alike(built[name], tracked.built.groups.get(name, []))
+            and has_same_groups(built[name], tracked.built.groups.get(name, []))
         ):
             regroup(tracked, name, other, groups[name])
         if isinstance(other, torch.optim.Optimizer) and name in groups:
@@ -241,7 +241,7 @@ def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
 
 
 def _read(flat: torch.Tensor | None, entry: Entry) -> torch.Tensor:
-    tensor = torch.empty(entry.shape, dtype=dtype_named(entry.dtype), device="cpu")
+    tensor = torch.empty(entry.shape, dtype=parse_dtype(entry.dtype), device="cpu")
     if flat is not None and entry.size:
         tensor.view(-1).view(torch.uint8).copy_(flat[entry.offset : entry.offset + entry.size])
     return tensor
@@ -256,7 +256,7 @@ def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
     return flat
 
 
-def _check_places(places: dict[str, Place], saved: dict[str, tuple[str, int | None]], layout: Layout) -> None:
+def _check_places(places: dict[str, TensorLocation], saved: dict[str, tuple[str, int | None]], layout: Layout) -> None:
     for name in places:
         if name not in saved:
             raise StateError(
@@ -284,7 +284,7 @@ def _check_places(places: dict[str, Place], saved: dict[str, tuple[str, int | No
 
 def _load_places(
     tracked: Tracked,
-    places: dict[str, Place],
+    places: dict[str, TensorLocation],
     saved: dict[str, tuple[str, int | None]],
     fresh: Callable[[int], torch.Tensor],
 ) -> None:
@@ -343,7 +343,7 @@ def _register_buffer(tracked: Tracked, name: str, value: torch.Tensor | None, *,
         ) from error
 
 
-def _mark(tracked: Tracked, place: Place) -> int:
+def _encode_flags(tracked: Tracked, place: TensorLocation) -> int:
     """Return the bit flags that are saved with a parameter or buffer.
 
     For a parameter, bit 0 is its current ``requires_grad``, and bit 1 is the value before the first step. For a buffer,
@@ -355,7 +355,7 @@ def _mark(tracked: Tracked, place: Place) -> int:
     return int(now) + 2 * int(tracked.built.trained.get(place.name, now))
 
 
-def _take_marks(tracked: Tracked, marks: dict[str, int]) -> None:
+def _restore_flags(tracked: Tracked, marks: dict[str, int]) -> None:
     """Restore each parameter's saved ``requires_grad``, unless this script sets a different initial value."""
     for place in tracked.places():
         mark = marks.get(place.name, -1)
@@ -409,7 +409,7 @@ def weights_are_finite(layout: Layout, memory: memoryview, parameters: Collectio
     modules = {line.rpartition(" (")[0].rpartition(" ")[0] for line in layout.signature}
     flat = torch.frombuffer(memory, dtype=torch.uint8) if layout.total else torch.empty(0, dtype=torch.uint8)
     for entry in layout.entries:
-        dtype = dtype_named(entry.dtype)
+        dtype = parse_dtype(entry.dtype)
         if entry.path not in modules or not (dtype.is_floating_point or dtype.is_complex) or dtype.itemsize < 2:
             continue
         tensor = flat[entry.offset : entry.offset + entry.size].view(dtype.to_real())

@@ -187,7 +187,7 @@ class Snapshotter:
         Returns:
             A future for the snapshot. It raises `StateError` if there is not enough memory.
         """
-        captured = _settle(capture(self._tracked))
+        captured = _clone_volatile(capture(self._tracked))
         future: Future[Snapshot] = Future()
         thread = threading.Thread(
             target=self._copy,
@@ -260,7 +260,7 @@ class Snapshotter:
                 memory.drop()
 
 
-def _settle(captured: Capture) -> Capture:
+def _clone_volatile(captured: Capture) -> Capture:
     with torch.no_grad():
         tensors = tuple(
             tensor if steady else tensor.detach().clone()

@@ -40,7 +40,7 @@ class Stateful(Protocol):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Place:
+class TensorLocation:
     """The location of a parameter or buffer in a tracked module."""
 
     name: str  # The tracked name, the submodule's path and the attribute, joined by dots.
@@ -82,7 +82,7 @@ _EXTREMES = frozenset({"MinMaxObserver", "PerChannelMinMaxObserver"})
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Built:
+class InitialSetup:
     """The trainable parameters and the optimizer groups that the script has set up before its first step."""
 
     trained: dict[str, bool]  # Maps each parameter's name to its `requires_grad`.
@@ -93,7 +93,7 @@ _VALUES = operator.methodcaller("values")
 ROUNDS = "reknit_rounds"
 """The name under which reknit tracks the gradient accumulation schedule, if the run has one."""
 OURS = frozenset({ROUNDS, "reknit_bounds"})
-"""Names that reknit uses, or has used, for its own state. A checkpoint may contain them even if the script does not."""
+"""Names reserved for reknit's internal state. A checkpoint may contain them even if the script does not track them."""
 
 
 class Tracked:
@@ -108,7 +108,7 @@ class Tracked:
         self.caches: set[str] = set()  # Names of buffers that are caches, and are not compared between workers.
         # The reason why a run could not resume from this state even though it is serializable; usually empty.
         self.obstacle = ""
-        self.built = Built({}, {})  # The trainable parameters and optimizer groups before the first step.
+        self.built = InitialSetup({}, {})  # The trainable parameters and optimizer groups before the first step.
         self._merges: list[tuple[str, Merge | None]] = []
         self._walked: list[torch.nn.Module] = []
         self._seen: list[int] = []
@@ -217,7 +217,7 @@ class Tracked:
             for path, part in root.named_modules()
         }
 
-    def places(self) -> Iterator[Place]:
+    def places(self) -> Iterator[TensorLocation]:
         """Yield the location of every parameter and then of every buffer. A shared tensor appears once per location."""
         owners = [
             (f"{name}.{path}" if path else name, module)
@@ -226,11 +226,11 @@ class Tracked:
         ]
         for prefix, module in owners:
             for attribute, parameter in _torch_compat.own_parameters(module).items():
-                yield Place(f"{prefix}.{attribute}", "parameter", module, attribute, parameter)
+                yield TensorLocation(f"{prefix}.{attribute}", "parameter", module, attribute, parameter)
         for prefix, module in owners:
             for attribute, buffer in _torch_compat.own_buffers(module).items():
                 kind: Kind = "buffer" if _torch_compat.is_persistent(module, attribute) else "transient"
-                yield Place(f"{prefix}.{attribute}", kind, module, attribute, buffer)
+                yield TensorLocation(f"{prefix}.{attribute}", kind, module, attribute, buffer)
 
     def parameters(self) -> list[tuple[str, torch.nn.Parameter]]:
         """Return (name, parameter) for each distinct parameter, in the order of the serialized layout."""
@@ -274,7 +274,7 @@ class Tracked:
 
     def begin(self) -> None:
         """Record the `requires_grad` flags, optimizer groups and module attributes from before the first step."""
-        self.built = Built({name: p.requires_grad for name, p in self.parameters()}, self.groups())
+        self.built = InitialSetup({name: p.requires_grad for name, p in self.parameters()}, self.groups())
         self.settings.begin()
 
     def groups(self) -> dict[str, list[list[str]]]:
@@ -311,14 +311,15 @@ class Tracked:
     def prime(self) -> None:
         """Initialize the scale of each ``GradScaler``, which normally happens on first use.
 
-        A spare or syncing worker has no micro-batch, so it would never scale a loss, and ``scaler.step`` would fail.
+        A worker that is on standby or still receiving the training state computes no micro-batches. It never calls
+        ``scaler.scale``, so ``scaler.step`` would otherwise fail.
         """
         device = next((p.device for _, p in self.parameters()), torch.device("cpu"))
         for other in self.others.values():
             if isinstance(other, torch.amp.GradScaler) and other.is_enabled():
                 other.scale(torch.zeros((), dtype=torch.float32, device=device))
 
-    def _once(self) -> Iterator[Place]:
+    def _once(self) -> Iterator[TensorLocation]:
         seen: set[int] = set()
         for place in self.places():
             if place.tensor is not None and id(place.tensor) not in seen:

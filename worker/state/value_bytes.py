@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, dtype_named
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, parse_dtype
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import parsing
 
@@ -33,7 +33,7 @@ def from_bytes(data: bytes) -> Any:
         dtype, shape, raw = tensors[number]
         tensors[number] = None  # Allow one reference each, so that a crafted message cannot exhaust the memory.
         if not raw:
-            return torch.empty(0, dtype=dtype_named(dtype), device="cpu").reshape(shape)
-        return torch.frombuffer(bytearray(memoryview(raw)), dtype=torch.uint8).view(dtype_named(dtype)).reshape(shape)
+            return torch.empty(0, dtype=parse_dtype(dtype), device="cpu").reshape(shape)
+        return torch.frombuffer(bytearray(memoryview(raw)), dtype=torch.uint8).view(parse_dtype(dtype)).reshape(shape)
 
     return decode(coded, fresh)

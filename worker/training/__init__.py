@@ -1,5 +1,6 @@
-"""The training thread of a ring worker: the public API of ring mode and the step loop behind it.
+"""The public API of ring mode and the training step loop that implements it.
 
-Start with ``step_loop``, which shows a whole training step in order. ``session`` builds its collaborators. Scripts call
-``ring_api``, ``step_api`` and ``lease_api``, and ``process_main`` is the entry point of the process.
+``step_loop`` implements a complete training step and is the best place to start reading. ``session`` creates the
+components that the loop uses. ``ring_api``, ``step_api`` and ``lease_api`` define the API for training scripts, and
+``process_main`` is the entry point of the worker process.
 """

@@ -1,8 +1,8 @@
-"""Gradient accumulation: an optimizer step consists of several *rounds*, each with its own all-reduce.
+"""Gradient accumulation, in which an optimizer step consists of several *rounds*, each with one all-reduce.
 
-For the ring, each round is an ordinary step, so slot assignment, sample order and ledger do not depend on accumulation.
-Only the optimizer waits for the last round. The sum of the earlier rounds is therefore training state, and it is
-tracked like an optimizer.
+The ring protocol treats each round as an ordinary step, so accumulation does not affect the micro-batch assignment, the
+sample order or the sample ledger. The optimizer runs only after the last round. The gradients accumulated in earlier
+rounds are therefore part of the training state, and are saved and transferred like optimizer state.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Pure functions that choose the number of gradient accumulation rounds, by a schedule or the gradient noise.
 
 The gradient noise scale (McCandlish et al., "An Empirical Model of Large-Batch Training", 2018) is the batch size at
-which the noise in a gradient is as large as the true gradient. Smaller batches mostly follow noise, and much larger
-ones waste samples. It is estimated from the norms of the micro-batches' gradients and the norm of their mean.
+which the noise in a gradient is as large as the true gradient. With smaller batches, noise dominates the gradient. Much
+larger batches give diminishing returns. The scale is estimated from the norms of the per-micro-batch gradients and the
+norm of their mean.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Copies the training state at step boundaries: for checkpoints, for memory snapshots and for joining workers.
+"""Copies the training state at step boundaries for checkpoints, in-memory snapshots and joining workers.
 
-A background thread copies the state before a step while that step's forward and backward passes run. The files of a
-checkpoint are written immediately, but they are reported only after the step is committed and the copy matches the
-digests that the workers agreed on.
+A background thread copies the state from the start of a step while that step's forward and backward passes run.
+Checkpoint files are written immediately, but are reported as complete only after the step is committed and the copy has
+been verified against the workers' state digests.
 
-Normally every worker writes a share of a checkpoint, and the checkpoint service commits it. Without the broker, the
-ring agrees on an *offline checkpoint* instead. The worker that computed the first micro-batch writes all of its files,
-commits it and applies the retention policy.
+Normally, each worker writes part of a checkpoint, and the checkpoint service commits it. While the broker is
+unreachable, the workers take an *offline checkpoint* instead: the worker that computed the first micro-batch writes all
+files, commits the checkpoint and applies the retention policy.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.delete import delete, remove_directory, tidy
+from reknit.checkpoint.delete import delete, remove_directory, remove_leftover_files
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import mark_uploaded
 from reknit.checkpoint.manifest import (
@@ -38,7 +38,7 @@ from reknit.checkpoint.manifest import (
     offline_checkpoint_id,
 )
 from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.policy import expendable
+from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.storage import StoragePath, is_address
 from reknit.checkpoint.tensor_layout import Layout, chunk_count
 from reknit.events import (
@@ -167,9 +167,9 @@ class Checkpointer:
             self.checkpoint_step = committed.step + 1
 
     def begin_step(self, step: int, last: Committed | None) -> None:
-        """Start the checkpoint or the memory snapshot of the state before ``step``, if one is due.
+        """Start a checkpoint or an in-memory snapshot of the state before ``step``, if either is due.
 
-        ``last`` is the preceding step, or None if no memory snapshot may be taken of this state.
+        ``last`` is the preceding step. Pass None to skip the in-memory snapshot.
         """
         self.start_checkpoint(step)
         if last is not None and step != self.checkpoint_step:
@@ -227,9 +227,9 @@ class Checkpointer:
         self.close(timeout)
 
     def _wait_for_final_commit(self) -> bool:
-        """Wait for the commit of the final checkpoint, and return False if the service has canceled it.
+        """Wait until the final checkpoint is committed. Return False if the checkpoint service canceled it.
 
-        No worker exits earlier, because it may have to write the files of a worker that is killed.
+        Workers must not exit before then, because they may have to write the files of a failed worker.
         """
         driver, checkpoint = self._driver, self.checkpoint_id
         with driver.lock:
@@ -340,7 +340,7 @@ class Checkpointer:
         for older in set(self._held) - {checkpoint}:
             self._held.pop(older, None)
         # The files are written while the step that confirms them is computed.
-        self._writer.write(snapshot, checkpoint, self._share(snapshot, writers), writers=writers, held=True)
+        self._writer.write(snapshot, checkpoint, self._assigned_files(snapshot, writers), writers=writers, held=True)
         with self._lock:
             self._copied[snapshot.step] = (checkpoint, snapshot, tuple(writers))
         self._release_if_confirmed()
@@ -365,7 +365,7 @@ class Checkpointer:
         with self._lock:
             self._agreed_digests = (step, weights, state)
         self._release_if_confirmed()
-        self.memory.committed(step, lambda snapshot: self._mismatch(snapshot, weights, 0))
+        self.memory.committed(step, lambda snapshot: self._describe_mismatch(snapshot, weights, 0))
 
     def discard(self) -> None:
         """Discard all pending snapshots and fail their checkpoints, because a peer's state was loaded."""
@@ -396,9 +396,9 @@ class Checkpointer:
         if ready is None:
             return
         checkpoint, snapshot, writers = ready
-        self._release(checkpoint, snapshot, writers, lambda: self._mismatch(snapshot, weights, state))
+        self._release(checkpoint, snapshot, writers, lambda: self._describe_mismatch(snapshot, weights, state))
 
-    def _mismatch(self, snapshot: Snapshot, weights: int, state: int) -> str:
+    def _describe_mismatch(self, snapshot: Snapshot, weights: int, state: int) -> str:
         """Return the reason why a snapshot is invalid, or an empty string. This runs on a background thread."""
         if snapshot.step == self._torn_at:
             return (
@@ -424,7 +424,7 @@ class Checkpointer:
         reason = f"{self._worker}: {reason}"
         self._post(CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, worker=self._worker))
 
-    def _share(self, snapshot: Snapshot, writers: Sequence[str]) -> Sequence[int]:
+    def _assigned_files(self, snapshot: Snapshot, writers: Sequence[str]) -> Sequence[int]:
         """Return the indices of the checkpoint files that this worker must write."""
         assert self._writer is not None
         chunks = chunk_count(snapshot.layout.total, self._writer.chunk_bytes)
@@ -437,7 +437,7 @@ class Checkpointer:
         snapshot.seconds += self.stall_seconds
         self._held[checkpoint] = _HeldSnapshot(snapshot, writers, check)
         self._writer.release(checkpoint, check)
-        if not self._share(snapshot, writers) and self._worker in writers[: 1 + STANDBY_WRITERS]:
+        if not self._assigned_files(snapshot, writers) and self._worker in writers[: 1 + STANDBY_WRITERS]:
             # The first worker writes a small state alone. If it dies, the service must know which other workers have a
             # copy.
             self._driver.sink.post(
@@ -551,7 +551,7 @@ class OfflineCommitter:
     def _apply_retention(self, root: StoragePath) -> None:
         context = self._driver.context
         listed = list_manifests(root, context.job)
-        for path, _, _ in expendable(listed, run=context.run, keep=context.checkpoint_keep, goal=context.keep_best):
+        for path, _, _ in find_deletable(listed, run=context.run, keep=context.checkpoint_keep, goal=context.keep_best):
             delete(path)
 
     def _fail(self, checkpoint: str, step: int, reason: str) -> None:
@@ -561,7 +561,7 @@ class OfflineCommitter:
             path = storage_path(context.checkpoint_dir) / context.job / directory_name(step, checkpoint)
             with contextlib.suppress(OSError):
                 if not (path / MANIFEST).exists():
-                    tidy(path, frozenset())
+                    remove_leftover_files(path, frozenset())
                     remove_directory(path)
         self._finish(checkpoint)
 

@@ -38,7 +38,7 @@ _joined = _trained = _left = _asked_to_leave = False
 
 
 def current() -> ActiveSession | None:
-    """Return this process's session, which is either open or has failed and can still report its error."""
+    """Return this process's training session. A failed session remains available for error reporting."""
     return _current
 
 
@@ -49,8 +49,8 @@ def set_current(session: ActiveSession | None) -> None:
     _joined = _joined or session is not None
 
 
-def ever_joined() -> bool:
-    """Return whether this process has joined the ring or taken a lease."""
+def has_joined() -> bool:
+    """Return whether this process has called ``reknit.join()`` or used ``reknit.lease()``."""
     return _joined
 
 

@@ -1,8 +1,8 @@
-"""``Ring.evaluate``: all workers evaluate a dataset together, with a result that does not depend on their number.
+"""Implements ``Ring.evaluate``, a distributed evaluation whose result is independent of the worker count.
 
-Each micro-batch has its own seed, so its score does not depend on the worker that computes it. The workers publish
-their scores to the event log, and each worker sums all of them in order. No worker waits for a particular peer: if one
-dies, its peers score its micro-batches, and a worker that replays the step finds all scores in the log.
+Each micro-batch has its own seed, so its metrics (called *scores*) are the same on any worker. The workers publish
+their scores to the event log, and each worker sums all scores in micro-batch order. If a worker fails, the other
+workers evaluate its micro-batches. A worker that replays the step reads the scores from the event log.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ class _Evaluation:
                 if split_for != (generation, table.invalidations):
                     split_for = generation, table.invalidations
                     split = WorkSplit([n for n in range(count) if n not in table], members, self._context.worker)
-                number = split.next(_Union(table, self._measured), self._is_late)
+                number = split.next(_EvaluatedBatches(table, self._measured), self._is_late)
             if number is None:
                 self._publish()
                 self._loop.raise_if_ended()
@@ -245,7 +245,7 @@ class _Evaluation:
             self._unpublished = dict(self._measured)
 
 
-class _Union(Container[int]):
+class _EvaluatedBatches(Container[int]):
     """The set of micro-batches whose evaluation results were either received or computed by this worker."""
 
     def __init__(self, table: ScoreTable, measured: Container[int]) -> None:
@@ -263,12 +263,12 @@ def batch_seed(seed: int, name: str, number: int, step: int, batch: int) -> int:
 _log = log.get("evaluation")
 
 
-def run_start(
+def find_run_start(
     bus: BusThread, job: str, run: str, raise_if_ended: Callable[[], None]
 ) -> tuple[int, JobSubmitted | None]:
-    """Return the sequence number and the event with which a run was submitted.
+    """Return the sequence number and the event that record the submission of a run.
 
-    While the broker is unavailable, this function retries until ``raise_if_ended`` raises.
+    While the broker is unavailable, this function retries until ``raise_if_ended`` raises an exception.
     """
     while True:
         try:
@@ -299,7 +299,7 @@ class ScoreExchange:
         self._finished: set[str] = set()
         self._restored: list[tuple[int, int]] = []
         self._min_step = 0
-        start, submitted = run_start(bus, context.job, context.run, raise_if_ended)
+        start, submitted = find_run_start(bus, context.job, context.run, raise_if_ended)
         self.hang_timeout = submitted.ring_stuck_after if submitted is not None else 0.0
         bus.follow(self._on_event, job=context.job, areas=("evaluation", "checkpoint"), from_seq=start)
 

@@ -1,11 +1,11 @@
-"""The pure parts of a distributed evaluation: the division of the work, and the table of scores.
+"""Work distribution and result aggregation for distributed evaluation. This module performs no I/O.
 
-The unscored micro-batches are split into one contiguous share per worker, in ring order. A worker processes its own
-share from the front, and then steals from the back of the other shares. The workers need no agreement, because scoring
-a micro-batch twice only costs idle time.
+The remaining micro-batches are split into one contiguous range per worker, in ring order. Each worker processes its own
+range from the start, and then uses work stealing to take micro-batches from the end of other ranges. No coordination is
+needed, because evaluating a micro-batch twice is harmless.
 
-All workers read the same event log, and the first score of each micro-batch in the log is the one that counts. Their
-tables therefore become equal, and the ordered sum of the scores is bitwise identical on all of them.
+All workers read the same event log and use the first result recorded there for each micro-batch. They therefore sum the
+same values in the same order, and obtain bitwise identical metrics.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class ScoreTable(Container[int]):
             if known is None:
                 self._scores[number] = sums
                 self._sources[number] = (worker, generation)
-            elif detail := difference(known, sums):
+            elif detail := describe_difference(known, sums):
                 differences.append(Difference(number, self._sources[number][0], detail))
         return differences
 
@@ -122,7 +122,7 @@ class ScoreTable(Container[int]):
         return ordered_means(self._scores[number] for number in range(count))
 
 
-def difference(first: Sums, second: Sums) -> str:
+def describe_difference(first: Sums, second: Sums) -> str:
     """Describe the first bitwise difference between two sets of metrics, or return an empty string."""
     for name in sorted({*first, *second}):
         a, b = first.get(name), second.get(name)

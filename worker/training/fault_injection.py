@@ -1,8 +1,8 @@
 """Flips single bits on request, to test that silent data corruption is detected.
 
-A worker obeys ``job.chaos`` events only if the job was submitted with ``--allow-chaos``. Bits of the weights and of the
-optimizer state are flipped from another thread, possibly during a forward pass. A bit of a result is flipped by the
-training thread, just before it applies the result.
+A worker handles ``job.chaos`` events only if the job was submitted with ``--allow-chaos``. Bits in the weights and in
+the optimizer state are flipped by a separate thread, possibly during a forward pass. Bits in an all-reduce result are
+flipped by the training thread, just before it applies the result.
 """
 
 from __future__ import annotations

@@ -190,7 +190,9 @@ class FlatLayout:
                     if parameter is None
                     else f"but on this worker it is {_describe(parameter)}"
                 )
-                raise StateError(f"the run trains {item.name}, {item.description}, {what}", hint=_CREATED_LATE_HINT)
+                raise StateError(
+                    f"the run trains the parameter {item.name}, {item.description}, {what}", hint=_CREATED_LATE_HINT
+                )
             trained.append((item.name, parameter))
         self.buffers.adopt([item for item in items if item.role != flat_layout.GRADIENT])
         self._structure, self._trainable = self._tracked.structure(), self._tracked.trainable()

@@ -1,4 +1,4 @@
-"""The points at which optional features observe the step loop, and the two hooks that publish events."""
+"""The hook interface of the training step loop, and two hooks that publish events."""
 
 from __future__ import annotations
 

@@ -21,13 +21,13 @@ import xxhash
 
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
-from reknit.bus.follow import Follow
+from reknit.bus.follow import LogSubscription
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Grant, LeaseGranted, ResultsPublished, ShardResult, ShardsReported, WorkerLeasing
 from reknit.events.subjects import valid_name
 from reknit.leases.state import READ, results_of
 from reknit.runtime.errors import ControlPlaneUnreachable, ShardsFailed, StateError, UsageError
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 from reknit.worker.process import mode, packages_to_preload, sigterm
 from reknit.worker.process.failure import Left, failure
 
@@ -160,7 +160,7 @@ class Lease:
                 hint=f"use a different name for each pass: reknit.lease(f'{self.name}-{{epoch}}', …)",
             )
         if context.sources:  # Workers that start later must run the same sources.
-            packages_to_preload.keep_with_script(context.sources)
+            packages_to_preload.save_sources_and_imports(context.sources)
         opened = WorkerLeasing(
             worker=context.worker,
             incarnation=context.incarnation,
@@ -270,7 +270,7 @@ def _session(context: WorkerContext) -> current_session.ActiveSession:
     current = current_session.current()
     if current is not None and current.bus is not None:
         return current
-    sigterm.keep()
+    sigterm.reinstall_handler()
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)
     session = LeaseSession(context)
@@ -368,7 +368,7 @@ class _LeaseClient:
         self._bus.post(context.job, opened)
         self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
 
-    def _subscribe(self) -> Follow:
+    def _subscribe(self) -> LogSubscription:
         """Subscribe to the events that assign shards to workers, retrying while the broker is unavailable."""
         deadline = time.monotonic() + BROKER_TIMEOUT
         while True:
@@ -499,7 +499,7 @@ def _raise_if_failed(lease: str, failed: Mapping[int, str], count: int, hint: st
     if count:
         named = [f"shard {number}: {why}" for number, why in failed.items()][:_MAX_LISTED_SHARDS]
         raise ShardsFailed(
-            f"{counted(count, 'shard')} of lease {lease!r} exceeded the retry limit; all other shards are done: "
+            f"{format_count(count, 'shard')} of lease {lease!r} exceeded the retry limit; all other shards are done: "
             + "; ".join([*named, "…"] if count > len(named) else named),
             hint=hint,
         )

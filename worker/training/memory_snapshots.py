@@ -1,8 +1,8 @@
-"""Snapshots of the training state in the node's memory, from which a run resumes if all of its workers are killed.
+"""In-memory snapshots of the training state, from which a run can resume if all of its workers are killed.
 
-All workers have the same state after each step, so no snapshot is sent over the network. On each node, one worker
-copies its state during the next step into memory that the agent owns (see ``worker/process/node_memory.py``). The
-snapshot becomes valid when that step is committed, which requires that all workers had equal weights.
+All workers have the same state after each step, so snapshots are never sent over the network. On each node, one worker
+copies its state into memory owned by the node's agent (see ``worker/process/node_memory.py``). The copy runs during the
+next step, and becomes valid when that step is committed, which confirms that all workers had equal weights.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ class MemorySnapshots:
     ) -> None:
         self._run, self._tracked = context.run, tracked
         self._export_ledger, self._export_script = export_ledger, export_script
-        self._files = memory_file.opened(context.memory)
-        self._snapshotter = Snapshotter(tracked, warm=0, memory=self._older_file)
+        self._files = memory_file.open_files(context.memory)
+        self._snapshotter = Snapshotter(tracked, warm=0, memory=self._select_file)
         self._preparing: threading.Thread | None = None
         self._pending: tuple[int, Future[Snapshot], bytes] | None = None
         self._lock = threading.Lock()  # Held while a snapshot is sealed or discarded.
@@ -64,7 +64,7 @@ class MemorySnapshots:
 
     def begin(self, step: int, last: Committed) -> None:
         """Start a snapshot of the state before ``step`` if one is due. ``last`` is the preceding step."""
-        if not self._files or self._pending is not None or time.monotonic() < self._next_at or not self._prepared():
+        if not self._files or self._pending is not None or time.monotonic() < self._next_at or not self._is_prepared():
             return
         self._started_at, cpu_start = time.monotonic(), time.thread_time()
         try:
@@ -123,7 +123,7 @@ class MemorySnapshots:
         """
         file = memory_file.latest(self._files)
         # The worker that takes snapshots holds the lock permanently. Acquiring it again would release it afterwards.
-        lock = contextlib.nullcontext(True) if self._preparing is not None else memory_file.unchanged(self._files)
+        lock = contextlib.nullcontext(True) if self._preparing is not None else memory_file.read_lock(self._files)
         with lock as is_locked:
             if file is None or not is_locked:
                 raise LookupError("the snapshot in the node's memory is being replaced")
@@ -144,7 +144,7 @@ class MemorySnapshots:
                 raise
             return sealed, script, ledger
 
-    def _prepared(self) -> bool:
+    def _is_prepared(self) -> bool:
         """Return whether this worker takes the node's snapshots and has finished allocating their memory."""
         if self._preparing is None:
             if not self._files[0].lock(fcntl.LOCK_EX):
@@ -163,8 +163,8 @@ class MemorySnapshots:
         except (StateError, OSError) as error:
             self._disable(error)
 
-    def _older_file(self) -> MemoryFile:
-        """Return the in-memory file to overwrite with the next snapshot, which is not the one with the latest."""
+    def _select_file(self) -> MemoryFile:
+        """Return the in-memory file to use for the next snapshot, so that the latest snapshot is not overwritten."""
         self._target = next(file for file in self._files if file is not memory_file.latest(self._files))
         return self._target
 

@@ -26,7 +26,7 @@ from typing import Any
 
 import torch
 
-from reknit.checkpoint.formats.non_tensor_codec import dtype_name, dtype_named
+from reknit.checkpoint.formats.non_tensor_codec import dtype_name, parse_dtype
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.collective.flat_layout import TensorSpec
@@ -183,7 +183,7 @@ class ModuleBuffers:
         self.version += 1
         for item in items:
             module, attribute = self._tracked.owner(item.name)
-            form = dtype_named(item.dtype), item.shape
+            form = parse_dtype(item.dtype), item.shape
             self.entries.append(self._make_entry(item.name, module, attribute, form, before.get(item.name)))
         self._buffer_counts = self._count()
 
@@ -198,7 +198,7 @@ class ModuleBuffers:
         transient = not _torch_compat.is_persistent(module, attribute)
         merge = self._tracked.merge_of(name)
         how = _strategy(module, form, transient=transient, merge=merge)
-        cells, units = _cells(form, how, self._slots)
+        cells, units = _compute_slice_sizes(form, how, self._slots)
         needs_declaration = (
             self._slots > 1
             and math.prod(form[1]) > 1
@@ -356,7 +356,7 @@ def _strategy(module: torch.nn.Module, form: Form, *, transient: bool, merge: Me
     return "first" if dtype in _SMALL and math.prod(shape) > _ROW_WISE_THRESHOLD else "placed"
 
 
-def _cells(form: Form, how: str, slots: int) -> tuple[list[Cell], int]:
+def _compute_slice_sizes(form: Form, how: str, slots: int) -> tuple[list[Cell], int]:
     """Return the sizes of a module buffer's slices in the flat buffer, and how many update counters it needs."""
     dtype, shape = form
     count = math.prod(shape)

@@ -1,7 +1,7 @@
-"""Runs a block of code in one process per machine. This implements ``Ring.once``.
+"""Implements ``Ring.once``, which runs a block of code in one process per machine.
 
-The process holds a lock on a file and writes a marker into it when it has finished. The kernel releases the lock when
-the process dies, so another process takes over even after SIGKILL.
+The process holds a file lock while it runs the block, and writes a completion marker to the file afterward. The kernel
+releases the lock when the process exits, so another process can run the block even after a SIGKILL.
 """
 
 from __future__ import annotations

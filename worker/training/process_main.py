@@ -1,7 +1,8 @@
-"""The lifecycle of a ring worker's process, from its fork to its exit.
+"""The lifecycle of a ring mode worker process, from fork to exit.
 
-With ``--ring``, or once the job is known to be in ring mode, the agent's forkserver calls ``main``. Otherwise the
-process starts as a rank, and the forkserver passes ``become_ring_worker`` and ``finish`` to it as a ``RingMode``.
+If the job is known to use ring mode, for example because of ``--ring``, the agent's forkserver calls ``main``.
+Otherwise, the process starts as an ordinary ``torch.distributed`` worker, and receives ``become_ring_worker`` and
+``finish`` in a ``RingMode`` object so that it can switch to ring mode later.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
     process_title.set_title(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
     seed_generators(context)
     _use_source_snapshot()
-    packages_to_preload.begin()
+    packages_to_preload.record_baseline()
     if context.ring:
         importlib.import_module("reknit.worker.integrations.substitution").install()
     finish(script_runner.run(order.script, order.args, module=order.module), must_join=context.ring)
@@ -83,7 +84,7 @@ def finish(error: BaseException | None, *, must_join: bool = False) -> NoReturn:
         error: The exception that ended the script, if any.
         must_join: Whether it is an error if the script never used the ring.
     """
-    unused = must_join and not current_session.ever_joined() and not current_session.was_asked_to_leave()
+    unused = must_join and not current_session.has_joined() and not current_session.was_asked_to_leave()
     if unused and (error is None or (isinstance(error, SystemExit) and not error.code)):
         error = UsageError("ring mode was selected, but the script never joined the ring", hint=_USE_RESTART_MODE)
     elif unused and isinstance(error, Exception) and not isinstance(error, ReknitError):
@@ -123,7 +124,7 @@ def _flush(session: current_session.ActiveSession) -> None:
 def _use_source_snapshot() -> None:
     """Run the same source files as the other workers, even if they were edited after the run started."""
     file = from_env(WORKER, WorkerContext).sources
-    for name in script_snapshot.use(Path(file)) if file else ():
+    for name in script_snapshot.activate(Path(file)) if file else ():
         text = f"{name} has changed since the run started; this worker runs the original version"
         print_notice(text)
 
@@ -137,7 +138,7 @@ def _try_to_report(error: BaseException) -> None:
 
 
 def _exit_like_interpreter(code: int) -> NoReturn:
-    """Do what the interpreter does at exit, which a forked process otherwise skips, and then exit."""
+    """Run the interpreter's shutdown steps, which a forked process otherwise skips, and then exit."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The handler would only raise inside an exit function.
     # This shuts down thread pools before it joins non-daemon threads. Joining alone would wait forever for a pool that
     # the script has not shut down.
@@ -201,7 +202,7 @@ def _redirect_streams(stdout: Connection, stderr: Connection) -> None:
 def _install_signal_handlers() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The launcher handles Ctrl-C.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    sigterm.take(_drain)
+    sigterm.install_handler(_drain)
 
 
 def _drain() -> None:
@@ -210,7 +211,7 @@ def _drain() -> None:
     if session is not None:
         session.drain("SIGTERM")
         return
-    if current_session.has_left() or sigterm.scripts():
+    if current_session.has_left() or sigterm.has_script_handler():
         return
     current_session.mark_asked_to_leave()
     raise SystemExit(_TERMINATED)
@@ -234,7 +235,7 @@ def _set_threads(number: int) -> None:
 
 
 def _keep_freed_memory() -> None:
-    """Stop glibc from returning large activations to the kernel after each use, which costs a fifth of a step."""
+    """Stop glibc from returning freed activation memory to the kernel, which costs about 20% of the step time."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     for variable, parameter, value in (
         ("MALLOC_MMAP_THRESHOLD_", _M_MMAP_THRESHOLD, 32 << 20),

@@ -1,8 +1,8 @@
-"""Registers a worker with the job, together with the run configuration that must be equal on all workers.
+"""Registers a worker with the job, and reports the run configuration that must match on all workers.
 
-The configuration includes the *numeric contract*: every known setting, other than the data and the weights, that
-changes the bits of a gradient. Workers with equal contracts are expected to compute bitwise identical gradients.
-Redundant computation and the weight digest verify that they do.
+The configuration includes the *numeric contract*: all known settings that affect floating-point results, such as
+library versions and thread counts. Workers with the same settings are expected to compute bitwise identical gradients,
+which is verified by redundant computation and by comparing weight digests.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Registration:
         context = driver.context
         self._accumulate = accumulate
         self._driver, self._tracked, self._batches, self._bus = driver, tracked, batches, bus
-        self._code = packages_to_preload.keep_with_script(context.sources) if context.sources else {}
+        self._code = packages_to_preload.save_sources_and_imports(context.sources) if context.sources else {}
         self._content = Content()
         if bus is not None and context.verify_weights:
             with preserve_buffers_and_rng(tracked):
@@ -103,7 +103,7 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
     settings = {
         "torch": str(torch.__version__),
         "threads": str(torch.get_num_threads()),
-        "interop": _interop(),
+        "interop": _get_interop_threads(),
         "machine": platform.machine(),
         "cpu_capability": torch.backends.cpu.get_cpu_capability(),
         "deterministic": str(torch.are_deterministic_algorithms_enabled()),
@@ -119,11 +119,11 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
     }
     settings |= {f"env.{name}": os.environ[name] for name in _KERNEL_VARIABLES if os.environ.get(name)}
     if any(t.device.type == "cuda" for t in tensors):
-        settings |= _cuda()
+        settings |= _get_cuda_settings()
     return settings
 
 
-def _interop() -> str:
+def _get_interop_threads() -> str:
     """Return the number of inter-op threads. The default depends on the number of cores, and affects no result."""
     threads = torch.get_num_interop_threads()
     return "cores" if threads in {os.cpu_count(), len(os.sched_getaffinity(0))} else str(threads)
@@ -160,7 +160,7 @@ def _device(device: torch.device) -> str:
     return device.type
 
 
-def _cuda() -> dict[str, str]:
+def _get_cuda_settings() -> dict[str, str]:
     """Return the settings that affect results on a GPU."""
     cudnn, matmul = torch.backends.cudnn, torch.backends.cuda.matmul
     sdp = torch.backends.cuda

@@ -1,6 +1,6 @@
-"""This worker's replica of the training state: applying results to it, and loading, restoring and digesting it.
+"""Updates, loads, restores and hashes this worker's replica of the training state.
 
-Only the training thread uses these objects, and never while the script computes a slot.
+Only the training thread uses these objects, and never while the script is computing a micro-batch.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class Replica:
             )
 
     def before_micro_batches(self, step: int) -> None:
-        """Pick up the script's changes since the previous step, such as modified buffers or replaced layers."""
+        """Detect changes that the script made since the previous step, such as modified buffers or replaced layers."""
         if step == self._entered_step:
             return  # The script iterates over the step again, and an abandoned slot may have changed the buffers.
         self._entered_step = step
@@ -204,7 +204,7 @@ class Replica:
         return last if last is not None and (last.step + 1, last.chain) == (self.position, self.chain) else None
 
     def restore(self) -> None:
-        """Restore the latest saved state, because no worker has the run's state."""
+        """Restore the latest checkpoint or snapshot when no running worker has the current training state."""
         self.position, self.chain = self.restorer.restore(self.position, self._ledger)
         self._load_script_state(self.restorer.script)
 

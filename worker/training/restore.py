@@ -1,7 +1,8 @@
-"""Provides the state from which a run starts when no worker has one.
+"""Restores the training state when no running worker has it.
 
-In order of preference, this is the latest memory snapshot, the latest checkpoint, the weights from ``--init-from``, or
-the state that the script has built. One worker restores it, and the other workers sync from that worker.
+The sources are, in order of preference: the latest in-memory snapshot, the latest checkpoint, the weights from
+``--init-from``, and the initial state created by the script. One worker restores the state, and the other workers copy
+it from that worker.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Manifest
 from reknit.events import CheckpointRestored
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 from reknit.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse
 from reknit.worker.process.memory import Sealed
@@ -255,9 +256,9 @@ class Restorer:
 
 
 def is_in_lineage(last: CheckpointRestored | None, state: Sealed | Manifest) -> bool:
-    """Return whether a saved state is still valid after the run's last restore.
+    """Return whether a checkpoint or snapshot is still valid after the run's most recent restore.
 
-    A restore voids the steps that earlier generations committed beyond the restored step.
+    A restore invalidates all steps after the restored step that were committed before the restore.
     """
     return last is None or last.run != state.run or state.generation >= last.generation or state.step <= last.step
 
@@ -299,7 +300,7 @@ def load_initial_weights(tracked: Tracked, path: str, digest: str) -> str:
             key for key, item in tensors_here.items() if key in registered and registered[key] is not item
         ]:
             raise UsageError(
-                f"state_dict() of {name} returns copies of its tensors: {some(mismatches, _MAX_LISTED)}",
+                f"state_dict() of {name} returns copies of its tensors: {format_names(mismatches, _MAX_LISTED)}",
                 hint=_LOAD_IN_SCRIPT_HINT,
             )
         numbers = {key: id(tensor) for key, tensor in tensors_here.items()}
@@ -307,7 +308,7 @@ def load_initial_weights(tracked: Tracked, path: str, digest: str) -> str:
         without_averages = {group: item for group, item in matches.items() if COUNT not in groups[group]}
         if any(item.whole for item in without_averages.values()):
             matches = without_averages  # Prefer the model's own weights to a moving average in the same file.
-        group = _group_of(path, name, matches, is_main_model=name == main)
+        group = _find_state_dict(path, name, matches, is_main_model=name == main)
         if group is not None:
             new |= _new_values(
                 name, tensors_here, {key: groups[group][source] for key, source in matches[group].taken.items()}
@@ -320,7 +321,7 @@ def load_initial_weights(tracked: Tracked, path: str, digest: str) -> str:
             "path)",
         )
     others = {name: _tensors(module) for name, module in tracked.modules.items() if name not in loaded}
-    copies = {name: pairs for name, own in others.items() if (pairs := _copied_from(own, loaded.values()))}
+    copies = {name: pairs for name, own in others.items() if (pairs := _match_copies(own, loaded.values()))}
     targets = {id(tensor): tensor for tensors_here in loaded.values() for tensor in tensors_here.values()}
     with torch.no_grad():
         copy_updates = [(own, new[id(item)]) for pairs in copies.values() for own, item in pairs if id(item) in new]
@@ -359,7 +360,7 @@ def _tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     return {key: item for key, item in module.state_dict(keep_vars=True).items() if isinstance(item, torch.Tensor)}
 
 
-def _group_of(path: str, name: str, matches: Mapping[str, Match], *, is_main_model: bool) -> str | None:
+def _find_state_dict(path: str, name: str, matches: Mapping[str, Match], *, is_main_model: bool) -> str | None:
     """Return the name of the state dict in a weights file that matches a model, or None if there is none.
 
     Raises:
@@ -379,7 +380,7 @@ def _group_of(path: str, name: str, matches: Mapping[str, Match], *, is_main_mod
         return group
     nearest = min((matches[item] for item in own or matches), key=lambda item: len(item.missing) + len(item.unexpected))
     details = [
-        f"{what}: {some(names, _MAX_LISTED)}"
+        f"{what}: {format_names(names, _MAX_LISTED)}"
         for what, names in (("missing", nearest.missing), ("unexpected", nearest.unexpected))
         if names
     ]
@@ -397,7 +398,7 @@ def _new_values(name: str, tensors_here: Tensors, source: Tensors) -> dict[int, 
         if tensors_here[key].shape != value.shape
     ]
     if mismatches:
-        raise UsageError(f"the weights do not match {name}: {some(mismatches, _MAX_LISTED)}")
+        raise UsageError(f"the weights do not match {name}: {format_names(mismatches, _MAX_LISTED)}")
     values: dict[int, torch.Tensor] = {}
     for key, value in source.items():
         known = values.setdefault(id(tensors_here[key]), value)
@@ -408,7 +409,7 @@ def _new_values(name: str, tensors_here: Tensors, source: Tensors) -> dict[int, 
     return values
 
 
-def _copied_from(own: Tensors, models: Iterable[Tensors]) -> list[tuple[torch.Tensor, torch.Tensor]]:
+def _match_copies(own: Tensors, models: Iterable[Tensors]) -> list[tuple[torch.Tensor, torch.Tensor]]:
     """Pair each tensor in ``own`` with its original if ``own`` is a copy of one of ``models``, or return []."""
     for model in models:
         found = match(model, {key: id(tensor) for key, tensor in own.items()})

@@ -18,7 +18,7 @@ from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.worker.data.batches import Collate
-from reknit.worker.data.inputs import batches_of, evaluated
+from reknit.worker.data.inputs import batches_of, resolve_eval_inputs
 from reknit.worker.process import mode, sigterm
 from reknit.worker.process.failure import Interrupted, is_script_error
 
@@ -249,7 +249,7 @@ class Ring:
         self._session.finish_if_loop_was_left()
         if evaluator is None:
             raise UsageError("ring.evaluate was called before ring.steps", hint="call it in the loop over the steps")
-        dataset, size, collate = evaluated(dataset, micro_batch, collate)
+        dataset, size, collate = resolve_eval_inputs(dataset, micro_batch, collate)
         return evaluator.evaluate(dataset, measure, micro_batch=size, name=name, collate=collate)
 
     def save(self, value: Any, path: str | os.PathLike[str]) -> bool:
@@ -368,7 +368,7 @@ class Ring:
 
 
 def _is_a_script() -> bool:
-    """Return False in an interactive session, a notebook or pytest, where training repeatedly is allowed."""
+    """Return whether this process runs a script, as opposed to an interactive session, a notebook or pytest."""
     at_a_prompt = hasattr(sys, "ps1") or "ipykernel" in sys.modules
     return not at_a_prompt and "PYTEST_CURRENT_TEST" not in os.environ
 
@@ -400,7 +400,7 @@ def join() -> Ring:
         raise UnsupportedInRingMode(
             "reknit.join was called again after training had finished", hint=ONE_TRAINING_PER_RUN
         )
-    sigterm.keep()
+    sigterm.reinstall_handler()
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)
     session = Session(context)

@@ -88,9 +88,9 @@ class ScriptChecks(StepHook):
         self._check_lost_gradients(optimizer)
 
     def _check_lost_gradients(self, optimizer: torch.optim.Optimizer) -> None:
-        """Reject an optimizer that skipped steps if the script expects their gradients to accumulate.
+        """Reject a script that skips optimizer steps and expects the gradients to accumulate in the meantime.
 
-        A script that calls ``zero_grad`` on the optimizer relies on all other gradients being kept.
+        A script that calls the optimizer's ``zero_grad`` assumes that gradients are kept until that call.
         """
         if id(optimizer) not in self._calls_zero_grad or id(optimizer) not in self._stepped_without:
             return

@@ -1,4 +1,4 @@
-"""The session behind a ``Ring``: it holds the tracked objects and the broker connection, and builds the step loop."""
+"""The session that implements a ``Ring``. It holds the tracked objects and the broker connection."""
 
 from __future__ import annotations
 
@@ -173,7 +173,9 @@ class Session:
         tracked.begin()
         if context.init_from:
             reject_tracked_copies(tracked)
-        batches.declared_generators = random_generators.declared(self._generators, tracked.submodules(), tracked.others)
+        batches.declared_generators = random_generators.find_declared(
+            self._generators, tracked.submodules(), tracked.others
+        )
         tracked.reseeded = batches.generators()
         untracked = untracked_state.UntrackedVariables(tracked)
         script_state = ScriptState(batches, untracked)
@@ -187,7 +189,7 @@ class Session:
             schedule.used, batches.samples, batches.order_of, batches.auditable, untracked.generator_names
         )
         driver = RingDriver(
-            context, self._sink, schedule, transport.buffer_shape(flat.shape), data=data, loss_of=_loss_of
+            context, self._sink, schedule, transport.buffer_shape(flat.shape), data=data, evaluate_loss=_loss_of
         )
         batches.owned = driver.state.slots_of
 

@@ -1,8 +1,8 @@
-"""The queue of shards that are leased to this worker, and its unreported progress. This module is pure.
+"""Tracks the work items (shards) assigned to this worker and its unreported progress, without any I/O.
 
-The worker requests short shards a fraction of a second ahead and reports them in batches. It requests a long shard only
-when the previous one is done. It therefore rarely waits for the broker, and holds few shards that other workers could
-process.
+If shards are quick to process, the worker prefetches a fraction of a second's worth and reports them in batches. If
+they are slow, it requests the next shard only after finishing the current one. This minimizes both the time spent
+waiting for the broker and the number of shards withheld from other workers.
 """
 
 from __future__ import annotations
@@ -112,4 +112,4 @@ def _by_token(shards: Iterable[tuple[int, int]]) -> tuple[Taken, ...]:
     by_token: dict[int, list[int]] = {}
     for token, number in shards:
         by_token.setdefault(token, []).append(number)
-    return tuple(Taken(token=token, shards=ranges.of(numbers)) for token, numbers in by_token.items())
+    return tuple(Taken(token=token, shards=ranges.from_numbers(numbers)) for token, numbers in by_token.items())

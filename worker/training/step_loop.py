@@ -4,7 +4,7 @@ The script drives the loop through two nested iterators::
 
     for step in ring.steps(dataset):  # StepLoop.steps
         for batch in step:  # StepLoop.micro_batches
-            step.backward(loss_of(batch))
+            step.backward(evaluate_loss(batch))
         optimizer.step()
 
 The ring thread decides what this worker does next, and passes that decision as a *task*. A step goes as follows:
@@ -70,7 +70,7 @@ from reknit.worker.ring.tasks import (
     StateCopy,
     Verify,
 )
-from reknit.worker.state.optimizer_metadata import added_already
+from reknit.worker.state.optimizer_metadata import skip_existing_groups
 
 from .accumulation import SQUARED_NORM, Accumulation, squared_norm
 from .flat_buffer import FlatLayout, read_summary
@@ -93,7 +93,7 @@ Stage = Literal["", "before", "after", "end"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunPosition:
-    """A point in the training script between two micro-batch loops, which is identified equally on all workers."""
+    """A position in the training script, between two micro-batch loops, that has the same value on all workers."""
 
     stage: Stage
     step: int  # The number of committed steps.
@@ -163,7 +163,7 @@ class StepLoop:
         untracked.resumed(first.step)
 
         while self.index < self.driver.state.total:
-            sigterm.keep()
+            sigterm.reinstall_handler()
             self.replica.begin_step(self.index)
             # A joining worker can start after some rounds of an accumulated step.
             first_round = self.index - self._accumulation.rounds_done
@@ -174,7 +174,7 @@ class StepLoop:
             step = self.current = Step(self, first_round)
             self.stage = "before"
             try:
-                with added_already(() if self._received is None else self.replica.tracked.others.values()):
+                with skip_existing_groups(() if self._received is None else self.replica.tracked.others.values()):
                     yield step  # The script runs `micro_batches`, and then steps its optimizer.
             except GeneratorExit:  # Whether this was a `break` or an exception is only known later.
                 self.left_early = True
@@ -696,7 +696,7 @@ def _add_slot(total: Buffer, buffer: Buffer, chunks: Sequence[flat_layout.Chunk]
 
 
 def _interrupt_script() -> None:
-    """Act like Ctrl-C in a single process: call the script's SIGINT handler, or raise ``Interrupted``."""
+    """Emulate Ctrl-C: call the script's SIGINT handler, or raise ``Interrupted`` if it has none."""
     handler = signal.getsignal(signal.SIGINT)
     if not callable(handler):
         raise Interrupted("the run was stopped")

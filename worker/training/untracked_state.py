@@ -1,8 +1,8 @@
-"""The check for state that a script has not passed to ``ring.track``.
+"""Detects training state that a script has not passed to ``ring.track``.
 
-Only tracked objects are sent to joining workers and saved in checkpoints. This is the only module that reads the
-variables of the script's frames. It goes by the types and values of live objects, it never transfers, seeds or modifies
-anything, and its only result is an error message or a warning.
+Only tracked objects are sent to joining workers and saved in checkpoints. This is the only module that inspects the
+variables in the script's stack frames. It examines their types and values, but never transfers, seeds or modifies them.
+Its only output is an error or a warning.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 from reknit.worker.data import random_generators
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import is_user_class, walk
 from reknit.worker.process.script_snapshot import is_user_file
-from reknit.worker.state.serializability_check import belongs
+from reknit.worker.state.serializability_check import is_tracked
 from reknit.worker.state.tracked import Tracked
 
 from .hooks import StepHook
@@ -102,7 +102,7 @@ def check_optimizers(tracked: Tracked, script: Mapping[str, Any]) -> dict[str, t
         if parameters and tracked_parameters.isdisjoint(map(id, parameters)):
             for number, parameter in enumerate(parameters):
                 foreign[names.get(id(parameter), f"parameter {number} of {path}")] = parameter
-        elif not belongs(value, tracked.others.values()):
+        elif not is_tracked(value, tracked.others.values()):
             missing[path] = type(value).__name__
     if missing:
         listed = ", ".join(f"{path} ({kind})" for path, kind in missing.items())
@@ -146,14 +146,14 @@ class ChangeDetector:
         """Record the variables that have changed, and return those that no earlier call has returned."""
         now = self._fingerprints({name: value for name, value in current.items() if name in self._names})
         changed = {path for path, value in now.items() if self._initial.get(path) != value}
-        new = [path for path in _outermost(changed | self._changed) if path not in self._changed]
+        new = [path for path in _drop_nested_paths(changed | self._changed) if path not in self._changed]
         self._changed |= changed
         return new
 
     @property
     def changed(self) -> list[str]:
         """The names of all script variables that :meth:`compare` has found to change between steps."""
-        return _outermost(self._changed)
+        return _drop_nested_paths(self._changed)
 
     def _fingerprints(self, values: Mapping[str, Any]) -> dict[str, object]:
         ignored = _tracked_ids(self._tracked)
@@ -168,10 +168,11 @@ class ChangeDetector:
 class UntrackedVariables(StepHook):
     """Detects script variables that change between steps but were not passed to ``ring.track``.
 
-    A worker that skips steps, because the run was resumed or the worker received a peer's state, has outdated values of
-    these variables and prints a warning. Snapshots and checkpoints carry the names, so that the warning also covers a
-    variable that changed only in the skipped steps. Other workers name them only when they disagree with their peers.
-    A random generator that reknit does not reseed is named as soon as the script has drawn from it.
+    If a worker skips steps, because it resumed from a checkpoint or received a peer's state, these variables are
+    outdated and the worker prints a warning. Their names are stored in snapshots and checkpoints, so the warning also
+    covers variables that changed only during the skipped steps. Workers that skipped no steps report the variables only
+    if their results differ from those of their peers. A random number generator that reknit does not reseed is reported
+    as soon as the script uses it.
     """
 
     def __init__(self, tracked: Tracked) -> None:
@@ -223,7 +224,7 @@ class UntrackedVariables(StepHook):
     def _warn(self, names: Iterable[str]) -> None:
         if new := sorted(set(names) - self._warned - self._generators.keys()):
             self._warned.update(new)
-            listed = some(new, MAX_NAMES)
+            listed = format_names(new, MAX_NAMES)
             script_misuse.warn_once(
                 f"untracked {listed}",
                 f"this worker continues at step {self._resumed_step} with outdated values of untracked variables that "
@@ -232,7 +233,7 @@ class UntrackedVariables(StepHook):
 
     def names(self) -> str:
         """Return the names of the untracked variables that are known to change, formatted for a message."""
-        return some(self._detector.changed, MAX_NAMES)
+        return format_names(self._detector.changed, MAX_NAMES)
 
 
 def is_check_due(steps_done: int) -> bool:
@@ -241,7 +242,7 @@ def is_check_due(steps_done: int) -> bool:
 
 
 def warn_not_restored(names: Collection[str]) -> None:
-    """Warn that a checkpoint contains values that nothing in the script loads."""
+    """Warn that a checkpoint contains values that the script does not load."""
     if names:
         listed = ", ".join(sorted(names))
         script_misuse.warn_once(
@@ -258,7 +259,7 @@ def _named(
         yield f"{root}.{path}" if path else root, value
 
 
-def _outermost(paths: Collection[str]) -> list[str]:
+def _drop_nested_paths(paths: Collection[str]) -> list[str]:
     """Return the dotted paths in sorted order, omitting any path whose parent is also listed."""
     return sorted(path for path in paths if not any(path[:n] in paths for n, char in enumerate(path) if char == "."))
 

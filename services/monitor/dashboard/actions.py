@@ -24,7 +24,7 @@ class ActionRequest(msgspec.Struct, frozen=True):
     seconds: float = 0.0  # The duration of the silence.
 
 
-def event_of(request: ActionRequest, status: Status, now: float) -> tuple[Event, str]:
+def action_to_event(request: ActionRequest, status: Status, now: float) -> tuple[Event, str]:
     """Return the event that carries out a dashboard action, and a confirmation message for the user.
 
     Args:

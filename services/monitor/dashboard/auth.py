@@ -15,7 +15,7 @@ from reknit.config.home import write_private
 from reknit.runtime.errors import UsageError
 
 
-def token_from(name: str) -> str:
+def load_token(name: str) -> str:
     """Read the dashboard's access token from the file ``name``, creating the file with a random token if needed.
 
     Returns an empty string if ``name`` is empty.
@@ -40,7 +40,7 @@ def token_from(name: str) -> str:
     return found
 
 
-def allows(token: str, headers: Mapping[str, str]) -> bool:
+def is_authorized(token: str, headers: Mapping[str, str]) -> bool:
     """Return whether an HTTP request has the dashboard's access token and does not come from another website.
 
     The token is sent in the `Authorization` header, which browsers do not add to cross-site requests automatically.
@@ -50,7 +50,7 @@ def allows(token: str, headers: Mapping[str, str]) -> bool:
     return bool(token) and site in ("same-origin", "none") and hmac.compare_digest(presented.encode(), token.encode())
 
 
-def only_with_token(app: ASGIApp, token: str) -> ASGIApp:
+def require_token(app: ASGIApp, token: str) -> ASGIApp:
     """Wrap `app` so that everything except static files and health probes requires the access token.
 
     This middleware is used in secured clusters. A browser cannot add headers to an `EventSource` request, so `/login`
@@ -63,7 +63,7 @@ def only_with_token(app: ASGIApp, token: str) -> ASGIApp:
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         request, path = Request(scope), scope["path"]
         by_cookie = {**request.headers, "authorization": request.cookies.get(name, "")}
-        authorized = bool(token) and (allows(token, request.headers) or allows(value, by_cookie))
+        authorized = bool(token) and (is_authorized(token, request.headers) or is_authorized(value, by_cookie))
         handler = app
         if not authorized and path not in ("/", "/livez", "/readyz") and not path.startswith("/page/"):
             handler = PlainTextResponse("the dashboard's access token is required", 401)

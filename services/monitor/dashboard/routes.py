@@ -34,8 +34,8 @@ from reknit.events import Event
 from reknit.runtime.errors import ReknitError
 from reknit.services.monitor.state import View
 
-from .actions import event_of, read
-from .auth import allows
+from .actions import action_to_event, read
+from .auth import is_authorized
 from .event_stream import JobStream, messages
 from .snapshot import curves, runs, snapshot, spans, state_of
 
@@ -162,7 +162,7 @@ class _Handlers:
             view = self._jobs.views().get(action.job)
             if view is None:
                 raise HTTPException(404, "job not found")
-            event, message = event_of(action, view.status, self._jobs.clock() + view.ahead)
+            event, message = action_to_event(action, view.status, self._jobs.clock() + view.ahead)
             await self._jobs.publish(action.job, event)
         except ReknitError as error:
             return JSONResponse({"error": str(error), "hint": error.hint}, 409)
@@ -171,7 +171,7 @@ class _Handlers:
     def _check(self, request: Request) -> None:
         if not self._jobs.token:
             raise HTTPException(403, "the dashboard is read-only because the monitor has no access token")
-        if not allows(self._jobs.token, request.headers):
+        if not is_authorized(self._jobs.token, request.headers):
             raise HTTPException(401, "the dashboard's access token is required")
 
 

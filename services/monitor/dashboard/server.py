@@ -24,7 +24,7 @@ from reknit.runtime import log
 from reknit.runtime.errors import UsageError
 from reknit.services.monitor.exporter import MetricsCollector
 
-from .auth import only_with_token
+from .auth import require_token
 from .routes import Jobs, routes
 
 
@@ -48,7 +48,7 @@ def application(jobs: Jobs, collector: MetricsCollector, ready: Callable[[], boo
             Route("/livez", livez),
             Route("/readyz", readyz),
         ],
-        middleware=[Middleware(only_with_token, jobs.token)] if jobs.secured else [],
+        middleware=[Middleware(require_token, jobs.token)] if jobs.secured else [],
     )
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from reknit.services.monitor.history import Change, History, Run
 from reknit.services.monitor.state import View
-from reknit.services.monitor.time_series import Point, Series, between, speed
+from reknit.services.monitor.time_series import Point, Series, points_between, rate_of_change
 from reknit.status.json_report import report
 from reknit.status.status import Status
 
@@ -50,15 +50,15 @@ def snapshot(view: View, now: float | None) -> JsonObject:
             "progress": _without_none(
                 {
                     **{name: progress[name] for name in _PROGRESS_FIELDS},
-                    "rate": _rounded(progress["rate"]),
-                    "seconds_left": _rounded(progress["seconds_left"], 2),
+                    "rate": _round_significant(progress["rate"]),
+                    "seconds_left": _round_significant(progress["seconds_left"], 2),
                 }
             ),
             "world": {name: details["world"][name] for name in _WORLD_FIELDS},
             "leases": {one["lease"]: one for one in details["leases"]},
             "slots": status.slots,
             "ring": details["world"]["members"],
-            "workers": {w["worker"]: _worker(w) for w in details["workers"]},
+            "workers": {w["worker"]: _worker_row(w) for w in details["workers"]},
             "nodes": {n["node"]: _node(status, n, now) for n in details["nodes"]},
             "alerts": {f"{a['alert']} {a['subject']}": a for a in details["alerts"]},
             "checkpoint": _without_none({name: details["checkpoint"][name] for name in ("in_flight", "failed")}),
@@ -71,7 +71,7 @@ def _history_fields(history: History, status: Status, *, live: bool) -> JsonObje
     changes = history.changes
     runs = (*history.earlier, *((history.summary(status),) if status.run else ()))
     return {
-        "changes": {str(c.generation): _change(c) for c in changes.known},
+        "changes": {str(c.generation): _summarize_change(c) for c in changes.known},
         "discarded": changes.discarded,
         "checkpoints": {
             c.checkpoint: _without_none(
@@ -85,7 +85,7 @@ def _history_fields(history: History, status: Status, *, live: bool) -> JsonObje
     }
 
 
-def _change(one: Change) -> JsonObject:
+def _summarize_change(one: Change) -> JsonObject:
     """Return the JSON summary of a membership change that the dashboard shows on its timeline."""
     names = ("time", "kind", "reason", "step", "size", "recovered", "planned", "trace")
     fields = {name: getattr(one, name) for name in names}
@@ -100,7 +100,7 @@ def _run(run: Run, status: Status, *, live: bool) -> JsonObject:
     return _without_none(fields | {"loss": run.loss[-1].mean if run.loss else None})
 
 
-def _worker(worker: JsonObject) -> JsonObject:
+def _worker_row(worker: JsonObject) -> JsonObject:
     """Return a worker's row in the dashboard's table.
 
     The worker's current phase (such as compute or reduce) changes constantly, so it is included only if it is unusual
@@ -118,8 +118,8 @@ def _worker(worker: JsonObject) -> JsonObject:
     return fields | _without_none(
         {
             "slots": worker["slots"],
-            "slot_seconds": _rounded(worker["compute_seconds"], 2),
-            "memory": _rounded(worker["rss"], 2),
+            "slot_seconds": _round_significant(worker["compute_seconds"], 2),
+            "memory": _round_significant(worker["rss"], 2),
             "silent": int(worker["silent"]) if (worker.get("silent") or 0.0) >= MIN_DISPLAY_SECONDS else None,
         }
     )
@@ -134,8 +134,8 @@ def _node(status: Status, details: JsonObject, now: float | None) -> JsonObject:
             "host": node.host,
             "up": node.up,
             "left": node.left or None,
-            "load": _rounded(heartbeat.load, 2) if heartbeat else None,
-            "memory_free": _rounded(heartbeat.memory_free, 2) if heartbeat else None,
+            "load": _round_significant(heartbeat.load, 2) if heartbeat else None,
+            "memory_free": _round_significant(heartbeat.memory_free, 2) if heartbeat else None,
             "workers": len(heartbeat.workers) if heartbeat else None,
             "silent": int(silent) if node.up and silent >= MIN_DISPLAY_SECONDS else None,
             "restarts": details["restarts"],
@@ -148,7 +148,7 @@ def _without_none(fields: JsonObject) -> JsonObject:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _rounded(value: float | None, digits: int = 3) -> float | None:
+def _round_significant(value: float | None, digits: int = 3) -> float | None:
     """Round a value to `digits` significant digits, so that measurement noise does not trigger dashboard updates."""
     return float(f"{value:.{digits}g}") if value is not None else None
 
@@ -164,11 +164,11 @@ def curves(history: History, since: float = 0.0, until: float = math.inf, most: 
     most = min(max(most, 2), MAX_POINTS)
 
     def cut(curve: Series) -> list[Point]:
-        return between(curve, since, until, most)
+        return points_between(curve, since, until, most)
 
     return {
         "loss": _columns(cut(history.loss)),
-        "rate": _columns(speed(cut(history.samples))),
+        "rate": _columns(rate_of_change(cut(history.samples))),
         "workers": _columns(_step_function(history.workers, since, until, most)),
         "logged": {name: _columns(cut(curve)) for name, curve in history.logged.items()},
         "measured": {name: _columns(cut(curve)) for name, curve in history.measured.items()},
@@ -178,7 +178,7 @@ def curves(history: History, since: float = 0.0, until: float = math.inf, most: 
 def _step_function(curve: Series, since: float, until: float, most: int) -> list[Point]:
     """Return the points of a piecewise constant time series in a time range, and the last point before that range."""
     before = [p for level in curve for p in level if p.time < since]
-    return [*sorted(before)[-1:], *between(curve, since, until, most)]
+    return [*sorted(before)[-1:], *points_between(curve, since, until, most)]
 
 
 def _columns(points: Sequence[Point]) -> JsonObject:

@@ -21,10 +21,10 @@ from reknit.events import AnyHeartbeat
 from reknit.runtime import log
 from reknit.service_runner.service import run_process, to_reducer_input
 from reknit.services.monitor.exporter import MetricsCollector
-from reknit.services.monitor.state import View, up_to_date, with_event, with_heartbeat
+from reknit.services.monitor.state import View, flush_heartbeats, with_event, with_heartbeat
 from reknit.status.status import Status
 
-from .auth import token_from
+from .auth import load_token
 from .routes import Jobs, worker_output
 from .server import application, serving
 
@@ -51,7 +51,7 @@ async def _run(job: str, *, live: bool) -> None:
         views[job] = with_event(views[job], received.event, reducer_input)
 
     def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
-        views[job] = up_to_date(with_heartbeat(views[job], heartbeat, time.monotonic()))
+        views[job] = flush_heartbeats(with_heartbeat(views[job], heartbeat, time.monotonic()))
 
     await bus.follow(on_event, job=job)
     if live:
@@ -62,7 +62,7 @@ async def _run(job: str, *, live: bool) -> None:
     jobs = Jobs(
         views=lambda: views,
         clock=time.monotonic,
-        token=token_from(settings.monitor_token_file),
+        token=load_token(settings.monitor_token_file),
         publish=bus.publish if live else None,
         output=functools.partial(worker_output, bus if live else None),
         live=live,

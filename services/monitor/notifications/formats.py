@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 import xxhash
 
-from reknit.runtime.formatting import counted
-from reknit.status.alerts import AlertGroup, grouped
+from reknit.runtime.formatting import format_count
+from reknit.status.alerts import AlertGroup, group_alerts
 
 from .notification import SEVERITIES, Notification
 
@@ -39,7 +39,7 @@ def flat_json(notifications: Sequence[Notification]) -> Any:
 def slack(notifications: Sequence[Notification]) -> Any:
     """Format notifications for an incoming webhook of Slack, Mattermost, Rocket.Chat or Discord (`…/slack`)."""
     attachments = []
-    for group in grouped(notification.alert for notification in notifications):
+    for group in group_alerts(notification.alert for notification in notifications):
         lines = [_escaped(group.reason), *([f"_{_escaped(group.suggestion)}_"] if group.suggestion else [])]
         attachments.append(
             {
@@ -117,15 +117,15 @@ def headline(notifications: Sequence[Notification]) -> str:
     raised = [notification.alert for notification in notifications if notification.alert.state == "raised"]
     job = f"job {notifications[0].job}"
     if not raised:
-        return f"{job}: {counted(len(notifications), 'alert')} cleared"
+        return f"{job}: {format_count(len(notifications), 'alert')} cleared"
     worst = max(raised, key=lambda alert: SEVERITIES.index(alert.severity))
-    more = f" and {counted(len(raised) - 1, 'more alert')}" if len(raised) > 1 else ""
+    more = f" and {format_count(len(raised) - 1, 'more alert')}" if len(raised) > 1 else ""
     return f"{job}: {worst.alert} ({worst.severity}){more}"
 
 
 def text(notifications: Sequence[Notification]) -> str:
     """Return a readable description of notifications, with one line per group of similar alerts."""
-    groups = grouped(notification.alert for notification in notifications)
+    groups = group_alerts(notification.alert for notification in notifications)
     return "\n".join(
         f"{title_of(group)}: {group.reason}" + (f" ({group.suggestion})" if group.suggestion else "")
         for group in groups

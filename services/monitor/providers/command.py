@@ -7,7 +7,7 @@ import shlex
 from reknit.runtime.errors import UsageError
 from reknit.services.monitor import user_command
 
-from .provider import Wanted
+from .provider import ProviderRequest
 
 COMMAND_TIMEOUT = 120.0  # Seconds.
 
@@ -23,7 +23,7 @@ class Command:
                 f"invalid provider command {command!r}: {error}", hint="use shell syntax for quoting"
             ) from error
 
-    async def provide(self, wanted: Wanted) -> tuple[str, ...]:
+    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
         """Run the user's scaling command for the requested number of nodes. Its background processes keep running."""
         argv = (*self._argv, wanted.job, str(wanted.nodes))
         current = " ".join(wanted.current_nodes)

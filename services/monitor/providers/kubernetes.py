@@ -21,7 +21,7 @@ from typing import Any
 
 from reknit.runtime.errors import UsageError
 
-from .provider import Wanted
+from .provider import ProviderRequest
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT = 15.0
@@ -55,7 +55,7 @@ class Kubernetes:
                 )
             self._server = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
 
-    async def provide(self, wanted: Wanted) -> tuple[str, ...]:
+    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
         """Set the number of pods. When scaling down, Kubernetes terminates the pods with the highest indexes."""
         await asyncio.to_thread(self._scale, wanted.job, wanted.nodes)
         return ()

@@ -10,13 +10,13 @@ import sys
 from reknit.config.home import Home
 from reknit.config.resolve import NOT_FOR_NEW_NODES
 
-from .provider import Wanted
+from .provider import ProviderRequest
 
 NAME = "local"
 """Prefix of the nodes that this provider starts (`local-1`, `local-2`, ...). It never stops other nodes."""
 
 
-class Local:
+class LocalProvider:
     """An autoscaling backend that starts additional nodes as processes on the local machine.
 
     Surplus nodes are drained through the job, because a restarted monitor has no handles for their processes.
@@ -25,7 +25,7 @@ class Local:
     def __init__(self) -> None:
         self._started: list[subprocess.Popen[bytes]] = []
 
-    async def provide(self, wanted: Wanted) -> tuple[str, ...]:
+    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
         """Start the missing nodes, and return the names of the surplus nodes to drain."""
         self._started = [process for process in self._started if process.poll() is None]
         ours = [node for node in wanted.current_nodes if _is_ours(node)]
@@ -37,13 +37,13 @@ class Local:
         return tuple(ours[: max(-missing, 0)])
 
 
-def command(wanted: Wanted, node: str) -> list[str]:
+def command(wanted: ProviderRequest, node: str) -> list[str]:
     """Return the command line that starts a node."""
     return [sys.executable, "-P", "-m", "reknit", "run", "--job", wanted.job, "--node", node, *wanted.arguments]
 
 
-def start(wanted: Wanted, node: str) -> subprocess.Popen[bytes]:
-    """Start a node in its own session, so that it outlives the monitor. The node exits when the run finishes."""
+def start(wanted: ProviderRequest, node: str) -> subprocess.Popen[bytes]:
+    """Start a node in a new process session, so that it keeps running if the monitor exits."""
     env = {name: value for name, value in os.environ.items() if name not in NOT_FOR_NEW_NODES}
     directory = Home.at(os.environ.get("REKNIT_HOME", "")).job(wanted.job).logs
     directory.mkdir(parents=True, exist_ok=True)

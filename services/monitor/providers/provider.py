@@ -13,7 +13,7 @@ from reknit.events import JobSubmitted
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Wanted:
+class ProviderRequest:
     """A request to an autoscaling backend, such as Kubernetes or Slurm, to run a job on a given number of nodes."""
 
     job: str
@@ -36,7 +36,7 @@ class Wanted:
 class Provider(Protocol):
     """A backend that starts and stops nodes, such as Kubernetes or Slurm."""
 
-    async def provide(self, wanted: Wanted) -> tuple[str, ...]:
+    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
         """Scale to the requested number of nodes, and return the names of surplus nodes that the caller must drain.
 
         Raises:

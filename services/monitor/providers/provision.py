@@ -8,22 +8,22 @@ from reknit.events import DrainRequested
 from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError, UsageError
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 
 from .command import Command
 from .kubernetes import Kubernetes
-from .local import Local
-from .provider import Provider, Wanted
+from .local import LocalProvider
+from .provider import Provider, ProviderRequest
 from .slurm import Slurm
 
 _log = log.get("provider")
 
 
-class Provision:
+class Provisioner:
     """Sends scaling requests to the configured node provider, such as Kubernetes or Slurm, in the background."""
 
     def __init__(self, settings: MonitorSettings) -> None:
-        self._provider = provider_of(settings.provider)
+        self._provider = create_provider(settings.provider)
         self._trusted = settings.provider_jobs.replace(",", " ").split()
         self.tasks = Tasks()  # Provider requests in progress.
 
@@ -39,7 +39,7 @@ class Provision:
         """
         return not secured or job in self._trusted
 
-    def request(self, bus: Bus, wanted: Wanted) -> None:
+    def request(self, bus: Bus, wanted: ProviderRequest) -> None:
         """Ask the node provider to scale a job to the requested number of nodes, without waiting for the result."""
         if not self.serves(wanted.job, secured=bool(bus.endpoint.key)):
             _log.warning(
@@ -49,19 +49,19 @@ class Provision:
             self.tasks.start(self._provide(bus, self._provider, wanted))
 
     @staticmethod
-    async def _provide(bus: Bus, provider: Provider, wanted: Wanted) -> None:
+    async def _provide(bus: Bus, provider: Provider, wanted: ProviderRequest) -> None:
         fields = {"job": wanted.job, "nodes": wanted.nodes, "current_nodes": len(wanted.current_nodes)}
         try:
             surplus = await provider.provide(wanted)
             _log.info("requested nodes from the provider", **fields)
-            reason = f"the job needs only {counted(wanted.nodes, 'node')}"
+            reason = f"the job needs only {format_count(wanted.nodes, 'node')}"
             for node in surplus:
                 await bus.publish(wanted.job, DrainRequested(target=node, reason=reason))
         except (OSError, ReknitError) as error:
             _log.warning("failed to scale nodes through the provider", **fields, reason=str(error))
 
 
-def provider_of(text: str) -> Provider | None:
+def create_provider(text: str) -> Provider | None:
     """Create the node provider that a value of the `provider` setting describes. Return None for an empty string.
 
     Raises:
@@ -72,7 +72,7 @@ def provider_of(text: str) -> Provider | None:
         case "":
             return None
         case "local" if not argument:
-            return Local()
+            return LocalProvider()
         case "kubernetes":
             return Kubernetes(argument)
         case "slurm":

@@ -14,7 +14,7 @@ from reknit.config.resolve import NOT_FOR_NEW_NODES
 from reknit.runtime.errors import UsageError
 from reknit.services.monitor import user_command
 
-from .provider import Wanted
+from .provider import ProviderRequest
 
 COMMAND_TIMEOUT = 60.0  # Timeout of each Slurm command, in seconds.
 _STATES = "PENDING,CONFIGURING,RUNNING,SUSPENDED,REQUEUED"
@@ -37,7 +37,7 @@ class Slurm:
                 f"the sbatch arguments {arguments!r} must end with the path of an existing batch script", hint=hint
             )
 
-    async def provide(self, wanted: Wanted) -> tuple[str, ...]:
+    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
         """Submit or cancel Slurm jobs, and return the names of the surplus nodes to drain."""
         listed = await _slurm("squeue", "--me", "-hr", f"--name={wanted.job}", "-t", _STATES, "-S-i", "-o%A %i %Z")
         queue = [line.split(" ", 2) for line in listed.splitlines()]  # Job number, ID for scancel, working directory.

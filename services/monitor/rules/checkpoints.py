@@ -15,7 +15,7 @@ MIN_OVERDUE_SECONDS = 30.0
 """Minimum seconds without a checkpoint before the overdue alert is raised, if the interval is given in steps."""
 
 
-def failed(view: View, _now: float) -> Iterable[Finding]:
+def check_failed(view: View, _now: float) -> Iterable[Finding]:
     """Report that the latest checkpoint failed. The alert is cleared when another checkpoint is committed."""
     saving = view.status.saving
     if saving.failed:
@@ -28,7 +28,7 @@ def failed(view: View, _now: float) -> Iterable[Finding]:
         )
 
 
-def overdue(view: View, now: float) -> Iterable[Finding]:
+def check_overdue(view: View, now: float) -> Iterable[Finding]:
     """Report that no checkpoint was committed for more than twice the configured interval."""
     status = view.status
     spec, world, saving = status.spec, status.world, status.saving
@@ -47,4 +47,4 @@ def overdue(view: View, now: float) -> Iterable[Finding]:
         yield Finding(AlertType.CHECKPOINT_OVERDUE, view.job, reason, hint)
 
 
-RULES = (Rule((AlertType.CHECKPOINT_FAILED,), failed), Rule((AlertType.CHECKPOINT_OVERDUE,), overdue))
+RULES = (Rule((AlertType.CHECKPOINT_FAILED,), check_failed), Rule((AlertType.CHECKPOINT_OVERDUE,), check_overdue))

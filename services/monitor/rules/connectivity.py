@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from reknit.gossip.config import TRAIN
-from reknit.gossip.observers import count, observers
+from reknit.gossip.observers import aggregate_reports, observers
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.services.monitor.trends import LINK_FAILURE_WINDOW
@@ -27,9 +27,9 @@ HEARTBEAT_RELEASE = 1.0
 
 def _missed_heartbeats(view: View, now: float) -> Iterable[Finding]:
     """Find the workers and agents that send no heartbeats, or the job if none of them does."""
-    if view.heartbeats_stopped(now) or view.since_listening(now) < TIMEOUT:
+    if view.heartbeats_stopped(now) or view.seconds_subscribed(now) < TIMEOUT:
         return [*_already_raised(view), *_job(view, now)]
-    return [*_workers(view, now), *_agents(view, now)]
+    return [*_workers(view, now), *_check_agent_heartbeats(view, now)]
 
 
 def _already_raised(view: View) -> Iterable[Finding]:
@@ -52,7 +52,7 @@ def _workers(view: View, now: float) -> Iterable[Finding]:
             yield Finding(AlertType.HEARTBEATS_MISSED, worker.worker, reason, hint, release=HEARTBEAT_RELEASE)
 
 
-def _agents(view: View, now: float) -> Iterable[Finding]:
+def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
     """Report agents that have stopped sending heartbeats, on nodes whose workers are still part of the job."""
     needed = {worker.node for worker in view.status.members}
     for node in view.status.nodes.values():
@@ -67,7 +67,7 @@ def _job(view: View, now: float) -> Iterable[Finding]:
         _running(view)
         and view.status.members
         and view.heartbeats_stopped(now)
-        and view.since_listening(now) > JOB_TIMEOUT
+        and view.seconds_subscribed(now) > JOB_TIMEOUT
     ):
         reason = f"no heartbeat from any worker for more than {JOB_TIMEOUT:.0f} s"
         hint = "check the broker and the network between it and the workers; training continues without the broker"
@@ -90,7 +90,7 @@ UNREACHABLE_HOLD = 5.0
 _HINT = "allow UDP traffic between the nodes; gossip uses an ephemeral port on each node's address"
 
 
-def _unreachable(view: View, now: float) -> Iterable[Finding]:
+def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
     """Report nodes that can reach the broker but cannot exchange UDP gossip packets with other nodes."""
     heartbeats = {
         name: node.heartbeat
@@ -106,7 +106,7 @@ def _unreachable(view: View, now: float) -> Iterable[Finding]:
         if heartbeat.isolated
     }
     if reports := {name: heartbeat.silent for name, heartbeat in heartbeats.items() if heartbeat.silent}:
-        for name, by in count(reports, observers(heartbeats, TRAIN), TRAIN).out.items():
+        for name, by in aggregate_reports(reports, observers(heartbeats, TRAIN), TRAIN).out.items():
             if name in heartbeats:
                 reasons[name] = f"{', '.join(by)} cannot reach {name}; it is not evicted, because its heartbeats arrive"
     return [
@@ -147,6 +147,6 @@ def _link_errors(view: View, now: float) -> Iterable[Finding]:
 
 RULES = (
     Rule((AlertType.HEARTBEATS_MISSED,), _missed_heartbeats, clears_at_end=True),
-    Rule((AlertType.NODE_UNREACHABLE,), _unreachable, clears_at_end=True, heartbeat_seconds=0.0),
+    Rule((AlertType.NODE_UNREACHABLE,), _check_unreachable_nodes, clears_at_end=True, heartbeat_seconds=0.0),
     Rule((AlertType.LINK_ERRORS,), _link_errors, clears_at_end=True),
 )

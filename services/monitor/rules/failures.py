@@ -16,7 +16,7 @@ BUDGET_WARNING_FRACTION = 0.8
 RECOVERED_AFTER = 10.0  # Seconds for which restarted ranks must run before their failure alert is cleared.
 
 
-def failed(view: View, now: float) -> Iterable[Finding]:
+def check_script_errors(view: View, now: float) -> Iterable[Finding]:
     """Report workers whose training script raised an exception and that have not been replaced yet.
 
     In restart mode, report the rank that failed most recently.
@@ -48,7 +48,7 @@ def out_of_memory(view: View, _now: float) -> Iterable[Finding]:
             )
 
 
-def budget(view: View, _now: float) -> Iterable[Finding]:
+def check_restart_budget(view: View, _now: float) -> Iterable[Finding]:
     """Report that the job has used most of its allowed restarts."""
     status = view.status
     if status.world is None or status.spec is None or status.finished is not None:
@@ -68,8 +68,8 @@ def job_failed(view: View, _now: float) -> Iterable[Finding]:
 
 
 RULES = (
-    Rule((AlertType.WORKER_FAILED,), failed),
+    Rule((AlertType.WORKER_FAILED,), check_script_errors),
     Rule((AlertType.OUT_OF_MEMORY,), out_of_memory),
-    Rule((AlertType.RESTART_BUDGET_LOW,), budget),
+    Rule((AlertType.RESTART_BUDGET_LOW,), check_restart_budget),
     Rule((AlertType.JOB_FAILED,), job_failed),
 )

@@ -21,7 +21,7 @@ WAIT_SECONDS = 60.0  # Seconds for which a job may wait for nodes without an ale
 SYNC_SECONDS = 120.0  # Seconds that a joining worker may take to receive the state and catch up.
 
 
-def _lost(view: View, _now: float) -> Iterable[Finding]:
+def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
     """Report workers that were removed from the job unexpectedly and have not been replaced yet.
 
     If the worker's node is also gone, no agent will replace the worker, so the alert is cleared when training resumes.
@@ -41,7 +41,7 @@ def _lost(view: View, _now: float) -> Iterable[Finding]:
             )
 
 
-def _syncing(view: View, _now: float) -> Iterable[Finding]:
+def _check_syncing(view: View, _now: float) -> Iterable[Finding]:
     """Report joining workers that are still receiving the training state."""
     for name, worker in view.status.workers.items():
         if worker.state == "syncing":
@@ -60,7 +60,7 @@ def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:
             yield Finding(AlertType.SYNC_STALLED, name, reason, hint, hold=SYNC_SECONDS)
 
 
-def _changed(view: View, _now: float) -> Iterable[Finding]:
+def _check_membership_change(view: View, _now: float) -> Iterable[Finding]:
     """Report that the job is recovering from a membership change in which no worker joined or was lost.
 
     Joining and lost workers have their own alerts.
@@ -85,7 +85,7 @@ def _recovery_stalled(view: View, _now: float) -> Iterable[Finding]:
         )
 
 
-def _paused(view: View, _now: float) -> Iterable[Finding]:
+def _check_paused(view: View, _now: float) -> Iterable[Finding]:
     """Report that the job is paused because it has too few workers.
 
     The alert is raised quickly if workers were lost, and only after a minute if nodes were drained or have not joined
@@ -105,7 +105,7 @@ def _paused(view: View, _now: float) -> Iterable[Finding]:
             yield Finding(AlertType.INSUFFICIENT_WORKERS, view.job, reason, ADD_WORKERS_HINT, hold=WAIT_SECONDS)
 
 
-def _quarantined(view: View, now: float) -> Iterable[Finding]:
+def _check_quarantined(view: View, now: float) -> Iterable[Finding]:
     """Report nodes whose new workers are temporarily not admitted, because of flapping or repeated failures."""
     for name, node in view.status.nodes.items():
         active = [quarantine for quarantine in node.held.values() if quarantine.until > now + view.ahead]
@@ -132,7 +132,7 @@ FLAPPING_QUARANTINE = 20.0
 FLAPPING_RELEASE = 60.0
 
 
-def _flapping(view: View, now: float) -> Iterable[Finding]:
+def _check_flapping(view: View, now: float) -> Iterable[Finding]:
     """Report nodes that keep leaving and rejoining the job, even after being quarantined for it."""
     for name, node in view.status.nodes.items():
         quarantine = node.held.get("flapping")
@@ -149,12 +149,12 @@ def _flapping(view: View, now: float) -> Iterable[Finding]:
 
 
 RULES = (
-    Rule((AlertType.WORKER_LOST, AlertType.WORKER_PARTITIONED), _lost),
-    Rule((AlertType.WORKER_SYNCING,), _syncing, clears_at_end=True),
+    Rule((AlertType.WORKER_LOST, AlertType.WORKER_PARTITIONED), _check_lost_workers),
+    Rule((AlertType.WORKER_SYNCING,), _check_syncing, clears_at_end=True),
     Rule((AlertType.SYNC_STALLED,), _sync_stalled, clears_at_end=True),
-    Rule((AlertType.JOB_RECOVERING,), _changed),
+    Rule((AlertType.JOB_RECOVERING,), _check_membership_change),
     Rule((AlertType.RECOVERY_STALLED,), _recovery_stalled),
-    Rule((AlertType.INSUFFICIENT_WORKERS, AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE), _paused),
-    Rule((AlertType.NODE_QUARANTINED,), _quarantined, clears_at_end=True),
-    Rule((AlertType.NODE_FLAPPING,), _flapping, clears_at_end=True),
+    Rule((AlertType.INSUFFICIENT_WORKERS, AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE), _check_paused),
+    Rule((AlertType.NODE_QUARANTINED,), _check_quarantined, clears_at_end=True),
+    Rule((AlertType.NODE_FLAPPING,), _check_flapping, clears_at_end=True),
 )

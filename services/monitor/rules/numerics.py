@@ -1,4 +1,4 @@
-"""Rules about workers whose results diverge, and about non-finite losses and gradients."""
+"""Alert rules for numerical mismatches between workers, and for non-finite losses and gradients."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _DIFFERENCES = {
 }
 
 
-def _diverged(view: View, _now: float) -> Iterable[Finding]:
+def _check_divergence(view: View, _now: float) -> Iterable[Finding]:
     """Report workers whose state or results differed from those of the other workers, until they have resynced."""
     for event in view.incidents.diverged.values():
         if event.what in _EVICTION_REASONS:
@@ -140,7 +140,7 @@ def _slot(slot: SlotNotFinite) -> str:
 
 
 RULES = (
-    Rule((AlertType.WORKER_DIVERGED, AlertType.DIVERGED_WORKER_EVICTED), _diverged),
+    Rule((AlertType.WORKER_DIVERGED, AlertType.DIVERGED_WORKER_EVICTED), _check_divergence),
     Rule((AlertType.REPEATED_DIVERGENCE,), _repeated_divergence),
     Rule((AlertType.RUN_NONDETERMINISTIC,), _nondeterministic, clears_at_end=True),
     Rule((AlertType.EVALUATION_MISMATCH,), _evaluation_mismatch),

@@ -23,7 +23,7 @@ EARLY_WARNING = (
 USER_CODE_FACTOR = 5.0  # Multiplies the limit for the first step, and for user code between two steps.
 
 
-def frozen(view: View, _now: float) -> Iterable[Finding]:
+def check_frozen_workers(view: View, _now: float) -> Iterable[Finding]:
     """Report worker processes that are stopped or in uninterruptible sleep, as observed by their agent."""
     for name, worker in view.status.workers.items():
         if worker.stuck and worker.state not in ("dead", "finished"):
@@ -37,15 +37,15 @@ def frozen(view: View, _now: float) -> Iterable[Finding]:
 
 
 def no_progress(view: View, now: float) -> Iterable[Finding] | None:
-    """Report workers that keep the others waiting in the all-reduce for too long, or a job that commits no steps."""
+    """Report workers that block the all-reduce for too long, or a job that completes no training steps."""
     if view.status.finished is not None or view.status.world is None or view.status.world.status != "running":
         return ()
     if view.status.mode != "ring":
         return ()  # Restart mode has no steps to watch. See `hung_rank`.
-    if view.heartbeats_stopped(now) or view.since_listening(now) < STUCK_AFTER / 12:
+    if view.heartbeats_stopped(now) or view.seconds_subscribed(now) < STUCK_AFTER / 12:
         return None
     limit = _limit(view)
-    heartbeats = view.fresh(now)
+    heartbeats = view.recent_heartbeats(now)
     threshold = limit - min(EARLY_WARNING, limit / 8)
     slow = [p for p in heartbeats if p.phase in ("compute", "user", "evaluate") and p.in_phase > threshold]
     waiting = [p.worker for p in heartbeats if p.phase == "reduce"]
@@ -85,7 +85,7 @@ def hung_rank(view: View, now: float) -> Iterable[Finding]:
     status = view.status
     if status.spec is None or status.world is None or status.world.mode != "restart":
         return ()
-    stalls = {(heartbeat.worker, heartbeat.incarnation): heartbeat.stall for heartbeat in view.fresh(now)}
+    stalls = {(heartbeat.worker, heartbeat.incarnation): heartbeat.stall for heartbeat in view.recent_heartbeats(now)}
     members = status.world.members
     hang = find_hang([stalls.get((m.worker, m.incarnation)) for m in members], status.spec.hang_alert_after)
     if hang is None:
@@ -127,7 +127,7 @@ def _limit(view: View) -> float:
 
 
 RULES = (
-    Rule((AlertType.WORKER_STUCK,), frozen, clears_at_end=True),
+    Rule((AlertType.WORKER_STUCK,), check_frozen_workers, clears_at_end=True),
     Rule((AlertType.SLOW_USER_CODE, AlertType.NO_PROGRESS), no_progress),
     Rule((AlertType.RANK_HUNG,), hung_rank, clears_at_end=True, heartbeat_seconds=0.0),
 )

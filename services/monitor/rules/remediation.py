@@ -1,6 +1,6 @@
 """Chooses the corrective action for a predicted failure, according to the job's settings.
 
-The monitor only names the action in the alert. The membership service carries it out if the run can continue safely.
+The monitor only includes the action in the alert. The membership service performs the action if it is safe.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Remediation(TypedDict):
 def replace(view: View, worker: str, fallback: str = "") -> Remediation:
     """Return the alert fields that propose replacing a worker.
 
-    If the job only observes predicted failures, no action is proposed and the suggestion `fallback` is shown.
+    If automatic remediation is disabled, no action is proposed and the suggestion `fallback` is shown instead.
     """
     mode = mode_of(view)
     if mode == "observe":
@@ -34,11 +34,11 @@ def replace(view: View, worker: str, fallback: str = "") -> Remediation:
 def drain(view: View, node: str, fallback: str = "") -> Remediation:
     """Return the alert fields that propose draining a node.
 
-    If the job needs the node or only observes predicted failures, no action is proposed and the suggestion `fallback`
-    is shown.
+    If the job requires the node or automatic remediation is disabled, no action is proposed and the suggestion
+    `fallback` is shown instead.
     """
     mode = mode_of(view)
-    if mode == "observe" or not can_spare(view, node):
+    if mode == "observe" or not can_remove_node(view, node):
         return Remediation(suggestion=fallback, remedy="", target="")
     suggestion = f"{node} will be drained automatically" if mode == "act" else f"reknit drain {node}"
     return Remediation(suggestion=suggestion, remedy="drain", target=node)
@@ -52,7 +52,7 @@ def mode_of(view: View) -> str:
     return "suggest" if view.status.mode != "ring" and spec.predict_failures == "act" else spec.predict_failures
 
 
-def can_spare(view: View, node: str) -> bool:
+def can_remove_node(view: View, node: str) -> bool:
     """Return whether the job would still have its minimum number of nodes without `node`."""
     others = {w.node for w in view.status.members if w.state != "leaving"} - {node}
     return len(others) >= max(1, view.status.spec.min_nodes if view.status.spec else 1)

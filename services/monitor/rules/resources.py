@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
-from reknit.services.monitor.trends import MIN_TREND_SECONDS, Trend, runs_out
+from reknit.services.monitor.trends import MIN_TREND_SECONDS, Trend, is_exhaustion_imminent
 from reknit.status.alerts import AlertType
 
 from . import remediation
@@ -37,12 +37,12 @@ def _on_node(view: View, node: str, trends: Mapping[str, Trend]) -> Iterable[Fin
     heartbeat = view.status.nodes[node].heartbeat
     if heartbeat is None or heartbeat.memory_free <= 0:
         return
-    slopes = {w: slope for w, t in trends.items() if t.grown >= MIN_MEMORY_GROWTH and (slope := t.slope()) > 0}
+    slopes = {w: slope for w, t in trends.items() if t.growth >= MIN_MEMORY_GROWTH and (slope := t.slope()) > 0}
     if not slopes:
         return
     fastest = max(slopes, key=lambda w: (slopes[w], w))
     left = heartbeat.memory_free / sum(slopes.values())
-    if runs_out(left, trends[fastest].span, MEMORY_HORIZON):
+    if is_exhaustion_imminent(left, trends[fastest].span, MEMORY_HORIZON):
         rate, free = slopes[fastest] * 60 / MIB, heartbeat.memory_free // MIB
         remaining = f"{left / 60:.0f} minutes" if left >= 90 else f"{left:.0f} seconds"
         reason = (
@@ -90,8 +90,8 @@ def _full_soon(view: View, node: str) -> str:
     free = heartbeat.disk_free
     if free < MIN_FREE_BYTES:
         return f"the log disk of {node} has {free // MIB} MiB left"
-    slope = trend.slope() if trend.grown >= MIN_DISK_GROWTH else 0.0
-    if slope <= 0 or not runs_out(free / slope, trend.span, DISK_HORIZON):
+    slope = trend.slope() if trend.growth >= MIN_DISK_GROWTH else 0.0
+    if slope <= 0 or not is_exhaustion_imminent(free / slope, trend.span, DISK_HORIZON):
         return ""
     return (
         f"the log disk of {node} is filling at {slope * 60 / MIB:.0f} MiB per minute; the remaining {free // MIB} "

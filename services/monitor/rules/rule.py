@@ -32,6 +32,6 @@ class Rule:
         if self.clears_at_end and view.status.finished is not None:
             return ()
         needed = self.heartbeat_seconds
-        if needed is not None and (view.heartbeats_stopped(now) or view.since_listening(now) < needed):
+        if needed is not None and (view.heartbeats_stopped(now) or view.seconds_subscribed(now) < needed):
             return None
         return self.check(view, now)

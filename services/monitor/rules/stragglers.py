@@ -10,7 +10,7 @@ import bisect
 from collections.abc import Iterable
 
 from reknit.config.labels import speed_of
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 from reknit.sampling.micro_batch_assignment import optimal_step_seconds
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
@@ -36,7 +36,7 @@ def _compute_times(view: View, now: float) -> dict[str, tuple[float, float]]:
 
     The expected time is the median of the other workers, adjusted for the declared speeds of the nodes.
     """
-    seconds = _seconds(view, now)
+    seconds = _seconds_per_micro_batch(view, now)
     speeds = {w: _declared_speed(view, w) for w in seconds}
     ordered = sorted(actual * speeds[w] for w, actual in seconds.items())
     if len(ordered) < 2:
@@ -71,9 +71,9 @@ def _straggler(view: View, now: float) -> Iterable[Finding]:
         yield Finding(AlertType.STRAGGLER, worker, reason, hint, hold=HOLD, release=RELEASE)
 
 
-def _seconds(view: View, now: float) -> dict[str, float]:
+def _seconds_per_micro_batch(view: View, now: float) -> dict[str, float]:
     """Return the compute time per micro-batch, in seconds, of each worker that is assigned micro-batches."""
-    return {p.worker: p.compute_seconds for p in view.fresh(now) if p.slots > 0 and p.compute_seconds > 0}
+    return {p.worker: p.compute_seconds for p in view.recent_heartbeats(now) if p.slots > 0 and p.compute_seconds > 0}
 
 
 def _declared_speed(view: View, worker: str) -> float:
@@ -84,8 +84,8 @@ def _declared_speed(view: View, worker: str) -> float:
 
 def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
     """Report that workers are often idle, if smaller micro-batches or removing the slowest worker would help."""
-    seconds, slots, terms = _seconds(view, now), view.status.slots, view.status.terms
-    if len(seconds) < 2 or terms is None or sum(p.slots for p in view.fresh(now)) != slots:
+    seconds, slots, terms = _seconds_per_micro_batch(view, now), view.status.slots, view.status.terms
+    if len(seconds) < 2 or terms is None or sum(p.slots for p in view.recent_heartbeats(now)) != slots:
         return  # The heartbeats of some workers are missing.
     each = list(seconds.values())
     step_seconds, ideal = optimal_step_seconds(slots, each), slots / sum(1 / took for took in each)
@@ -111,8 +111,9 @@ def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
         hints.append(f"run `reknit drain {slowest}`, which would reduce the compute time to {without * 1e3:.0f} ms")
     if hints:
         reason = (
-            f"{counted(slots, 'slot')} cannot be balanced across these {counted(len(each), 'worker')}, which are "
-            f"idle for {1 - ideal / step_seconds:.0%} of the {step_seconds * 1e3:.0f} ms of compute time per step"
+            f"{format_count(slots, 'slot')} cannot be balanced across these {format_count(len(each), 'worker')}, "
+            f"which are idle for {1 - ideal / step_seconds:.0%} "
+            f"of the {step_seconds * 1e3:.0f} ms of compute time per step"
         )
         yield Finding(AlertType.LOAD_IMBALANCE, view.job, reason, "; or ".join(hints), hold=3 * HOLD, release=3 * HOLD)
 
@@ -136,8 +137,8 @@ MIN_WORSENING_SECONDS = 60.0  # Minimum number of seconds that the samples must 
 WORSENING_RELEASE = 10.0
 
 
-def _worsening(view: View, _now: float) -> Iterable[Finding]:
-    """Report stragglers that keep getting slower."""
+def _check_worsening_stragglers(view: View, _now: float) -> Iterable[Finding]:
+    """Report slow workers whose compute time continues to increase."""
     for worker, trend in view.signals.slowness.items():
         known, values = view.status.workers.get(worker), [value for _, value in trend.samples]
         third = len(values) // 3
@@ -161,5 +162,10 @@ def _worsening(view: View, _now: float) -> Iterable[Finding]:
 RULES = (
     Rule((AlertType.STRAGGLER,), _straggler, clears_at_end=True, heartbeat_seconds=HOLD),
     Rule((AlertType.LOAD_IMBALANCE,), _load_imbalance, clears_at_end=True, heartbeat_seconds=HOLD),
-    Rule((AlertType.STRAGGLER_WORSENING,), _worsening, clears_at_end=True, heartbeat_seconds=SAMPLE_INTERVAL),
+    Rule(
+        (AlertType.STRAGGLER_WORSENING,),
+        _check_worsening_stragglers,
+        clears_at_end=True,
+        heartbeat_seconds=SAMPLE_INTERVAL,
+    ),
 )

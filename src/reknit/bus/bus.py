@@ -30,11 +30,11 @@ from reknit.runtime.errors import ReknitError, StaleWorld, UsageError, WireError
 from .connection import Connection, RequestError
 from .envelope import Received, decode_event, encode_event
 from .event_log import EventLog, State
-from .follow import Follow, subjects
-from .jetstream import Stored
+from .follow import LogSubscription, subjects
+from .jetstream import StoredMessage
 from .key_login import KeyLogin
 from .lost_log import FILLER
-from .nats_micro import Micro
+from .nats_micro import ServiceDiscovery
 from .outbox import Outbox
 from .request_reply import RequestServer, request, request_once
 from .server_advisories import ServerAdvisories
@@ -57,10 +57,10 @@ class Bus:
         self.endpoint = endpoint
         self._event_log = EventLog(connection, replicas=endpoint.replicas)
         self._outbox = Outbox(self._event_log)
-        self._follows: set[Follow] = set()
+        self._follows: set[LogSubscription] = set()
         self._advisories = ServerAdvisories(connection)
         self._request_server = RequestServer(connection)
-        self.micro = Micro(connection, self._request_server)  # Responds to NATS service discovery requests.
+        self.micro = ServiceDiscovery(connection, self._request_server)  # Responds to NATS service discovery requests.
         self._checking: asyncio.Task[None] | None = None
         self._state: State | None = None
         self.on_loss: list[Callable[[], object]] = []  # Called when the broker is found to have lost events.
@@ -84,7 +84,7 @@ class Bus:
             await bus._advisories.elections(bus._event_log.reads.interrupt, bus._read_again)
             bus._state = await bus._event_log.ensure(deadline)
             if login is not None and login.role == "service":
-                await bus.serve("log", "lift", bus._event_log.lift_for)
+                await bus.serve("log", "lift", bus._event_log.handle_advance_request)
         except BaseException:
             await bus.close()
             raise
@@ -185,11 +185,11 @@ class Bus:
                 expect_last = last_unreadable
 
     async def _last_of_unreadable(self, subject: str, after: int, deadline: float) -> int:
-        """Return the sequence number with which to retry a compare-and-set that failed because of corrupt messages.
+        """Return the expected sequence number for retrying a compare-and-set publish that corrupt messages blocked.
 
-        The result is the latest sequence number on `subject` if all messages after `after` are undecodable, and 0
-        otherwise. Subscribers skip undecodable messages, so a single one would otherwise block every later
-        compare-and-set.
+        If no message on `subject` after sequence number `after` can be decoded, the result is the subject's latest
+        sequence number. Otherwise it is 0. Subscribers skip undecodable messages, so without this retry, one corrupt
+        message would block every later compare-and-set.
         """
         latest = 0
         while (stored := await self._event_log.next(subject, max(after, latest) + 1, deadline)) is not None:
@@ -240,7 +240,7 @@ class Bus:
         job: str = "*",
         areas: Sequence[str] | None = None,
         from_seq: int = 1,
-    ) -> Follow:
+    ) -> LogSubscription:
         """Subscribe to events, and return once all stored events have been delivered.
 
         Each event is delivered once and in order, across reconnects and broker restarts.
@@ -253,7 +253,7 @@ class Bus:
         """
         filters = self._filters(job, areas)
 
-        def sink(stored: Stored) -> None:
+        def sink(stored: StoredMessage) -> None:
             received = self._received(stored)
             if received is not None:
                 try:
@@ -263,7 +263,7 @@ class Bus:
 
         if from_seq == 0:
             from_seq = (await self._event_log.ensure(time.monotonic() + 10.0)).last + 1
-        follow = Follow(self._connection, self._event_log, filters, sink)
+        follow = LogSubscription(self._connection, self._event_log, filters, sink)
         self._follows.add(follow)
         try:
             await follow.start(from_seq)
@@ -294,7 +294,7 @@ class Bus:
     ) -> None:
         """Call `sink` with each event in the event log, in order, without loading the whole log into memory."""
 
-        def take(stored: Stored) -> None:
+        def take(stored: StoredMessage) -> None:
             received = self._received(stored)
             if received is not None:
                 sink(received)
@@ -363,7 +363,7 @@ class Bus:
                 raise UsageError(f"unknown event area {area!r}", hint=f"valid areas: {known}")
         return subjects(_job(job), areas)
 
-    def _received(self, stored: Stored) -> Received | None:
+    def _received(self, stored: StoredMessage) -> Received | None:
         if stored.subject == FILLER:
             return None
         try:

@@ -28,7 +28,7 @@ from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 
 from .bus import Bus, Received
-from .follow import Follow
+from .follow import LogSubscription
 
 _MARGIN = 5.0  # Extra seconds to wait beyond a call's own timeout before the bus thread is considered hung.
 _log = log.get("bus")
@@ -127,7 +127,7 @@ class BusThread:
         job: str = "*",
         areas: Sequence[str] | None = None,
         from_seq: int = 1,
-    ) -> Follow:
+    ) -> LogSubscription:
         """Subscribe to the event log, and return once all stored events have been passed to `callback`.
 
         The callback also receives new events. It runs on the background thread and must not block.

@@ -12,7 +12,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import UsageError
 
 from .event_log import MSG_ID
-from .jetstream import Stored, seconds_of
+from .jetstream import StoredMessage, parse_timestamp
 from .outbox import OutboxMessage
 
 
@@ -55,7 +55,7 @@ def encode_event(job: str, event: Event, *, source: str, id: str | None, trace: 
     return OutboxMessage(subject, body, headers)
 
 
-def decode_event(stored: Stored) -> Received:
+def decode_event(stored: StoredMessage) -> Received:
     """Decode the event in a stored message.
 
     Raises:
@@ -73,7 +73,7 @@ def decode_event(stored: Stored) -> Received:
         seq=stored.seq,
         id=head.get("ce-id") or f"seq-{stored.seq}",
         source=head.get("ce-source", ""),
-        time=seconds_of(head.get("ce-time", "")),
+        time=parse_timestamp(head.get("ce-time", "")),
         trace=head.get("traceparent", ""),
         stored=stored.time,
     )

@@ -31,16 +31,16 @@ from .jetstream import (
     STALE,
     TRANSIENT,
     Refused,
-    Stored,
+    StoredMessage,
     call,
     header_lines,
     parse_reply,
-    seconds_of,
+    parse_timestamp,
     stream_info,
     unsupported_broker_error,
 )
-from .lost_log import MARK, Lost, first_after, lift, request_lift
-from .replay import Reads, is_restricted, replay
+from .lost_log import MARK, LostLogState, lift, next_sequence_start, request_advance
+from .replay import PendingReads, is_restricted, replay
 
 MSG_ID = "Nats-Msg-Id"
 REPLICAS = 3  # Default replica count in a cluster, which tolerates the loss of one broker.
@@ -82,7 +82,7 @@ class EventLog:
         self._wanted = replicas
         self._window = duplicate_window
         self.first = 0  # Sequence number of the first event. Any earlier events were lost.
-        self.reads = Reads()
+        self.reads = PendingReads()
         self._latest = 0  # Highest sequence number seen. New events must get a higher one.
         self._needs_check = False  # Set after a disconnect, because the broker may have lost its store.
         self._served = False
@@ -126,7 +126,7 @@ class EventLog:
             found = await self._upgrade(found)
             if await self._has_lost_events(found, known):
                 if is_restricted(self._connection):
-                    await request_lift(self._connection, Lost(known, self._created))
+                    await request_advance(self._connection, LostLogState(known, self._created))
                 found = await lift(self._connection, found, known, older=found["created"] == self._created)
             self._served = True
             return self._check(found)
@@ -138,12 +138,13 @@ class EventLog:
                     raise why from error
             raise
 
-    async def lift_for(self, request: bytes) -> bytes:
+    async def handle_advance_request(self, request: bytes) -> bytes:
         """Handle a request to advance the event log's sequence number after the broker has lost events.
 
-        Clients that lack the permission to modify the event log send this request. The payload is an encoded `Lost`.
+        Clients that lack the permission to modify the event log send this request.
+        The payload is an encoded `LostLogState`.
         """
-        lost: Lost = msgpack_codec.decode(request, Lost)
+        lost: LostLogState = msgpack_codec.decode(request, LostLogState)
         async with self._advance_lock:
             await self._ensure()
             found = await self._info()
@@ -180,7 +181,7 @@ class EventLog:
             "metadata": {_REPLICAS: str(self._wanted) if self._wanted else _AUTO},
         }
         if self._latest:  # An earlier stream was lost, and its sequence numbers must not be reused.
-            config["first_seq"] = first_after(self._latest)
+            config["first_seq"] = next_sequence_start(self._latest)
         try:
             return await self._call(f"STREAM.CREATE.{STREAM}", config)
         except Refused as refused:
@@ -228,7 +229,7 @@ class EventLog:
                 f"the stream {STREAM} at {self._connection.url} exists, but {what}",
                 hint="use a broker on which reknit can create this stream itself",
             )
-        ahead = seconds_of(str(found.get("ts", ""))) - time.monotonic()
+        ahead = parse_timestamp(str(found.get("ts", ""))) - time.monotonic()
         state = State(
             created=str(found["created"]),
             last=int(found["state"]["last_seq"]),
@@ -310,7 +311,7 @@ class EventLog:
     async def _find(self, subject: str, from_seq: int, msg_id: str) -> int:
         found = 0
 
-        def check_id(stored: Stored) -> None:
+        def check_id(stored: StoredMessage) -> None:
             nonlocal found
             if stored.headers.get(MSG_ID) == msg_id:
                 found = stored.seq
@@ -320,28 +321,28 @@ class EventLog:
 
     # Reading
 
-    async def last(self, subject: str, deadline: float = float("inf")) -> Stored | None:
+    async def last(self, subject: str, deadline: float = float("inf")) -> StoredMessage | None:
         """Return the event log's latest message on a NATS subject, or None if there is none."""
         return await self._retry(deadline, lambda: self._get({"last_by_subj": subject}))
 
-    async def next(self, subject: str, from_seq: int, deadline: float = float("inf")) -> Stored | None:
+    async def next(self, subject: str, from_seq: int, deadline: float = float("inf")) -> StoredMessage | None:
         """Return the event log's first message on `subject` at or after sequence number `from_seq`, or None."""
         return await self._retry(deadline, lambda: self._get({"seq": from_seq, "next_by_subj": subject}))
 
-    async def read(self, filters: Sequence[str], sink: Callable[[Stored], None], deadline: float) -> None:
+    async def read(self, filters: Sequence[str], sink: Callable[[StoredMessage], None], deadline: float) -> None:
         """Call `sink` with each event log message that matches `filters`, in order, resuming after a disconnect."""
         last = 0
 
-        def note(stored: Stored) -> None:
+        def note(stored: StoredMessage) -> None:
             nonlocal last
             last = stored.seq
             sink(stored)
 
         await self._retry(deadline, lambda: self.replay(filters, last + 1, note))
 
-    async def _get(self, query: dict[str, Any]) -> Stored | None:
+    async def _get(self, query: dict[str, Any]) -> StoredMessage | None:
         if is_restricted(self._connection):
-            got: list[Stored] = []
+            got: list[StoredMessage] = []
             only, subject = ("first", query["next_by_subj"]) if "seq" in query else ("last", query["last_by_subj"])
             async with self.reads.one():
                 await replay(self._connection, STREAM, [subject], query.get("seq", 1), got.append, only=only)
@@ -353,23 +354,28 @@ class EventLog:
             if refused.code in NOT_FOUND:
                 return None
             raise
-        return Stored(
+        return StoredMessage(
             subject=found["subject"],
             seq=int(found["seq"]),
             headers=header_lines(base64.b64decode(found.get("hdrs", ""))),
             data=base64.b64decode(found.get("data", "")),
-            time=seconds_of(found.get("time", "")),
+            time=parse_timestamp(found.get("time", "")),
         )
 
     async def replay(
-        self, filters: Sequence[str], from_seq: int, sink: Callable[[Stored], None], *, headers_only: bool = False
+        self,
+        filters: Sequence[str],
+        from_seq: int,
+        sink: Callable[[StoredMessage], None],
+        *,
+        headers_only: bool = False,
     ) -> None:
         """Call `sink` with each event log message that matches `filters`, starting at sequence number `from_seq`.
 
         To miss no messages, subscribe to the `live.*` subjects, which carry new messages, before calling this method.
         """
 
-        def note(stored: Stored) -> None:
+        def note(stored: StoredMessage) -> None:
             self.note(stored.seq)
             sink(stored)
 

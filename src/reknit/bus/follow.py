@@ -1,15 +1,15 @@
-"""Delivers stored and new events in order, exactly once, across reconnects.
+"""Delivers stored and new events from the event log in order and exactly once, even across reconnects.
 
-The subscriber buffers messages from the `live.*` subjects while it replays the event log, and then discards those that
-the replay covered. After a disconnect, it delivers nothing until it has replayed the log again. Otherwise the first
-message on the new connection would hide the events that were missed before it. Each live message also carries the
-previous sequence number on its subject, and an unknown number triggers a replay. A full buffer, a broken connection and
-a broker restart are thus all handled in the same way.
+While a subscriber replays (rereads) the event log, it buffers the new events that arrive on the `live.*` NATS subjects.
+It then discards the buffered events that the replay has already delivered. After a disconnect, delivery is paused until
+another replay has finished, so that no event is skipped.
 
-With a single broker, which sends in order and drops nothing while connected, a replay starts after the latest delivered
-event. After a gap, or in a cluster, whose leader may fail between storing and republishing an event, it starts where
-the previous replay ended. Duplicates are then filtered by subject. In a cluster, the log is also replayed once a
-minute, because nothing else would reveal that the last event was missed.
+Each new event carries the sequence number of the previous event on its subject. An unknown number indicates a gap and
+triggers a replay. Buffer overflows and broker restarts are also handled by a replay.
+
+A single broker sends events in order, so a replay normally starts after the latest delivered event. After a gap, or in
+a NATS cluster, a replay starts where the previous replay ended, and duplicates are filtered out. A cluster's leader can
+fail after storing an event but before forwarding it, so subscribers in a cluster also replay once a minute.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from reknit.runtime.errors import ReknitError, Unauthorized
 
 from .connection import Connection, Listener, RequestError
 from .event_log import EventLog
-from .jetstream import Stored, live
+from .jetstream import StoredMessage, live
 from .lost_log import COPY_OF, FILLER, MAX_COPIED_EVENTS
 
 _BUFFER = 20_000
@@ -48,11 +48,11 @@ def subjects(job: str, areas: Sequence[str] | None) -> list[str]:
     return [f"{root_of(area)}.{job}.{area}.>" for area in areas]
 
 
-class Follow:
+class LogSubscription:
     """A subscription to the event log, created by `Bus.follow`."""
 
     def __init__(
-        self, connection: Connection, event_log: EventLog, filters: Sequence[str], sink: Callable[[Stored], None]
+        self, connection: Connection, event_log: EventLog, filters: Sequence[str], sink: Callable[[StoredMessage], None]
     ) -> None:
         self.last = 0  # Sequence number of the latest event that was delivered or skipped as undecodable.
         self.readings = 0  # Number of times that the event log has been replayed.
@@ -64,7 +64,7 @@ class Follow:
         self._covered = 0  # Replays have delivered all matching events up to this sequence number.
         self._complete = 0  # Like `_covered`, but also counts live messages whose order can be trusted.
         self._delivered: dict[str, int] = {}  # Latest delivered sequence number above `_covered`, by subject.
-        self._waiting: list[tuple[int, int, Stored]] = []  # A heap ordered by sequence number.
+        self._waiting: list[tuple[int, int, StoredMessage]] = []  # A heap ordered by sequence number.
         self._reading = True
         self._reached = 0  # Sequence number that the current replay has reached.
         self._restarts = 0
@@ -185,7 +185,7 @@ class Follow:
         if not (self._reading or self._connection.clustered or any(one.pending for one in self._listeners)):
             self._complete = self.last
 
-    def _deliver(self, stored: Stored) -> None:
+    def _deliver(self, stored: StoredMessage) -> None:
         self._delivered[stored.subject] = stored.seq
         self.last = max(self.last, stored.seq)
         # Ignore a filler's timestamp, because slightly older events may still need to be delivered (see `restart`).
@@ -255,7 +255,7 @@ class Follow:
         if not self._first.done():
             self._first.set_result(None)
 
-    def _on_stored(self, restarts: int, stored: Stored) -> None:
+    def _on_stored(self, restarts: int, stored: StoredMessage) -> None:
         if restarts != self._restarts:
             return
         self._reached = stored.seq

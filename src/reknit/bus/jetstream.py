@@ -1,4 +1,4 @@
-"""The JetStream API: requests, error codes, stored messages, and what reknit requires of a broker."""
+"""Helpers for the NATS JetStream API: requests, error codes, stored messages and broker compatibility checks."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def unsupported_broker_error(
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoredMessage:
     """A raw message from the event log."""
 
     subject: str
@@ -98,8 +98,8 @@ class Stored:
     time: float = 0.0  # Unix time at which the broker stored the message, or 0 if unknown.
 
 
-def live(message: Msg) -> Stored | None:
-    """Convert a NATS message that announces a new event log entry to a `Stored` record.
+def live(message: Msg) -> StoredMessage | None:
+    """Convert a NATS message that announces a new event log entry to a `StoredMessage` record.
 
     Returns None if the message did not come from the event log.
     """
@@ -107,13 +107,13 @@ def live(message: Msg) -> Stored | None:
     if message.subject != f"{LIVE}.{headers.get('Nats-Subject')}":  # Headers can be forged, but subjects cannot.
         return None
     try:
-        return Stored(
+        return StoredMessage(
             subject=headers["Nats-Subject"],
             seq=int(headers["Nats-Sequence"]),
             headers=headers,
             data=message.data,
             previous=int(headers["Nats-Last-Sequence"]),
-            time=seconds_of(headers.get("Nats-Time-Stamp", "")),
+            time=parse_timestamp(headers.get("Nats-Time-Stamp", "")),
         )
     except (KeyError, ValueError):
         return None
@@ -123,7 +123,7 @@ def parse_ack_position(reply: str) -> tuple[int, float]:
     """Parse the stream sequence number and storage time from a `$JS.ACK` reply subject."""
     tokens = reply.split(".")
     first = 5 if len(tokens) == 9 else 7
-    # Truncate to microseconds like `seconds_of`, so that live and replayed events have identical timestamps.
+    # Truncate to microseconds like `parse_timestamp`, so that live and replayed events have identical timestamps.
     return int(tokens[first]), int(tokens[first + 2]) // 1000 / 1e6
 
 
@@ -133,7 +133,7 @@ def parse_ack_number(reply: str) -> int:
     return int(tokens[6 if len(tokens) == 9 else 8])
 
 
-def seconds_of(text: str) -> float:
+def parse_timestamp(text: str) -> float:
     """Convert an ISO 8601 timestamp to Unix time. Return 0 if the timestamp is invalid."""
     try:
         return datetime.fromisoformat(text).timestamp()

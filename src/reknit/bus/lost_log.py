@@ -1,9 +1,9 @@
-"""Recovery for a broker that restarted with an empty store or from a backup.
+"""Repairs the event log after the NATS broker has restarted with no data or from a backup.
 
-Sequence numbers must never be reused, because event ordering depends on them and subscribers ignore numbers that they
-have already passed. The first client that reconnects and has seen a higher sequence number therefore advances the
-stream past that number. It also marks the stream, so that other clients notice the loss. The agents then republish the
-events that the run still needs.
+Sequence numbers must never be reused, because they define the order of events, and subscribers ignore numbers that they
+have already processed. The first client that reconnects and has seen a higher sequence number advances the event log
+past that number. The client also records the loss in the log's metadata, so that other clients can detect it. Each
+node's agent then republishes the events that the run still needs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from reknit.events.subjects import DATA, LIVE, ROOT, STREAM, STRIDE, service_sub
 from reknit.runtime import log, msgpack_codec
 
 from .connection import Connection, RequestError
-from .jetstream import Stored, call, live, parse_reply
+from .jetstream import StoredMessage, call, live, parse_reply
 from .replay import replay
 
 MARK = "reknit-log"
@@ -32,14 +32,14 @@ _PURGE_SETTLE_TIME = 0.1  # Seconds to wait for the broker to republish the mess
 _log = log.get("event_log")
 
 
-class Lost(NamedTuple):
+class LostLogState(NamedTuple):
     """The latest sequence number and the creation time of the event log, as seen before the broker lost events."""
 
     newest: int
     created: str
 
 
-async def request_lift(connection: Connection, lost: Lost) -> NoReturn:
+async def request_advance(connection: Connection, lost: LostLogState) -> NoReturn:
     """Ask a service to advance the event log's sequence number after the broker has lost events.
 
     This function always raises `RequestError`, so that the caller checks the event log again.
@@ -48,7 +48,7 @@ async def request_lift(connection: Connection, lost: Lost) -> NoReturn:
     raise RequestError("the event log has lost events; requested a repair from a service", "nobody")
 
 
-def first_after(latest: int) -> int:
+def next_sequence_start(latest: int) -> int:
     """Return the sequence number at which the event log continues after losing events up to number `latest`.
 
     The result is the next multiple of `STRIDE`, or 0 if `latest` is 0.
@@ -73,7 +73,7 @@ async def lift(connection: Connection, found: dict[str, Any], latest: int, *, ol
     """
     config, state = found["config"], found["state"]
     _log.error("the broker has lost events that it had stored", has=state["last_seq"], had=latest)
-    first = first_after(latest)
+    first = next_sequence_start(latest)
     metadata = {**(config.get("metadata") or {}), MARK: str(first)}  # Equal for concurrent callers.
     await call(connection, f"STREAM.UPDATE.{STREAM}", {**config, "metadata": metadata}, timeout=_REPLY_TIMEOUT)
     if not older and int(state["messages"]) <= MAX_COPIED_EVENTS:
@@ -92,9 +92,9 @@ async def lift(connection: Connection, found: dict[str, Any], latest: int, *, ol
 
 async def _store_above(connection: Connection, first: int) -> None:
     """Renumber the events in the event log to start at sequence number `first`, including concurrent appends."""
-    below: dict[int, Stored] = {}
+    below: dict[int, StoredMessage] = {}
 
-    def note(stored: Stored | None) -> None:
+    def note(stored: StoredMessage | None) -> None:
         if stored is not None and stored.seq < first:
             below[stored.seq] = stored
 

@@ -25,13 +25,13 @@ from reknit.runtime import log
 from reknit.runtime.errors import ReknitError
 
 from .connection import Connection
-from .request_reply import RequestServer, Served, expects_reply
+from .request_reply import RequestServer, RequestStats, expects_reply
 
 _SEMVER = re.compile(r"\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")
 _log = log.get("registry")
 
 
-class Micro:
+class ServiceDiscovery:
     """Registers this process as a NATS service and discovers other services."""
 
     def __init__(self, connection: Connection, handlers: RequestServer) -> None:
@@ -73,7 +73,7 @@ class Micro:
             shown = {"version": version, "node": socket.gethostname(), "pid": str(os.getpid()), "health": status}
             return {**identity, "metadata": {**shown, "reason": why, "address": str(about.get("http", ""))}}
 
-        def endpoint(served: Served) -> dict[str, Any]:
+        def endpoint(served: RequestStats) -> dict[str, Any]:
             return {"name": served.operation, "subject": served.subject, "queue_group": served.service}
 
         def info() -> Any:

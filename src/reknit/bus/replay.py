@@ -15,7 +15,7 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from .connection import Connection, RequestError
-from .jetstream import API, Stored, call, parse_ack_number, parse_ack_position, stream_info
+from .jetstream import API, StoredMessage, call, parse_ack_number, parse_ack_position, stream_info
 
 _REPLY_TIMEOUT = 5.0
 _STALL_TIMEOUT = 5.0
@@ -31,7 +31,7 @@ async def replay(
     stream: str,
     filters: Sequence[str],
     from_seq: int,
-    sink: Callable[[Stored], None],
+    sink: Callable[[StoredMessage], None],
     *,
     headers_only: bool = False,
     only: str = "",  # "first" or "last" reads only that message.
@@ -124,7 +124,7 @@ async def _delete(connection: Connection, stream: str, consumer: str) -> None:
             await connection.publish(f"{API}.CONSUMER.DELETE.{stream}.{consumer}", reply=connection.new_inbox())
 
 
-class Reads:
+class PendingReads:
     """Tracks pending reads of the event log, so that they can be aborted when the broker that serves them fails."""
 
     def __init__(self) -> None:
@@ -154,7 +154,9 @@ def is_restricted(connection: Connection) -> bool:
     return connection.login is not None and connection.login.role != "service"
 
 
-def _merge_filters(filters: Sequence[str], sink: Callable[[Stored], None]) -> tuple[str, Callable[[Stored], None]]:
+def _merge_filters(
+    filters: Sequence[str], sink: Callable[[StoredMessage], None]
+) -> tuple[str, Callable[[StoredMessage], None]]:
     """Combine several NATS subject filters of a job into one broader filter, and return it with a wrapped `sink`.
 
     The wrapped `sink` drops messages that match none of the original filters. This is needed because the broker can
@@ -168,11 +170,14 @@ def _merge_filters(filters: Sequence[str], sink: Callable[[Stored], None]) -> tu
     return f"{root if same else '*'}.{job}.>", lambda stored: sink(stored) if wanted.match(stored.subject) else None
 
 
-async def _receive_pushed(connection: Connection, inbox: str, count: int, sink: Callable[[Stored], None]) -> None:
+async def _receive_pushed(
+    connection: Connection, inbox: str, count: int, sink: Callable[[StoredMessage], None]
+) -> None:
     """Receive `count` messages from a JetStream push consumer, and pass each of them to `sink`.
 
-    Clients with per-job credentials may not use pull consumers. They could name a subject of the event log as the reply
-    subject, and so store an old event such as a stop request again. The broker prevents this for push consumers.
+    Clients with per-job credentials are not allowed to use pull consumers. By choosing an event log subject as the
+    reply subject, such a client could make the broker store an old event, such as a stop request, a second time. The
+    broker prevents this for push consumers.
     """
     queue: asyncio.Queue[Msg | None] = asyncio.Queue()  # Bounded by JetStream flow control.
     lost = functools.partial(queue.put_nowait, None)
@@ -190,7 +195,7 @@ async def _receive_pushed(connection: Connection, inbox: str, count: int, sink: 
             else:
                 got += 1
                 seq, at = parse_ack_position(message.reply)
-                sink(Stored(message.subject, seq, message.headers or {}, message.data, time=at))
+                sink(StoredMessage(message.subject, seq, message.headers or {}, message.data, time=at))
     except TimeoutError:
         raise RequestError(f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "late") from None
     finally:
@@ -198,7 +203,7 @@ async def _receive_pushed(connection: Connection, inbox: str, count: int, sink: 
         await listener.stop()
 
 
-async def _pull(connection: Connection, consumer: str, count: int, sink: Callable[[Stored], None]) -> None:
+async def _pull(connection: Connection, consumer: str, count: int, sink: Callable[[StoredMessage], None]) -> None:
     inbox = connection.new_inbox()
     woken = asyncio.Event()
     got, status, lost, number = 0, "", False, 0
@@ -215,7 +220,7 @@ async def _pull(connection: Connection, consumer: str, count: int, sink: Callabl
             return
         got += 1
         seq, at = parse_ack_position(message.reply)
-        sink(Stored(message.subject, seq, headers, message.data, time=at))
+        sink(StoredMessage(message.subject, seq, headers, message.data, time=at))
 
     def on_lost() -> None:
         nonlocal lost

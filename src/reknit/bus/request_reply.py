@@ -23,7 +23,7 @@ _log = log.get("bus")
 
 
 @dataclasses.dataclass(slots=True)
-class Served:
+class RequestStats:
     """Request statistics for one endpoint of a service."""
 
     service: str
@@ -39,13 +39,13 @@ class RequestServer:
     """Handles requests to services, each in its own asyncio task."""
 
     def __init__(self, connection: Connection) -> None:
-        self.served: list[Served] = []
+        self.served: list[RequestStats] = []
         self._connection = connection
         self.tasks = Tasks()
 
     async def serve(self, service: str, operation: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
         """Register a handler for an endpoint of a service. See `Bus.serve` for details."""
-        served = Served(service, operation, service_subject(service, operation))
+        served = RequestStats(service, operation, service_subject(service, operation))
         self.served.append(served)
 
         async def reply_to(message: Msg) -> None:

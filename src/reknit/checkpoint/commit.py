@@ -11,7 +11,7 @@ import msgspec
 from reknit.runtime.atomic_file import sync_directory
 from reknit.runtime.errors import CheckpointError
 
-from .delete import tidy
+from .delete import remove_leftover_files
 from .manifest import (
     MANIFEST,
     Manifest,
@@ -57,7 +57,7 @@ def commit(root: StoragePath, draft: Manifest) -> Manifest:
 def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
     """Raise `CheckpointError` if a broker outage delayed a checkpoint until after a newer one was committed.
 
-    Otherwise, a run would resume from the older checkpoint, because it was committed last.
+    Without this check, a run would resume from the older checkpoint, because checkpoints are ordered by commit time.
     """
     for other in committed:
         offline = is_offline_checkpoint(draft.checkpoint) or is_offline_checkpoint(other.checkpoint)
@@ -100,5 +100,5 @@ def make_durable(path: StoragePath, manifest: Manifest) -> Manifest:
     if isinstance(path, Path):
         for directory in (path, path.parent, path.parent.parent):
             sync_directory(directory)
-    tidy(path, {stored.file for stored in manifest.files})
+    remove_leftover_files(path, {stored.file for stored in manifest.files})
     return manifest

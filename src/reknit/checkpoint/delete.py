@@ -29,11 +29,11 @@ def delete(path: StoragePath) -> None:
         sync_directory(path)
     for name in (*files, PIN):
         (path / name).unlink(missing_ok=True)
-    tidy(path, frozenset())
+    remove_leftover_files(path, frozenset())
     remove_directory(path)
 
 
-def tidy(path: StoragePath, keep: set[str] | frozenset[str]) -> None:
+def remove_leftover_files(path: StoragePath, keep: set[str] | frozenset[str]) -> None:
     """Remove a checkpoint's temporary files, and its chunk and index files that are not in `keep`."""
     try:
         files = list(path.iterdir())

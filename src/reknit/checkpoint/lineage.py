@@ -47,7 +47,7 @@ def ancestry(manifests: Iterable[Manifest], run: str) -> frozenset[str]:
     return frozenset(found)
 
 
-def lines(manifests: Sequence[Manifest]) -> list[Lineage]:
+def group_lineages(manifests: Sequence[Manifest]) -> list[Lineage]:
     """Group a job's checkpoints into lineages (sequences of resumed runs), most recently saved first."""
     latest: dict[str, Manifest] = {}
     for manifest in sorted(manifests, key=lambda m: m.number):
@@ -61,7 +61,7 @@ def lines(manifests: Sequence[Manifest]) -> list[Lineage]:
     return sorted(heads, key=lambda lineage: -lineage.latest.number)
 
 
-def chosen(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage | None:
+def select_lineage(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage | None:
     """Return the checkpoint lineage (sequence of resumed runs) to resume from, or None if there are no checkpoints.
 
     The lineage ends with the run `requested`, or by default with the run that saved the latest checkpoint.
@@ -70,7 +70,7 @@ def chosen(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage |
         UsageError: If the requested run has no checkpoint. Also raised if no run was requested and an older lineage has
             trained further than the latest one.
     """
-    found = lines(manifests)
+    found = group_lineages(manifests)
     if requested:
         return _lineage_of(job, manifests, requested)
     if not found:
@@ -89,6 +89,6 @@ def chosen(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage |
 def _lineage_of(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage:
     own = [manifest for manifest in manifests if manifest.run == requested]
     if not own:
-        known = "; ".join(str(lineage) for lineage in lines(manifests)) or "none"
+        known = "; ".join(str(lineage) for lineage in group_lineages(manifests)) or "none"
         raise UsageError(f"job {job!r} has no checkpoint of run {requested!r}", hint=f"runs with checkpoints: {known}")
     return Lineage(requested, max(own, key=lambda m: m.number), ancestry(manifests, requested))

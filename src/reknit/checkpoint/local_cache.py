@@ -33,12 +33,12 @@ from .manifest import (
     Listed,
     Manifest,
     StoredFile,
-    age,
     check_file,
     hash_file,
     list_manifests,
     parse_directory,
     read_manifest,
+    recency_key,
     run_of,
     write_manifest,
 )
@@ -77,13 +77,13 @@ def list_checkpoints(checkpoint_dir: Path | str, job: str, *, timeout: float = R
         local_directory(checkpoint_dir) / job, max((one.manifest.number for one in listed if one.manifest), default=0)
     )
     own = [item for item in list_manifests(local_directory(checkpoint_dir), job) if item.path.name not in stored_names]
-    return sorted([*listed, *(item for item in own if _is_usable_local(item, listed))], key=age)
+    return sorted([*listed, *(item for item in own if _is_usable_local(item, listed))], key=recency_key)
 
 
 def _is_usable_local(own: Listed, listed: list[Listed]) -> bool:
     """Return whether a checkpoint in the local cache was never uploaded and can still be used to resume.
 
-    It cannot be used if the same run has uploaded a checkpoint after a later change of its workers.
+    The checkpoint is obsolete if the same run has uploaded another checkpoint after a later membership change.
     """
     if own.manifest is None or not (own.path / NOT_UPLOADED).exists():
         return False
@@ -194,7 +194,7 @@ def prune_cache(job: Path, keep: int) -> None:
                 shutil.rmtree(path, ignore_errors=True)
 
 
-def where(listed: Listed) -> str:
+def describe_location(listed: Listed) -> str:
     """Return where a checkpoint is stored: `disk`, `uploaded`, `uploaded and cached`, or `local only`."""
     path = listed.path
     if isinstance(path, Path):

@@ -10,7 +10,7 @@ from typing import TypeVar
 from reknit.config.home import Home, JobDirectory
 from reknit.config.resolve import resolve
 from reknit.runtime.errors import CheckpointError, UsageError
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 
 from .latest import candidates, read_latest
 from .local_cache import fetch, list_checkpoints
@@ -18,13 +18,13 @@ from .manifest import MANIFEST, Listed, parse_directory
 from .storage import is_address
 
 T = TypeVar("T")
-Place = tuple[str, str]
+JobLocation = tuple[str, str]
 """The checkpoint root directory or object store URL, and the job name."""
 LATEST = "latest"
 _HINT = "a run saves a checkpoint when it finishes or is stopped; for periodic ones, pass --checkpoint-every-seconds 60"
 
 
-def find(reference: str, read: Callable[[Path], T], job: Callable[[], Place]) -> tuple[T, tuple[str, ...]]:
+def find(reference: str, read: Callable[[Path], T], job: Callable[[], JobLocation]) -> tuple[T, tuple[str, ...]]:
     """Find the checkpoint that `reference` names, and load it with the function `read`.
 
     Args:
@@ -51,7 +51,7 @@ def find(reference: str, read: Callable[[Path], T], job: Callable[[], Place]) ->
     return found, skipped
 
 
-def find_listed(reference: str, job: Callable[[], Place]) -> Listed:
+def find_listed(reference: str, job: Callable[[], JobLocation]) -> Listed:
     """Find a checkpoint by its ID, step or path, and return its path and manifest without reading the tensors.
 
     Raises:
@@ -76,7 +76,7 @@ def find_listed(reference: str, job: Callable[[], Place]) -> Listed:
     return valid[0]
 
 
-def _parse_reference(reference: str, job: Callable[[], Place]) -> Path | tuple[Place, str]:
+def _parse_reference(reference: str, job: Callable[[], JobLocation]) -> Path | tuple[JobLocation, str]:
     """Parse a checkpoint argument from the user, such as a path, a URL, an ID or `latest`.
 
     Returns either the checkpoint's local directory, or the location of a job and the name to look up among its
@@ -90,7 +90,7 @@ def _parse_reference(reference: str, job: Callable[[], Place]) -> Path | tuple[P
         return (above, job_name), name
     directory = Path(reference).expanduser().absolute()
     if reference != LATEST and not reference.isdecimal() and directory.is_dir():
-        return directory if (directory / MANIFEST).exists() else (_job_in(directory), LATEST)
+        return directory if (directory / MANIFEST).exists() else (_locate_job(directory), LATEST)
     if reference != LATEST and not reference.isdecimal() and directory.is_file():
         raise UsageError(
             f"{directory} is a file, not a checkpoint", hint="read it with torch.load or safetensors.torch.load_file"
@@ -102,7 +102,7 @@ def _parse_reference(reference: str, job: Callable[[], Place]) -> Path | tuple[P
     return job(), reference
 
 
-def _find_by_name(location: Place, reference: str) -> Listed:
+def _find_by_name(location: JobLocation, reference: str) -> Listed:
     listed = [item for item in list_checkpoints(*location) if not item.foreign]
     names = [parse_directory(item.path.name) or (0, "") for item in listed]
     found = [item for item, (_, name) in zip(listed, names, strict=True) if reference in (name, item.path.name)]
@@ -114,16 +114,16 @@ def _find_by_name(location: Place, reference: str) -> Listed:
             if item in (found or listed)
         ]
         what = f"{len(found)} checkpoints" if found else "no checkpoint"
-        hint = f"available checkpoints: {some(choices, 10)}" if choices else _HINT
+        hint = f"available checkpoints: {format_names(choices, 10)}" if choices else _HINT
         raise UsageError(f"job {location[1]} has {what} matching {reference!r} in {location[0]}", hint=hint)
     return found[0]
 
 
-def _no_checkpoint_error(location: Place) -> UsageError:
+def _no_checkpoint_error(location: JobLocation) -> UsageError:
     return UsageError(f"no checkpoint of job {location[1]} in {location[0]}", hint=_HINT)
 
 
-def _job_in(directory: Path) -> Place:
+def _locate_job(directory: Path) -> JobLocation:
     """Return the checkpoint root and the job name for a directory that the user passed in place of a checkpoint.
 
     The directory can be a job's state directory, a job's checkpoint directory, or the value of `--checkpoint-dir`.
@@ -138,7 +138,7 @@ def _job_in(directory: Path) -> Place:
             and any(map(_holds_checkpoints, inside.iterdir()))
         )
         if copied and not list_checkpoints(known.checkpoint_dir(), known.name):
-            return _job_in(inside)
+            return _locate_job(inside)
         return known.checkpoint_dir(), known.name
     if _holds_checkpoints(directory):
         listed = list_checkpoints(str(directory.parent), directory.name)
@@ -152,7 +152,7 @@ def _job_in(directory: Path) -> Place:
     jobs = [path.name for path in directory.iterdir() if _holds_checkpoints(path)]
     if len(jobs) == 1:
         return str(directory), jobs[0]
-    hint = f"pass the directory of one job: {some(sorted(jobs), 10)}" if jobs else _HINT
+    hint = f"pass the directory of one job: {format_names(sorted(jobs), 10)}" if jobs else _HINT
     raise UsageError(
         f"{directory} contains {f'checkpoints of {len(jobs)} jobs' if jobs else 'no checkpoint'}", hint=hint
     )
@@ -162,7 +162,7 @@ def _holds_checkpoints(path: Path) -> bool:
     return path.is_dir() and any(parse_directory(entry.name) for entry in path.iterdir())
 
 
-def latest_job() -> Place:
+def latest_job() -> JobLocation:
     """Return the checkpoint directory and name of the most recent job on this machine that has a checkpoint."""
     home = Home.at(resolve({}, os.environ, Path.cwd()).control.home)
     for job in home.jobs():

@@ -27,7 +27,7 @@ from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import MALFORMED, CheckpointError
 from reknit.sampling.sample_order import known_schedule
 
-from .storage import StoragePath, missed
+from .storage import StoragePath, find_unlisted
 
 FORMAT = 1
 MANIFEST = "manifest.json"
@@ -153,8 +153,8 @@ def checkpoint_id(run: str, number: int) -> str:
 def last_checkpoint_id(run: str, step: int, generation: int) -> str:
     """Return the ID of the final checkpoint, which the workers save when they all stop at `step`.
 
-    The ID includes the generation (the number of the current worker group), because a run can reach the same step again
-    after losing all workers.
+    The ID includes the generation (a counter of membership changes), because a run can reach the same step again after
+    all of its workers have failed.
     """
     return f"{run}-end{step}g{generation}"
 
@@ -298,9 +298,9 @@ def list_manifests(checkpoint_dir: StoragePath, job: str) -> list[Listed]:
     listed = [_read(path, job) for path in paths.values() if (path / MANIFEST).exists()]
     if not isinstance(directory, Path):  # An object store's listing may omit recent writes.
         highest = max((item.manifest.number for item in listed if item.manifest is not None), default=0)
-        late = [directory / name for name in missed(directory, highest) if name not in paths]
+        late = [directory / name for name in find_unlisted(directory, highest) if name not in paths]
         listed += [_read(path, job) for path in late if (path / MANIFEST).exists()]
-    return sorted(listed, key=age)
+    return sorted(listed, key=recency_key)
 
 
 def _read(path: StoragePath, job: str) -> Listed:
@@ -314,7 +314,7 @@ def _read(path: StoragePath, job: str) -> Listed:
     return Listed(path, manifest, problem, foreign=foreign, pinned=pinned)
 
 
-def age(listed: Listed) -> tuple[int, int, int, int, str]:
+def recency_key(listed: Listed) -> tuple[int, int, int, int, str]:
     """Return a sort key that orders checkpoints latest first, with unreadable ones last."""
     m = listed.manifest
     return (0, -m.number, -m.generation, -m.step, m.checkpoint) if m else (1, 0, 0, 0, listed.path.name)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
-from .lineage import lines
+from .lineage import group_lineages
 from .manifest import Listed, Manifest
 from .storage import StoragePath
 
@@ -55,7 +55,7 @@ def best(goal: str, manifests: Iterable[Manifest]) -> str:
     return min(known)[2] if known else ""
 
 
-def expendable(
+def find_deletable(
     listed: Sequence[Listed], *, run: str, keep: int, goal: str = ""
 ) -> tuple[tuple[StoragePath, Manifest, str], ...]:
     """Return `(directory, manifest, reason)` for each checkpoint that the retention policy may delete, oldest first.
@@ -83,10 +83,10 @@ def expendable(
     return tuple(reversed(deletable))
 
 
-def last_of(listed: Sequence[Listed], checkpoint: str) -> str:
+def find_dependent_run(listed: Sequence[Listed], checkpoint: str) -> str:
     """Return the ID of the run that could no longer be resumed if `checkpoint` were deleted, or "" if there is none."""
     own = [item.manifest for item in listed if item.manifest is not None and not item.problem]
-    for lineage in lines(own):
+    for lineage in group_lineages(own):
         if [one.checkpoint for one in own if one.finite and one.run in lineage.runs] == [checkpoint]:
             return lineage.run
     return ""

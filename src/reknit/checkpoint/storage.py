@@ -17,7 +17,8 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 NUMBERS = "numbers"
-KEPT_CLAIMS = 64  # Number of claims to keep, which is more than a stale listing is expected to omit.
+# Number of reserved checkpoint numbers to keep. This is more than a stale listing is expected to omit.
+KEPT_CLAIMS = 64
 
 
 def is_address(text: str) -> bool:
@@ -101,7 +102,7 @@ def claim(job: Objects, directory: str, first: int) -> int:
     return number
 
 
-def missed(job: StoragePath, latest: int) -> Iterator[str]:
+def find_unlisted(job: StoragePath, latest: int) -> Iterator[str]:
     """Yield the directory names of checkpoints numbered above `latest`, which an object store listing may omit.
 
     Some of these checkpoints may not have been committed yet.

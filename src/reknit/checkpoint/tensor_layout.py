@@ -113,7 +113,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     format: int = 1  # Version of the index format.
     layout: Layout
     chunk_bytes: int  # Size of every chunk except the last.
-    script: bytes = b""  # See `worker/training/replica.py`.
+    script: bytes = b""  # The serialized read position in an iterable dataset, if any.
 
     @property
     def chunks(self) -> int:

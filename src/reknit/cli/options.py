@@ -13,7 +13,7 @@ import typer
 
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
-from reknit.config.settings import NAMES, Settings, about, doc_of
+from reknit.config.settings import NAMES, Settings, about, get_help_text
 from reknit.config.value_types import InvalidValueError, convert
 from reknit.runtime import log
 from reknit.runtime.errors import UsageError
@@ -22,7 +22,7 @@ JobFlag = Annotated[
     str | None,
     typer.Option("--job", "-j", metavar="NAME", help="Name of the job. Default: the most recent job."),
 ]
-NatsFlag = Annotated[str | None, typer.Option("--nats", metavar="URL", help=doc_of("nats"), show_default=False)]
+NatsFlag = Annotated[str | None, typer.Option("--nats", metavar="URL", help=get_help_text("nats"), show_default=False)]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 JsonLinesFlag = Annotated[
     bool, typer.Option("--json", help="Print the result as JSON. With --follow, print one JSON object per line.")
@@ -79,7 +79,7 @@ def _parameter(name: str) -> inspect.Parameter:
     kind = bool if switch else list[str] if name in _LISTS else str
     # Defaults that are empty, 0 or boolean are not appended to the help text.
     shown = f" [default: {default:g}]" if isinstance(default, float) else f" [default: {default}]"
-    help_text = doc_of(name) + (shown if default and not switch else "")
+    help_text = get_help_text(name) + (shown if default and not switch else "")
     plain = name.replace("_", "-")
     flags = field.metadata["flags"] or [f"--{plain}/--no-{plain}" if switch else f"--{plain}"]
     metavar, hidden = field.metadata["metavar"], field.metadata["hidden"]

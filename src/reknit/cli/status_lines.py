@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from reknit.leases import progress as leases
-from reknit.runtime.formatting import counted, sized, some
+from reknit.runtime.formatting import format_bytes, format_count, format_names
 from reknit.status.json_report import describe_nondeterminism
-from reknit.status.worker_counts import in_words
+from reknit.status.worker_counts import format_worker_counts
 
 _RING_COLUMNS = ("worker", "node", "pid", "state", "phase", "step", "slots", "memory", "note")
 _RESTART_COLUMNS = ("worker", "node", "rank", "pid", "state", "memory", "note")
@@ -33,8 +33,8 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         lines.append(("saved", f"step {report['checkpoint']['step']}: {report['checkpoint']['path']}"))
     if nodes := report["checkpoint"]["memory"]["nodes"]:
         held = report["checkpoint"]["memory"]
-        size = sized(held["bytes"]) + " each" * (len(nodes) > 1)
-        lines.append(("snapshot", f"step {held['step']}: in the memory of {some(nodes, 3)}, {size}"))
+        size = format_bytes(held["bytes"]) + " each" * (len(nodes) > 1)
+        lines.append(("snapshot", f"step {held['step']}: in the memory of {format_names(nodes, 3)}, {size}"))
     lines += [("exact", f"no: {describe_nondeterminism(worker, why)}") for worker, why in report["inexact"].items()]
     if awaited := [h for h in report["hosts"] if not h["nodes"]]:
         text = ", ".join(f"{h['host']} ({h['slots']} workers)" if h["slots"] else h["host"] for h in awaited)
@@ -50,7 +50,7 @@ def _restarts(report: dict[str, Any]) -> str:
 
 def _size(report: dict[str, Any]) -> str:
     size, spares = report["world"]["size"], report["world"]["spares"]
-    return in_words(size - spares, spares) if report["mode"] == "ring" else counted(size, "rank")
+    return format_worker_counts(size - spares, spares) if report["mode"] == "ring" else format_count(size, "rank")
 
 
 def _progress(report: dict[str, Any], progress: dict[str, Any]) -> list[str]:
@@ -71,7 +71,7 @@ def worker_columns(report: dict[str, Any]) -> tuple[str, ...]:
 
 def workers(report: dict[str, Any]) -> list[tuple[object, ...]]:
     """Return the rows of the worker table in `reknit status`, with the columns of `worker_columns`."""
-    rows = [_cells(worker) for worker in report["workers"] if takes_part(report, worker)]
+    rows = [_cells(worker) for worker in report["workers"] if is_listed(report, worker)]
     return [tuple(row.get(column, "") for column in worker_columns(report)) for row in rows]
 
 
@@ -96,10 +96,11 @@ def alerts(report: dict[str, Any]) -> list[tuple[object, ...]]:
             continue
         kinds.setdefault((alert["severity"], alert["alert"]), []).append(alert)
     return [
-        (*kind, some([alert["subject"] for alert in found], 3), found[0]["reason"]) for kind, found in kinds.items()
+        (*kind, format_names([alert["subject"] for alert in found], 3), found[0]["reason"])
+        for kind, found in kinds.items()
     ]
 
 
-def takes_part(report: dict[str, Any], worker: dict[str, Any]) -> bool:
+def is_listed(report: dict[str, Any], worker: dict[str, Any]) -> bool:
     """Return whether `reknit status` lists a worker. Workers that have gracefully left a running job are hidden."""
     return bool(report["outcome"]) or worker["state"] != "finished" or worker["worker"] in report["world"]["members"]

@@ -37,8 +37,8 @@ from .child_process_env import Endpoint
 SECRET_BYTES = 32
 
 
-class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """Identifies a process by its PID and start time, which is safe against PID reuse."""
+class ProcessId(msgspec.Struct, frozen=True, kw_only=True):
+    """Identifies a process by its PID and start time, so that a reused PID is not mistaken for the same process."""
 
     pid: int
     started: int  # Start time in clock ticks since boot (field 22 of /proc/<pid>/stat).
@@ -50,7 +50,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
         return 0 <= self.started == _started(self.pid)
 
     @classmethod
-    def of(cls, pid: int, what: str = "") -> Mark:
+    def of(cls, pid: int, what: str = "") -> ProcessId:
         """Record the PID and start time of a process, so that it can be identified even if its PID is reused."""
         return cls(pid=pid, started=_started(pid), what=what)
 
@@ -70,8 +70,8 @@ class NodeRun(msgspec.Struct, frozen=True, kw_only=True):
 
     node: str
     run: str
-    launcher: Mark
-    children: tuple[Mark, ...] = ()
+    launcher: ProcessId
+    children: tuple[ProcessId, ...] = ()
     script: str = ""
     since: float = 0.0  # Start time as Unix time. For display only.
 
@@ -138,7 +138,7 @@ class ControlDirectory:
         """Return the broker's URL and credentials from `endpoint.json`, or None if the file is missing or damaged."""
         return read_endpoint(self.endpoint_file) if self.endpoint_file.is_file() else None
 
-    def keep_endpoint(self, endpoint: Endpoint) -> None:
+    def save_endpoint(self, endpoint: Endpoint) -> None:
         """Save the broker's URL and credentials to `endpoint.json`, readable only by the current user."""
         write_private(self.endpoint_file, to_json(endpoint, indent=2))
 

@@ -2,7 +2,7 @@
 
 If a read fails, the last valid list stays in effect. Each change and each problem is reported once::
 
-    watch = Watch(source, own="10.0.0.7")
+    watch = HostListWatcher(source, own="10.0.0.7")
     while True:
         hosts = await watch.poll()  # None if the list is unchanged.
         for message in watch.take_messages():  # Problems that have appeared or been resolved.
@@ -140,7 +140,7 @@ def _decoded(data: bytes) -> str:
         ) from error
 
 
-async def addresses_of(host: str) -> tuple[str, ...]:
+async def resolve_host(host: str) -> tuple[str, ...]:
     """Return the sorted, unique addresses of a host. Raise `UsageError` if the lookup fails or times out."""
     loop = asyncio.get_running_loop()
     try:
@@ -157,7 +157,7 @@ async def addresses_of(host: str) -> tuple[str, ...]:
     )
 
 
-class Watch:
+class HostListWatcher:
     """Polls the script or file that lists a job's hosts (`--discover`), and keeps the last valid list."""
 
     def __init__(self, source: Source, *, own: str = "") -> None:
@@ -209,7 +209,7 @@ class Watch:
         known = self._known.get(host, ())
         try:
             async with semaphore:
-                found = set(await addresses_of(host))
+                found = set(await resolve_host(host))
         except UsageError as error:
             consequence = (
                 f"keeping its last address {known[0]}" if known else "it will match only a node with exactly that name"

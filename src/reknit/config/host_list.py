@@ -77,7 +77,7 @@ def _line_error(number: int, entry: str, why: str) -> UsageError:
     return UsageError(f"line {number} of the host list, {shown!r}: {why}", hint="write one HOST or HOST:SLOTS per line")
 
 
-class Listed:
+class HostIndex:
     """An index of the `--discover` host list by name and address, for finding the host that a node runs on."""
 
     def __init__(self, hosts: Sequence[ListedHost]) -> None:

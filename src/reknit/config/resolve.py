@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
 from reknit.runtime.errors import MALFORMED, UsageError
-from reknit.runtime.formatting import did_you_mean, nearest
+from reknit.runtime.formatting import closest_match, did_you_mean
 
-from .settings import GROUPS, NAMES, Settings, about, doc_of, env_names, flag_of, masked
+from .settings import GROUPS, NAMES, Settings, about, env_names, flag_of, get_help_text, masked
 from .value_types import InvalidValueError, convert
 
 G = TypeVar("G")
@@ -51,7 +51,7 @@ class InvalidSettingError(UsageError):
     """A setting has an invalid value. ``source`` names the flag, variable or file that set it."""
 
     def __init__(self, setting: str, source: str, problem: str) -> None:
-        super().__init__(f"{setting} {problem} (from {source})", hint=doc_of(setting))
+        super().__init__(f"{setting} {problem} (from {source})", hint=get_help_text(setting))
         self.setting = setting
         self.source = source
 
@@ -81,7 +81,7 @@ def from_environment(group: type[G], env: Mapping[str, str]) -> G:
 def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
     """Return each unrecognized `REKNIT_*` environment variable, paired with the most similar valid name, if any."""
     known = [variable for name in NAMES for variable in env_names(name)] + list(INTERNAL_ENV)
-    return [(v, nearest(v, known)) for v in sorted(env) if v.startswith("REKNIT_") and v not in known]
+    return [(v, closest_match(v, known)) for v in sorted(env) if v.startswith("REKNIT_") and v not in known]
 
 
 def _build(group: type[G], given: _Given) -> G:

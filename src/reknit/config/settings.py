@@ -626,7 +626,7 @@ def about(name: str) -> dataclasses.Field[Any]:
     return _FIELDS[name]
 
 
-def doc_of(name: str) -> str:
+def get_help_text(name: str) -> str:
     """Return the help text of a setting."""
     return str(_FIELDS[name].metadata["doc"])
 

@@ -1,4 +1,4 @@
-"""Events for leased shards, which are independent work items that workers process without a ring."""
+"""Events for `reknit.lease`, which distributes independent work items (shards) to workers without an all-reduce."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ Spans = tuple[tuple[int, int], ...]
 
 
 class Taken(Part, frozen=True):
-    """A group of work items (shards) that were assigned to a worker together, with the token of that assignment."""
+    """A group of work items (shards) assigned to a worker together, and a token that identifies the assignment."""
 
     token: int  # Fencing token of the `lease.granted` event, which invalidates earlier holders of the shards.
     shards: Spans

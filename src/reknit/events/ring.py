@@ -49,7 +49,7 @@ class RingRecovered(Event, frozen=True, tag="ring.recovered"):
 
 
 class RingRepaired(Event, frozen=True, tag="ring.repaired"):
-    """Reports that the surviving workers bypassed a failed worker and committed a training step on their own.
+    """Reports that the remaining workers bypassed a failed worker and committed a step without the control plane.
 
     This happens when the membership service does not respond to the failure, for example because the broker is down.
     """

@@ -89,7 +89,7 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):
     """Reports that a worker has started to process the work items of a `reknit.lease` loop.
 
-    The first such event in a run creates the lease.
+    The first such event in a run defines the set of work items.
     """
 
     worker: str

@@ -1,5 +1,5 @@
-"""Failure detection between agents that does not depend on the broker: SWIM with Lifeguard, and observer rings.
+"""Peer-to-peer failure detection between nodes, based on the SWIM, Lifeguard and Rapid protocols.
 
-`protocol.Gossip` implements the protocol without sockets, clocks or threads. It takes packets and timer calls, and
-returns packets and events. The same class runs in the simulator and behind an agent's UDP socket.
+It does not depend on the broker. `protocol.Gossip` implements the protocol without performing I/O: it receives packets
+and timer calls, and returns packets and events. The simulator and the node agent use the same class.
 """

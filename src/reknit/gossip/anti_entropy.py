@@ -17,14 +17,16 @@ from .outbox import Outbox
 MAX_BATCHES: Final = 64  # Maximum number of packets in reply to one comparison, which a socket buffer can hold.
 
 
-def differing(own: tuple[int, ...], theirs: tuple[int, ...]) -> frozenset[int]:
+def differing_buckets(own: tuple[int, ...], theirs: tuple[int, ...]) -> frozenset[int]:
     """Return the indices of the hash buckets in which two member lists differ; empty if the peer's are malformed."""
     if len(theirs) != BUCKETS:
         return frozenset()
     return frozenset(i for i in range(BUCKETS) if own[i] != theirs[i])
 
 
-def batches(known: Iterable[MemberUpdate], budget: int, rng: random.Random) -> Iterator[tuple[MemberUpdate, ...]]:
+def split_into_batches(
+    known: Iterable[MemberUpdate], budget: int, rng: random.Random
+) -> Iterator[tuple[MemberUpdate, ...]]:
     """Split membership updates into batches of at most `budget` bytes, starting at a random update.
 
     At most `MAX_BATCHES` batches are yielded.
@@ -81,11 +83,11 @@ class AntiEntropy:
     def answer(self, name: str, source: Address, sync: Sync) -> None:
         """Reply to a peer's sync request with the parts of the local member list that differ from the peer's."""
         own = self._view.sums()
-        differ = differing(own, sync.sums)
+        differ = differing_buckets(own, sync.sums)
         if not sync.answer:
             self._outbox.answer(name, source, Sync(own, answer=True))
         known = self._view.parts(differ) if differ else ()
-        for batch in batches(known, self._outbox.budget(name), self._outbox.rng):
+        for batch in split_into_batches(known, self._outbox.budget(name), self._outbox.rng):
             self._outbox.post_updates(source, name, batch)
 
     def reconnect(self) -> None:

@@ -39,7 +39,7 @@ class ReplayFilter:
     def __init__(self) -> None:
         self._windows: dict[bytes, tuple[int, int]] = {}  # Highest counter and bitmap of seen counters, by sender.
 
-    def fresh(self, sender: bytes, counter: int) -> bool:
+    def accept(self, sender: bytes, counter: int) -> bool:
         """Record a datagram's sequence number, and return False if the datagram is a replay or too old to check."""
         highest, bits = self._windows.pop(sender, (-1, 0))
         ahead = counter - highest
@@ -56,7 +56,7 @@ class ReplayFilter:
         return True
 
 
-class Rejected(WireError):
+class InvalidDatagramError(WireError):
     """Raised for a datagram that is malformed, fails authentication or is a replay."""
 
 
@@ -93,14 +93,14 @@ class PacketCodec:
         """
         more = _TAG if data[:4] == _TWO_TAGS else 0
         if not OVERHEAD <= len(data) - more <= MAX_DATAGRAM or data[:4] not in (_MAGIC, _TWO_TAGS):
-            raise Rejected("not a gossip datagram of this protocol version")
+            raise InvalidDatagramError("not a gossip datagram of this protocol version")
         body = data[: -_TAG - more]
         given = (data[len(body) : len(body) + _TAG], data[-_TAG:])
         if not any(hmac.compare_digest(ours, theirs) for ours in self._tags(body) for theirs in given):
-            raise Rejected("gossip authentication failed: wrong secret or modified datagram")
+            raise InvalidDatagramError("gossip authentication failed: wrong secret or modified datagram")
         _, sender, counter = _HEAD.unpack_from(body)
-        if not self._replay.fresh(sender, counter):
-            raise Rejected("replayed gossip datagram")
+        if not self._replay.accept(sender, counter):
+            raise InvalidDatagramError("replayed gossip datagram")
         packet: Packet = msgpack_codec.decode(body[_HEAD.size :], Packet)
         return packet
 

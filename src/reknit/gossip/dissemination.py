@@ -1,7 +1,7 @@
-"""Applies the membership updates that a node receives, and reports the resulting events to the node's agent.
+"""Applies the gossip updates that a node receives, and reports the resulting events to the node's agent.
 
-An update that is newer than the local view is applied and forwarded. A suspicion of the local node is refuted. A
-suspect that does not refute in time is declared dead.
+An update that is newer than the stored entry is applied and forwarded. If an update marks the local node as suspected
+of failure, the node announces that it is alive. A suspected node that does not do so before a timeout is declared dead.
 """
 
 from __future__ import annotations

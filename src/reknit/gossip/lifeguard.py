@@ -1,10 +1,11 @@
 """The Lifeguard extensions of SWIM (Dadgar, Phillips and Currey, 2018): local health and dynamic suspicion timeouts.
 
-A node that receives neither acknowledgments nor replies to its indirect probes is probably slow itself. Its local
-health multiplier lengthens the probe interval, which gives the other nodes more time to reply.
+If a node receives no replies to its direct or indirect pings, the node itself is probably slow. It then increases its
+ping interval, which gives the other nodes more time to reply.
 
-The minimum time that a suspect has to refute is `suspicion` x log10(n) x the probe interval. Without confirmations, the
-timeout is `suspicion_max` times as long. Independent confirmations reduce it logarithmically.
+A node that is suspected of failure is declared dead after a timeout. For n nodes, the minimum timeout is `suspicion *
+log10(n)` ping intervals. The timeout starts at `suspicion_max` times this minimum, and decreases logarithmically as
+other nodes confirm the suspicion.
 """
 
 from __future__ import annotations

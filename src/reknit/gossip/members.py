@@ -1,11 +1,12 @@
-"""The member list: updates about members, the observer rings, and one node's list of all members.
+"""Data structures that store the nodes of a gossip cluster and their liveness states.
 
-The state of a member is the tuple (epoch, incarnation, state), which is compared in this order and only grows. The
-epoch is the start time of the member's process. Only the member itself raises its incarnation, to refute a suspicion.
-Two lists therefore merge by taking the greater update for each member, in any order and any number of times.
+Each node has a version, the tuple (epoch, incarnation, state), which is compared lexicographically and never decreases.
+The epoch is the start time of the node's process. The incarnation is a counter that a node increments to announce that
+it is alive after being suspected of failure. Two lists are merged by keeping the higher version of each node, so
+merging is commutative and idempotent.
 
-A `MemberList` consists of a `Roster` and the updates received since. A roster is immutable, and lists in one process
-with the same digest share it. A simulation of ten thousand nodes thus stores the names and computes the rings once.
+A `MemberList` consists of an immutable snapshot (`Roster`) and the updates received since. Equal snapshots are shared
+within a process, which saves memory and time in simulations of ten thousand nodes.
 """
 
 from __future__ import annotations
@@ -91,7 +92,7 @@ def _bucket_of(name: str) -> int:
     return xxhash.xxh3_64_intdigest(name.encode()) % BUCKETS
 
 
-def _place_in(ring: int, name: str) -> int:
+def _ring_position(ring: int, name: str) -> int:
     """Return a node's position on one of the hash rings that determine which nodes monitor each other."""
     return xxhash.xxh3_64_intdigest(name.encode(), seed=ring + 1)
 
@@ -102,7 +103,7 @@ class Ring:
     __slots__ = ("_at", "names", "places")
 
     def __init__(self, number: int, names: Iterable[str]) -> None:
-        ordered = sorted((_place_in(number, name), name) for name in names)
+        ordered = sorted((_ring_position(number, name), name) for name in names)
         self.places = [place for place, _ in ordered]
         self.names = [name for _, name in ordered]
         self._at = {name: i for i, name in enumerate(self.names)}
@@ -153,7 +154,7 @@ class Roster:
 _known: WeakValueDictionary[int, Roster] = WeakValueDictionary()
 
 
-def shared(entries: Mapping[str, MemberUpdate], digest: int) -> Roster:
+def get_shared_roster(entries: Mapping[str, MemberUpdate], digest: int) -> Roster:
     """Return an immutable snapshot of these nodes, reusing a cached snapshot with the same hash."""
     found = _known.get(digest)
     if found is not None and len(found.entries) == len(entries):
@@ -167,7 +168,7 @@ class MemberList:
     """The local node's list of all nodes in the gossip cluster, with the latest known liveness state of each."""
 
     def __init__(self, roster: Roster | None = None) -> None:
-        self._roster = roster if roster is not None else shared({}, 0)
+        self._roster = roster if roster is not None else get_shared_roster({}, 0)
         self._changed: dict[str, MemberUpdate] = {}
         self._extra: list[str] = []  # Live members that are not in the roster.
         self._tombstones: dict[str, float] = {}  # Tombstones: when each member died or left, in that order.
@@ -261,11 +262,11 @@ class MemberList:
     def _neighbors(self, name: str, rings: int, step: int) -> tuple[str, ...]:
         found: dict[str, None] = {}
         for number in range(rings):
-            own = _place_in(number, name)
+            own = _ring_position(number, name)
             walk = self._roster.ring(number).walk(own, name, step)
             near = next((other for other in walk if self.present(other)), name)
             candidates = [other for other in (near, *self._extra) if other != name]
-            distances = {step * (_place_in(number, other) - own) % 2**64: other for other in candidates}
+            distances = {step * (_ring_position(number, other) - own) % 2**64: other for other in candidates}
             if distances:
                 found[distances[min(distances)]] = None
         return tuple(found)
@@ -320,5 +321,5 @@ class MemberList:
             return
         if any(r.state == State.SUSPECT for r in self._changed.values()):
             return  # A roster is shared, so it must not contain local suspicions.
-        self._roster = shared({n: r for n in self.names() if (r := self.get(n)) is not None}, self.digest)
+        self._roster = get_shared_roster({n: r for n in self.names() if (r := self.get(n)) is not None}, self.digest)
         self._changed, self._extra, self._places = {}, [], {}

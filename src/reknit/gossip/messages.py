@@ -69,10 +69,10 @@ class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def size(self) -> int:
         """An upper bound on the encoded size of the gossip packet in bytes, excluding authentication."""
-        return envelope(self.of, self.to) + sum(map(size_of, self.parts)) + sum(r.size for r in self.updates)
+        return header_size(self.of, self.to) + sum(map(size_of, self.parts)) + sum(r.size for r in self.updates)
 
 
-def envelope(of: str, to: str) -> int:
+def header_size(of: str, to: str) -> int:
     """Return an upper bound on the size of a gossip packet without any messages, in bytes."""
     return len(of) + len(to) + 24
 

@@ -1,12 +1,12 @@
 """Failure detection by observers, as in Rapid (Suresh et al., Stable and Consistent Membership at Scale, 2018).
 
-Each node observes its successors in K rings, which are called its subjects. It reports a subject for as long as no
-acknowledgment has arrived within `Preset.silence` seconds. A late acknowledgment still counts.
+Nodes are arranged on K hash rings, and each node pings its successor on every ring. Each node therefore has K
+observers. An observer reports a node that has not replied for `Preset.silence` seconds, until a reply arrives.
 
-`count` aggregates the reports. A node is *unreachable* if at least H of its K observers report it, and *unstable* if at
-least L do. A membership change waits for unstable nodes, so that simultaneous failures are handled together. An
-observer that is itself unreachable or unstable counts as reporting. In small jobs, nodes have fewer than K observers,
-and the thresholds shrink accordingly.
+Two thresholds classify a node: it is *unreachable* if the number of reports reaches the high threshold, and *unstable*
+if it reaches only the low threshold. Membership changes are delayed while any node is unstable, so that simultaneous
+failures are handled together. An observer that is itself unreachable or unstable counts as a report. In small jobs,
+nodes have fewer than K observers, and the thresholds are reduced accordingly.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def observers(names: Iterable[str], preset: Preset) -> dict[str, tuple[str, ...]
     return {name: view.predecessors(name, preset.rings) for name in entries}
 
 
-def count(
+def aggregate_reports(
     reports: Mapping[str, Iterable[str]],
     watched_by: Mapping[str, tuple[str, ...]],
     preset: Preset,

@@ -10,7 +10,7 @@ from reknit.config.address import Address
 from .broadcast_queue import BroadcastQueue
 from .config import LocalNode, Preset
 from .members import MemberList, MemberUpdate, State
-from .messages import Message, Packet, envelope, size_of
+from .messages import Message, Packet, header_size, size_of
 
 MAX_PACKET: Final = 1400 - 64  # Maximum packet size in bytes, excluding authentication.
 
@@ -64,9 +64,9 @@ class Outbox:
     def answer(self, name: str, source: Address, part: Message) -> None:
         """Queue a reply to a gossip packet.
 
-        If the sender is suspected of failure, the reply also informs it of that.
+        If the sender is suspected of failure, the reply includes that suspicion, so that the sender can refute it.
         """
-        self.post(source, name, (part,), self.accusation(name))
+        self.post(source, name, (part,), self.failure_update_for(name))
 
     def post(self, address: Address, name: str, parts: tuple[Message, ...], first: MemberUpdate | None) -> None:
         """Queue a gossip packet for an address, filling its free space with `first` and other membership updates."""
@@ -81,9 +81,9 @@ class Outbox:
 
     def budget(self, name: str) -> int:
         """Return the bytes available for messages and membership updates in a gossip packet to the named node."""
-        return MAX_PACKET - envelope(self.me.name, name)
+        return MAX_PACKET - header_size(self.me.name, name)
 
-    def accusation(self, name: str) -> MemberUpdate | None:
+    def failure_update_for(self, name: str) -> MemberUpdate | None:
         """Return the update that claims that a node has failed or left, if any, so that the node can refute it."""
         known = self.view.get(name)
         return known if known is not None and known.state != State.ALIVE else None

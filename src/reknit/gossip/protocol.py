@@ -1,6 +1,6 @@
 """The complete gossip protocol of one node, without sockets, clocks or threads.
 
-    gossip = Gossip(Self("n0", epoch, ("10.0.0.1", 7000)), preset=TRAIN, seed=1, now=clock())
+    gossip = Gossip(LocalNode("n0", epoch, ("10.0.0.1", 7000)), preset=TRAIN, seed=1, now=clock())
     gossip.join([("10.0.0.2", 7000)])
     gossip.on_packet(now, packet, source)  # For each received packet.
     gossip.on_timer(now)                   # At `gossip.due()` or later.
@@ -231,7 +231,7 @@ class Gossip:
         self._relays[seq] = _Relay(requester, source, request.seq, now + self._preset.timeout)
         self._schedule(now + self._preset.timeout)
         self._outbox.post(
-            (request.host, request.port), request.name, (Ping(seq),), self._outbox.accusation(request.name)
+            (request.host, request.port), request.name, (Ping(seq),), self._outbox.failure_update_for(request.name)
         )
 
     def _emit(self, event: GossipEvent) -> None:

@@ -1,9 +1,11 @@
-"""Starts, finds and supervises the NATS broker and the services for one launcher.
+"""Starts, finds and supervises the NATS broker and the services for a launcher (a `reknit run` process).
 
-A job's event log stays where its first run created it: in the data directory of `reknit up`, or in the job's own. In
-the latter case, one launcher runs the broker. The other launchers on the machine watch the directory's lock and take
-over if that launcher exits. If a service of another launcher stops responding, this launcher starts its own instance.
-Two instances of a service can safely run at the same time.
+A job's event log is always stored where the job's first run created it: in the data directory of `reknit up`, or in the
+job's directory. In the latter case, one launcher runs the broker. The other launchers on the machine monitor the
+directory's lock and start the broker if that launcher exits.
+
+If a service that another launcher started stops responding, this launcher starts its own instance. Two instances of a
+service can safely run at the same time.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from reknit.config import child_process_env
 from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import ControlDirectory, JobDirectory, Mark
+from reknit.config.home import ControlDirectory, JobDirectory, ProcessId
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 from reknit.security.key_file import read_key
 from reknit.service_runner.service import INSTANCE, JOB, PING
@@ -91,10 +93,10 @@ class ControlPlane:
         return self._endpoint
 
     @property
-    def marks(self) -> tuple[Mark, ...]:
+    def marks(self) -> tuple[ProcessId, ...]:
         """The PID and start time of the broker process, or an empty tuple if this launcher does not run the broker."""
         pid = self._broker_pid
-        return (Mark.of(pid, "broker"),) if pid else ()
+        return (ProcessId.of(pid, "broker"),) if pid else ()
 
     @property
     def _broker_pid(self) -> int | None:
@@ -149,10 +151,10 @@ class ControlPlane:
         self.ours = True
         if self._credentials is None:
             self._endpoint = self._broker.endpoint
-        self.directory.keep_endpoint(self.endpoint)
+        self.directory.save_endpoint(self.endpoint)
         return True
 
-    async def own_or_join(self, holder: str, *, host: str = "", port: int = 0) -> None:
+    async def start_or_join(self, holder: str, *, host: str = "", port: int = 0) -> None:
         """Start the local NATS broker, or use it if another process on this machine already runs it."""
         assert self.directory is not None
         deadline = time.monotonic() + _JOIN_TIMEOUT

@@ -120,9 +120,9 @@ async def _port(process: subprocess.Popen[bytes], file: Path) -> int:
 def _print_url(address: str, token_file: str, reader: JobReader) -> None:
     url = f"{address}/?{urlencode({'job': reader.job})}"
     if reader.endpoint.key:  # Keep the token out of the URL, because URLs are shared and stay in the browser's history.
-        shown = Path(token_file).read_text().strip() if output.at_terminal(sys.stderr) else f"see {token_file}"
+        shown = Path(token_file).read_text().strip() if output.is_terminal(sys.stderr) else f"see {token_file}"
         output.note(f"dashboard token: {shown}")
-    elif token_file and output.at_terminal(sys.stdout) and os.access(token_file, os.R_OK):
+    elif token_file and output.is_terminal(sys.stdout) and os.access(token_file, os.R_OK):
         # Browsers do not send the fragment to the server, so the token appears in no log.
         url += f"#token={Path(token_file).read_text().strip()}"
     output.data(url)

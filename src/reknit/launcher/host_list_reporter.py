@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from reknit.bus.bus import Bus
-from reknit.config.host_discovery import Source, Watch, read
+from reknit.config.host_discovery import HostListWatcher, Source, read
 from reknit.events import HostsListed, ListedHost
 
 from .observer import Observer
@@ -37,7 +37,7 @@ class HostReader:
 
         `own` is the address at which other nodes can reach this node.
         """
-        watch = Watch(self._source, own=own)
+        watch = HostListWatcher(self._source, own=own)
         first = True
         while True:
             try:

@@ -214,7 +214,7 @@ async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
         await bus.close()
 
 
-async def status_of(reader: JobReader) -> tuple[Status, bool]:
+async def build_status(reader: JobReader) -> tuple[Status, bool]:
     """Build a job's status from its events and heartbeats. Also return whether any of its nodes is running."""
     found = Status(reader.job)
     for received in await reader.log():
@@ -249,7 +249,7 @@ async def open_active_job(
         UsageError: If the job has no unfinished run, or if `must_live` is set and none of its nodes is running.
     """
     async with open_job(settings) as reader:
-        found, live = await status_of(reader)
+        found, live = await build_status(reader)
         if found.spec is None:
             raise UsageError(f"job {reader.job!r} was never submitted")
         if found.finished is not None:

@@ -25,7 +25,7 @@ import psutil
 
 from reknit.bus.bus import Bus, Received
 from reknit.config import socket_directory
-from reknit.config.home import Home, JobDirectory, Mark, NodeRun
+from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import Settings, usable_cores
 from reknit.events import DrainRequested, JobFinished, ModeSelected
 from reknit.run.lifecycle import first_difference
@@ -39,9 +39,9 @@ from .host_list_reporter import HostReader
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .local_addresses import route_to
 from .observer import Observer
-from .outcome import Ending, final_summary, finish_event, in_short, next_steps, verify_ledger
+from .outcome import RunSummary, final_summary, finish_event, next_steps, summarize_outcome, verify_ledger
 from .output import Color, Screen
-from .preemption import Notices
+from .preemption import PreemptionWatcher
 from .preflight import check_transport, oversubscription_warning
 from .run_record import record_completion
 from .run_spec import (
@@ -49,12 +49,12 @@ from .run_spec import (
     ControlPlaneLocation,
     LaunchSpec,
     agent_program,
+    build_launch_spec,
+    count_node_workers,
     key_for,
     locate_control_plane,
-    order_of,
     random_name,
     take_secret,
-    workers_of,
 )
 from .submission import enter
 from .user_script import find
@@ -97,13 +97,13 @@ def run_node(settings: Settings, script: str, args: tuple[str, ...]) -> int:
         directory.make()
         screen = Screen()
         try:
-            order = order_of(settings, flags, found, directory, secret=secret, key=key, meeting=meeting)
+            order = build_launch_spec(settings, flags, found, directory, secret=secret, key=key, meeting=meeting)
             launch = Launch(order, directory, at, screen)
             return asyncio.run(launch.run())
         finally:
             screen.close()
             # If no run started, `reknit status` must not find a job. Another node may share the directory, though.
-            if unknown and not (launch and launch.taking_part) and not directory.controlled:
+            if unknown and not (launch and launch.has_joined_run) and not directory.controlled:
                 shutil.rmtree(directory.path, ignore_errors=True)
 
 
@@ -130,7 +130,7 @@ class Launch:
         self._bus: Bus | None = None
         self._observer = Observer(order.job, screen, self._plane)
         self._submitted = False
-        self._notices = Notices(order.here.preempt_file, order.here.preempt_url, self._notify)
+        self._notices = PreemptionWatcher(order.here.preempt_file, order.here.preempt_url, self._notify)
         self._notice = ""  # The preemption notice, if one was received.
         self._notice_came_first = False  # Whether the notice arrived before any stop signal.
         self._signals: list[int] = []
@@ -142,7 +142,7 @@ class Launch:
         """The agent's exit code if the job or the broker rejected it permanently; otherwise 0."""
         self._agent_code = 0
         self._ended = ""
-        self._unreached = process_supervisor.Unreached()
+        self._unreached = process_supervisor.BrokerFailureCounter()
         self._started = time.monotonic()
         self._since = time.time()
 
@@ -164,7 +164,7 @@ class Launch:
         return self._code(outcome)
 
     @property
-    def taking_part(self) -> bool:
+    def has_joined_run(self) -> bool:
         """Whether this launcher has submitted or joined a run."""
         return self._submitted
 
@@ -183,7 +183,7 @@ class Launch:
         if self._spec.transport != self._order.spec.transport:  # A joining node uses the run's transport.
             await check_transport(self._spec.transport, self._node)
         self._submitted = True
-        workers = workers_of(self._spec, self._order.spec.nproc_per_node)
+        workers = count_node_workers(self._spec, self._order.spec.nproc_per_node)
         if warning := oversubscription_warning(workers, usable_cores(), psutil.virtual_memory().available):
             self._notify(warning, True)
         if warning := environment.configuration_warning(os.environ):
@@ -218,7 +218,7 @@ class Launch:
             await self._record_completion()
         await self._observer.find_offline_checkpoint()
         all_leave = outcome == "drained" and self._observer.all_leaving(set(self._observer.status.nodes))
-        self._ended = in_short(self._observer.status, "stopped" if all_leave else outcome)
+        self._ended = summarize_outcome(self._observer.status, "stopped" if all_leave else outcome)
         await self._close(bus, outcome, reason)
         return outcome
 
@@ -231,10 +231,10 @@ class Launch:
             if self._at.endpoint is not None:
                 self._plane.use(self._at.endpoint)
             else:
-                await self._plane.own_or_join("run", host=self._at.host, port=self._at.port)
+                await self._plane.start_or_join("run", host=self._at.host, port=self._at.port)
             bus = await Bus.connect(self._plane.endpoint.acting_as("", self._order.job), source=source, timeout=5.0)
         if not self._plane.ours:
-            self._directory.keep_endpoint(self._plane.endpoint)
+            self._directory.save_endpoint(self._plane.endpoint)
         return bus
 
     def _received(self, received: Received) -> None:
@@ -260,7 +260,7 @@ class Launch:
         message = f"run {end.run} of job {self._order.job} {how} before this node joined, so there is nothing to do"
         self._screen.note(f"{message}; add --resume never to train again from step 0", "")
         for text, color in final_summary(
-            Ending(end.outcome, end.reason, 0.0, self._observer.status, self._observer.failures)
+            RunSummary(end.outcome, end.reason, 0.0, self._observer.status, self._observer.failures)
         ):
             self._screen.note(text, color)
 
@@ -425,19 +425,19 @@ class Launch:
 
     async def _close(self, bus: Bus, outcome: str, reason: str) -> None:
         if self._plane.ours:
-            await self._linger(bus, outcome)
+            await self._wait_for_other_nodes(bus, outcome)
         if outcome in {"completed", "stopped"}:
-            await self._until_saved()
+            await self._wait_for_checkpoint()
         readable = outcome != "drained" and bus.connected
         proof = await verify_ledger(bus, self._order.job, self._notify) if readable else None
         await bus.flush(2.0)
         self._screen.status("")
         seen, seconds = self._observer, time.monotonic() - self._started
-        ending = Ending(outcome, reason, seconds, seen.status, seen.failures, proof, self._agent_code)
+        ending = RunSummary(outcome, reason, seconds, seen.status, seen.failures, proof, self._agent_code)
         for text, color in [*final_summary(ending), *next_steps(seen.status, outcome)]:
             self._screen.note(text, color)
 
-    async def _linger(self, bus: Bus, outcome: str) -> None:
+    async def _wait_for_other_nodes(self, bus: Bus, outcome: str) -> None:
         """Keep the local broker running while other nodes are still exiting."""
         deadline = time.monotonic() + (self._order.here.grace if outcome == "drained" else _LINGER)
         while time.monotonic() < deadline and (others := await self._others(bus)):
@@ -445,7 +445,7 @@ class Launch:
                 return  # The other nodes continue, and one of them takes over the broker.
             await asyncio.sleep(_POLL_INTERVAL)
 
-    async def _until_saved(self) -> None:
+    async def _wait_for_checkpoint(self) -> None:
         """Wait until the checkpoint that is being written has been committed or has failed."""
         deadline = time.monotonic() + _COMMIT_TIMEOUT
         while self._observer.status.saving.begun and time.monotonic() < deadline:  # noqa: ASYNC110 - set by a bus callback
@@ -520,7 +520,7 @@ class Launch:
         run = NodeRun(
             node=self._node,
             run=self._spec.run,
-            launcher=Mark.of(os.getpid(), LAUNCHER),
+            launcher=ProcessId.of(os.getpid(), LAUNCHER),
             children=marks,
             script=self._order.spec.script,
             since=self._since,

@@ -25,7 +25,7 @@ from reknit.events import (
 from reknit.leases.progress import describe_resumed
 from reknit.runtime.errors import ReknitError
 from reknit.status.reducer import apply_event, apply_heartbeat
-from reknit.status.status import GONE, Saving, Status
+from reknit.status.status import GONE, CheckpointStatus, Status
 
 from .control_plane import ControlPlane
 from .outcome import Failures
@@ -34,12 +34,12 @@ from .progress import (
     MODE_LINES,
     WaitingNotices,
     has_throughput,
+    is_in_progress,
     line_of,
     live_line,
     missing,
     progress_bar,
     progress_key,
-    underway,
 )
 
 _LOG_INTERVAL = 30.0  # Seconds between progress lines when there is no progress bar.
@@ -137,7 +137,7 @@ class Observer:
         if self.status.finished is not None or self.status.mode != "ring":
             self._screen.status("")
             return
-        screen, started = self._screen, self._moved or underway(self.status)
+        screen, started = self._screen, self._moved or is_in_progress(self.status)
         if screen.live:
             screen.status(progress_bar(self.status, screen.width, started=started, unicode=screen.unicode))
         else:
@@ -173,7 +173,7 @@ class Observer:
             return
         for item in candidates(listed, run=spec.run)[:1]:
             if (latest := item.manifest) is not None and is_offline_checkpoint(latest.checkpoint):
-                saving = Saving(latest.step, latest.checkpoint, str(item.path))
+                saving = CheckpointStatus(latest.step, latest.checkpoint, str(item.path))
                 committed = max(self.status.committed, latest.step)
                 self.status = dataclasses.replace(self.status, saving=saving, committed=committed)
 

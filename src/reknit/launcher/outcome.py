@@ -26,8 +26,8 @@ from reknit.leases.progress import progress_of, summary_lines
 from reknit.ledger.report import Proof
 from reknit.run import lifecycle
 from reknit.runtime.errors import ReknitError
-from reknit.runtime.formatting import counted, some
-from reknit.status.status import Saving, Status
+from reknit.runtime.formatting import format_count, format_names
+from reknit.status.status import CheckpointStatus, Status
 
 from .output import Color
 
@@ -64,11 +64,11 @@ class Failures:
         """Update the list of worker failures with the job's next event."""
         match event:
             case JobSubmitted():
-                if lifecycle.begins(event, self._run, over=self.finished is not None):
+                if lifecycle.is_run_start(event, self._run, over=self.finished is not None):
                     self._run, self.finished = event.run, None
                     self.all.clear()
                     self._trained.clear()
-            case JobFinished() if lifecycle.ends(event, self._run, over=self.finished is not None):
+            case JobFinished() if lifecycle.is_run_end(event, self._run, over=self.finished is not None):
                 self.finished = event
             case WorkerFinished():
                 self._trained.add((event.worker, event.incarnation))
@@ -112,7 +112,7 @@ class Failures:
         return next((f for f in self.all if f.worker == named), self.all[0] if self.all else None)
 
     @property
-    def follow_ups(self) -> list[Failure]:
+    def secondary_failures(self) -> list[Failure]:
         """All worker failures of the run except the root cause, in chronological order."""
         return [failure for failure in self.all if failure is not self.root]
 
@@ -175,7 +175,7 @@ async def verify_ledger(bus: Bus, job: str, notify: Callable[[str, bool], None])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Ending:
+class RunSummary:
     """The information from which the final summary of a run is built."""
 
     outcome: str  # One of completed, failed, stopped, drained (only this node left) or lost (unknown).
@@ -188,7 +188,7 @@ class Ending:
     code: int = 0
 
 
-def final_summary(ending: Ending) -> list[tuple[str, Color]]:
+def final_summary(ending: RunSummary) -> list[tuple[str, Color]]:
     """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs. A root cause is listed first."""
     if ending.status.mode != "ring":
         return _restart_mode(ending)
@@ -225,12 +225,12 @@ def final_summary(ending: Ending) -> list[tuple[str, Color]]:
     return shown
 
 
-def _restart_mode(ending: Ending) -> list[tuple[str, Color]]:
+def _restart_mode(ending: RunSummary) -> list[tuple[str, Color]]:
     """Return the summary lines for a run in restart mode. Tracebacks are omitted, because they were printed earlier."""
     status = ending.status
     restarts = status.world.restarts if status.world is not None else 0
     facts = [f"{ending.seconds:.1f} s"] if ending.seconds else []
-    facts += [counted(restarts, "restart")] if restarts else []
+    facts += [format_count(restarts, "restart")] if restarts else []
     text = f"{ending.outcome}: {status.job}" + (f" ({', '.join(facts)})" if facts else "")
     if ending.outcome == "completed":
         return [(text, "green")]
@@ -252,7 +252,7 @@ def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
     return [(f"  next: {' or '.join(commands)}", "")] if commands else []
 
 
-def in_short(status: Status, outcome: str) -> str:
+def summarize_outcome(status: Status, outcome: str) -> str:
     """Summarize this node's outcome for the list of jobs, for example `interrupted at step 40 of 300`."""
     word = {"drained": "left", "stopped": "stopped" if status.finished is not None else "interrupted"}
     message = word.get(outcome, outcome)
@@ -261,7 +261,7 @@ def in_short(status: Status, outcome: str) -> str:
     return f"{message} at step {status.committed}" + (f" of {status.steps}" if status.steps else "")
 
 
-def _facts(ending: Ending) -> list[str]:
+def _facts(ending: RunSummary) -> list[str]:
     status = ending.status
     facts = []
     steps = max(status.committed, status.finished.step if status.finished else 0)
@@ -271,22 +271,22 @@ def _facts(ending: Ending) -> list[str]:
         facts.append(f"{ending.seconds:.1f} s")
     changes = sum(1 for world in status.worlds if world.removed or world.added) - 1
     if changes > 0:
-        facts.append(counted(changes, "membership change"))
+        facts.append(format_count(changes, "membership change"))
     if status.world is not None and status.world.restarts:
-        facts.append(counted(status.world.restarts, "restart"))
+        facts.append(format_count(status.world.restarts, "restart"))
     if status.saving.step >= 0:
         facts.append(_latest_checkpoint(ending))
     return facts
 
 
-def _latest_checkpoint(ending: Ending) -> str:
+def _latest_checkpoint(ending: RunSummary) -> str:
     """Describe the latest checkpoint and, if the run was stopped, how to resume from it."""
     status = ending.status
     hint = f"; to resume, repeat the command with --job {status.job}" if ending.outcome == "stopped" else ""
     return f"latest checkpoint at step {status.saving.step}{hint}"
 
 
-def _failure(ending: Ending) -> list[tuple[str, Color]]:
+def _failure(ending: RunSummary) -> list[tuple[str, Color]]:
     root = ending.failures.root
     if root is None:
         return []
@@ -294,13 +294,13 @@ def _failure(ending: Ending) -> list[tuple[str, Color]]:
     shown += [(f"  {text}", "") for text in root.traceback.rstrip().splitlines()]
     if root.log:
         shown.append((f"  log: {root.log}", ""))
-    follow_ups = ending.failures.follow_ups
-    same = [failure for failure in follow_ups if failure.what == root.what]
+    secondary_failures = ending.failures.secondary_failures
+    same = [failure for failure in secondary_failures if failure.what == root.what]
     if same:
         by_worker = Counter(failure.worker for failure in (root, *same)).most_common()
-        workers = some([f"{worker} ({times})" for worker, times in by_worker], _MAX_FOLLOW_UPS)
+        workers = format_names([f"{worker} ({times})" for worker, times in by_worker], _MAX_FOLLOW_UPS)
         shown.append((f"  occurred {len(same) + 1} times: {workers}", ""))
-    rest = Counter(f"{_where(f)}: {f.what}" for f in follow_ups if f.what != root.what)
+    rest = Counter(f"{_where(f)}: {f.what}" for f in secondary_failures if f.what != root.what)
     for message, times in list(rest.items())[:_MAX_FOLLOW_UPS]:
         shown.append((f"  then: {message}" + (f" ({times} times)" if times > 1 else ""), "dim"))
     if len(rest) > _MAX_FOLLOW_UPS:
@@ -327,14 +327,14 @@ def unsaved(status: Status, outcome: str) -> str:
     return _no_checkpoint_warning(saving, steps) if outcome == "stopped" else ""
 
 
-def _failed(saving: Saving) -> str:
+def _failed(saving: CheckpointStatus) -> str:
     if saving.step < 0:
         return f"no checkpoint was written: {saving.failures} failed; last error: {saving.failed}"
     later = "a later checkpoint" if saving.failures == 1 else f"{saving.failures} later checkpoints"
     return f"the latest checkpoint is at step {saving.step}; {later} failed: {saving.failed}"
 
 
-def _no_checkpoint_warning(saving: Saving, steps: int) -> str:
+def _no_checkpoint_warning(saving: CheckpointStatus, steps: int) -> str:
     if saving.restored >= 0:
         return f"no checkpoint was written: --resume latest will resume from step {saving.restored} again"
     return f"no checkpoint was written: the {steps} steps of this run cannot be resumed"

@@ -42,7 +42,7 @@ def color_of(word: str) -> Color:
     return _COLOR_OF.get(word, "")
 
 
-def at_terminal(stream: TextIO) -> bool:
+def is_terminal(stream: TextIO) -> bool:
     """Return True if the stream is a terminal that can redraw a line."""
     try:
         return stream.isatty() and os.environ.get("TERM") != "dumb"
@@ -52,7 +52,7 @@ def at_terminal(stream: TextIO) -> bool:
 
 def paint(text: str, color: Color, stream: TextIO) -> str:
     """Wrap the text in ANSI color codes if colors are enabled for the stream."""
-    shown = color and at_terminal(stream) and not os.environ.get("NO_COLOR")
+    shown = color and is_terminal(stream) and not os.environ.get("NO_COLOR")
     return f"\x1b[{_CODES[color]}m{text}\x1b[0m" if shown else text
 
 
@@ -158,7 +158,7 @@ class Screen:
 
     def __init__(self) -> None:
         # With `reknit run | tee`, another process writes to the terminal, and would corrupt the status line.
-        self._on_terminal = at_terminal(sys.stderr) and not _is_pipe(sys.stdout)
+        self._on_terminal = is_terminal(sys.stderr) and not _is_pipe(sys.stdout)
         self._waiting: collections.deque[tuple[TextIO, str]] = collections.deque()
         self._status = ""
         self._shown = ""

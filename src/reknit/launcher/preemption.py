@@ -1,8 +1,8 @@
-"""Watches a file or a cloud metadata service for the notice that this machine will be preempted.
+"""Polls a file or a cloud metadata service for a notice that this machine will be preempted.
 
-AWS serves spot/instance-action, which is a 404 until there is a notice. Google serves instance/preempted and
-instance/maintenance-event. Azure serves scheduledevents for all machines of a scale set. For any other URL, every reply
-other than an empty one, 0, false or none is a notice.
+On AWS, `spot/instance-action` returns HTTP 404 until there is a notice. On Google Cloud, `instance/preempted` and
+`instance/maintenance-event` are polled. On Azure, `scheduledevents` lists the events of all machines in a scale set.
+For any other URL, a response counts as a notice unless it is empty, `0`, `false` or `none`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _AZURE_ACTIONS = {
 _NO_NOTICE = {"", "0", "false", "none", "null"}
 
 
-class Notices:
+class PreemptionWatcher:
     """Polls an optional file and an optional cloud metadata service for a preemption notice.
 
     Args:

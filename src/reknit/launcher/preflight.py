@@ -18,7 +18,7 @@ from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address
 from reknit.runtime.atomic_file import make_directory
 from reknit.runtime.errors import StoreUnreachable, UsageError
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 
 _PROBE = 4096  # Bytes written to check for free space.
 _STORE_TIMEOUT = 5.0  # Seconds to wait for an object store.
@@ -69,7 +69,7 @@ def _fault(where: Path | str, job: str) -> tuple[str, str]:
 
 def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str:
     own = root / job
-    obstacle = next((fault for path in (*reversed(own.parents), own) if (fault := _obstacle(path))), "")
+    obstacle = next((fault for path in (*reversed(own.parents), own) if (fault := _directory_problem(path))), "")
     if obstacle:
         return obstacle
     try:
@@ -91,7 +91,7 @@ def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str:
     return ""
 
 
-def _obstacle(path: Path) -> str:
+def _directory_problem(path: Path) -> str:
     """Return why `path` cannot be used as a directory. Empty if it is a directory or does not exist."""
     try:
         kind = path.stat().st_mode
@@ -177,7 +177,7 @@ def oversubscription_warning(workers: int, cores: int, available: int) -> str:
         return ""
     free = f", and {_size(available)} is available" if available else ""
     return (
-        f"{workers} workers on {counted(cores, 'core')} need about {_size(need)} of memory without a model{free}"
+        f"{workers} workers on {format_count(cores, 'core')} need about {_size(need)} of memory without a model{free}"
         + ("; workers that share cores do not train faster" if many else "")
         + " (--nproc-per-node auto starts one per core)"
     )

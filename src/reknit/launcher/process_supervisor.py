@@ -19,7 +19,7 @@ from typing import Literal
 
 import psutil
 
-from reknit.config.home import Mark
+from reknit.config.home import ProcessId
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.runtime.non_utf8_text import BYTES
 from reknit.runtime.prctl import adopt_orphans, with_parent_death_signal
@@ -67,7 +67,7 @@ class Backoff:
 
 
 @dataclasses.dataclass(slots=True)
-class Unreached:
+class BrokerFailureCounter:
     """Counts a program's consecutive exits that were caused by an unreachable broker.
 
     `Backoff` cannot detect this case, because the program waits for the broker long enough to look healthy.
@@ -139,7 +139,7 @@ class ProcessSupervisor:
         self._backoff = backoff or Backoff()
         self._tasks: dict[str, asyncio.Task[int]] = {}
         self._processes: dict[str, asyncio.subprocess.Process] = {}
-        self._marks: dict[str, Mark] = {}
+        self._marks: dict[str, ProcessId] = {}
         self._final: dict[str, ExitPredicate | None] = {}
 
     async def start(self, program: Program, final: ExitPredicate | None = None) -> None:
@@ -158,7 +158,7 @@ class ProcessSupervisor:
         return self._stopping
 
     @property
-    def marks(self) -> tuple[Mark, ...]:
+    def marks(self) -> tuple[ProcessId, ...]:
         """The PID and start time of each running child process."""
         return tuple(mark for name, mark in self._marks.items() if name in self._processes)
 
@@ -242,7 +242,7 @@ class ProcessSupervisor:
             if program.log is not None:
                 os.close(out)
         self._processes[program.name] = process
-        self._marks[program.name] = Mark.of(process.pid, program.name)
+        self._marks[program.name] = ProcessId.of(process.pid, program.name)
         self._on_change(Notice(program.name, "started", process.pid))
         return process
 

@@ -18,7 +18,7 @@ from reknit.events import (
 )
 from reknit.leases.progress import progress_of, short_summaries
 from reknit.status.status import GONE, Status, Worker
-from reknit.status.worker_counts import ADD_WORKERS_HINT, headcount, in_words
+from reknit.status.worker_counts import ADD_WORKERS_HINT, describe_group_size, format_worker_counts
 
 from .output import Color
 
@@ -36,7 +36,7 @@ MODE_LINES = {
 _ADVICE = frozenset({"load-imbalance"})  # Informational alerts that are printed anyway.
 
 
-def underway(status: Status) -> bool:
+def is_in_progress(status: Status) -> bool:
     """Return whether training is in progress, based on the heartbeats of the job's current workers.
 
     A restarted worker does not count until it has rejoined. Neither does a worker that has not restored its state yet,
@@ -58,11 +58,11 @@ def live_line(status: Status, *, started: bool = True, compact: bool = False) ->
     world = status.world
     if status.ringless:
         present = sum(w.state not in GONE for w in status.workers.values())
-        return "  ".join([*short_summaries(progress_of(status.leases)), in_words(present)])
+        return "  ".join([*short_summaries(progress_of(status.leases)), format_worker_counts(present)])
     if world is None:
         ready = sum(w.state in {"ready", "active"} for w in status.workers.values())
         present = sum(w.state not in GONE for w in status.workers.values())
-        return f"{status.state}: {in_words(present)}, {ready} ready" if present else status.state
+        return f"{status.state}: {format_worker_counts(present)}, {ready} ready" if present else status.state
     starting = world.status == "running" or any(w.state == "starting" for w in status.workers.values())
     if starting and not started and status.finished is None:
         return _starting(status)
@@ -79,7 +79,7 @@ def live_line(status: Status, *, started: bool = True, compact: bool = False) ->
     if ahead is not None and ahead.rate > 0:
         parts.append(f"{ahead.rate:,.0f} samples/s")
     syncing = sum(w.state == "syncing" for w in status.workers.values())
-    parts.append(headcount(world.members, status.slots) + (f", {syncing} syncing" if syncing else ""))
+    parts.append(describe_group_size(world.members, status.slots) + (f", {syncing} syncing" if syncing else ""))
     if ahead is not None and ahead.step_seconds > 0 and status.steps and status.state in {"running", "degraded"}:
         parts.append(f"{_duration(max(status.steps - committed, 0) * ahead.step_seconds)} left")
     if status.state not in {"running", "starting"}:
@@ -144,7 +144,7 @@ def _starting(status: Status) -> str:
     """Format the progress line for a run that is starting, with the number of ready workers and completed steps."""
     new = _joining(status)
     ready = sum(w.state != "starting" for w in new)
-    joining = f": {in_words(len(new))}, {ready} ready" if new else ""
+    joining = f": {format_worker_counts(len(new))}, {ready} ready" if new else ""
     of = f" of {status.steps}" if status.steps else ""  # Scripts in restart mode do not report a total.
     before = f"; {status.committed}{of} steps already committed" if status.committed else ""
     return f"starting{joining}{before}"
@@ -195,7 +195,7 @@ def line_of(  # noqa: PLR0911 - one return per event type
         case CheckpointRestored():
             return _restored(event, committed)
         case JobScaled():
-            return f"scaled to {in_words(event.workers)}", ""
+            return f"scaled to {format_worker_counts(event.workers)}", ""
         case Alert() if event.alert in _ADVICE or (event.severity != "info" and event.alert not in _REDUNDANT_ALERTS):
             return _alert(event)
     return None
@@ -224,7 +224,7 @@ def _alert(alert: Alert) -> tuple[str, Color]:
 def _world(world: WorldChanged, slots: int, *, awaited: bool) -> tuple[str, Color] | None:
     if world.status == "finished":
         return None  # The final summary reports this.
-    workers = headcount(world.members, slots)
+    workers = describe_group_size(world.members, slots)
     if world.status == "running":
         return f"{world.reason}; training with {workers}", "yellow" if world.removed else "cyan"
     if not world.members and not world.removed:

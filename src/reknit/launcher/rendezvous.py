@@ -41,7 +41,7 @@ _SERVER_NAME = re.compile(rb'"server_name":"rendezvous-[0-9a-f]+-([A-Za-z0-9_-]+
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Meeting:
+class RendezvousRole:
     """This node's role in a rendezvous, and the values that it needs to connect."""
 
     rendezvous: Rendezvous
@@ -52,7 +52,7 @@ class Meeting:
     node: str  # The default name of this node.
 
 
-def locate(rendezvous: Rendezvous, *, job: str, secret: str, home: Home, host: str) -> Meeting:
+def locate(rendezvous: Rendezvous, *, job: str, secret: str, home: Home, host: str) -> RendezvousRole:
     """Determine whether this node hosts the rendezvous. If it does not, wait until the host has started the broker.
 
     ``job``, ``secret`` and ``host`` are empty unless the user has specified them.
@@ -78,7 +78,7 @@ def locate(rendezvous: Rendezvous, *, job: str, secret: str, home: Home, host: s
     address = host or _own_address(rendezvous)
     # Launchers with different state directories or network namespaces can share a host name.
     tag = hashlib.sha256(os.fsencode(f"{address} {home.root}")).hexdigest()[:4]
-    return Meeting(rendezvous, job, secret or _user_secret(), may_host, address, f"{node_name()[:44]}-{tag}")
+    return RendezvousRole(rendezvous, job, secret or _user_secret(), may_host, address, f"{node_name()[:44]}-{tag}")
 
 
 def derive(secret: str, job: str, purpose: str) -> str:
@@ -86,7 +86,7 @@ def derive(secret: str, job: str, purpose: str) -> str:
     return hmac.new(os.fsencode(secret), f"{job}/{purpose}".encode(), hashlib.sha256).hexdigest()
 
 
-def credentials_of(secret: str, job: str) -> Credentials:
+def derive_credentials(secret: str, job: str) -> Credentials:
     """Derive the broker's credentials from the shared secret."""
     return Credentials(
         # The random part lets a launcher tell its own broker from one that another launcher started at the same time.
@@ -98,9 +98,9 @@ def credentials_of(secret: str, job: str) -> Credentials:
     )
 
 
-async def connect(meeting: Meeting, plane: ControlPlane, source: str) -> Bus:
+async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> Bus:
     """Start the broker if this node hosts the rendezvous, and connect to it."""
-    at, credentials = meeting.rendezvous, credentials_of(meeting.secret, meeting.job)
+    at, credentials = meeting.rendezvous, derive_credentials(meeting.secret, meeting.job)
     endpoint = Endpoint(
         url=f"nats://{at}",
         user=credentials.user,
@@ -122,7 +122,7 @@ async def connect(meeting: Meeting, plane: ControlPlane, source: str) -> Bus:
         ) from None
 
 
-async def _start_broker(meeting: Meeting, plane: ControlPlane) -> None:
+async def _start_broker(meeting: RendezvousRole, plane: ControlPlane) -> None:
     """Start the broker, or return once another launcher on this host has started it for the same job."""
     at, deadline = meeting.rendezvous, time.monotonic() + _LOCAL_TIMEOUT
     try:

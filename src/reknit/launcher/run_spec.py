@@ -1,8 +1,8 @@
 """Turns the settings of `reknit run` into a description of the run, and validates it before any process starts.
 
-Settings are copied by name: `order_of` copies those of the whole job into the `JobSubmitted` event, and `agent_program`
-copies that event and the settings of this node into the `AgentContext`. A new setting needs code here only if its value
-must be converted or combined with other settings.
+Settings are copied by name. `build_launch_spec` copies the job-wide settings into the `JobSubmitted` event, and
+`agent_program` copies that event and this node's settings into the `AgentContext`. A new setting needs code here only
+if its value must be converted or combined with other settings.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from reknit.config.host_discovery import Source, source_of
 from reknit.config.resolve import SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
 from reknit.events import JobSubmitted
-from reknit.run.lifecycle import identity
+from reknit.run.lifecycle import scheduler_run_id
 from reknit.runtime.errors import Unauthorized, UsageError
 from reknit.security.key_file import Key, key_path, read_key
 
 from . import broker_lookup, output, process_supervisor
 from .local_addresses import check_host, is_loopback, node_name
 from .preflight import check_checkpoint_dir, check_data_dir, count_workers
-from .rendezvous import Meeting, derive
-from .torchrun_flags import Interpretation, name_from
+from .rendezvous import RendezvousRole, derive
+from .torchrun_flags import TorchrunConfig, name_from
 from .user_script import Script
 
 _WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are rejected, not bound
@@ -85,7 +85,7 @@ class ControlPlaneLocation:
     host: str = ""  # Listen address, if this launcher starts the broker.
     port: int = 0  # Listen port; 0 selects one automatically.
     standby: bool = False  # Whether to run a second membership service.
-    meeting: Meeting | None = None  # Set if the nodes meet through torchrun's rendezvous flags.
+    meeting: RendezvousRole | None = None  # Set if the nodes meet through torchrun's rendezvous flags.
 
 
 def random_name(stem: str) -> str:
@@ -100,15 +100,15 @@ def take_secret(settings: Settings) -> str:
     return read_secret(Path(control.secret_file)) if control.secret_file else control.secret.strip()
 
 
-def order_of(
+def build_launch_spec(
     settings: Settings,
-    flags: Interpretation,
+    flags: TorchrunConfig,
     script: Script,
     directory: JobDirectory,
     *,
     secret: str,
     key: Key | None,
-    meeting: Meeting | None,
+    meeting: RendezvousRole | None,
 ) -> LaunchSpec:
     """Build and validate the configuration of a `reknit run` command from its settings and script.
 
@@ -180,7 +180,9 @@ def order_of(
         here=node,
         node=node.node or (meeting.node if meeting else node_name()),
         # As with torchrun, a rendezvous command starts a new run even if it is repeated within one Slurm step.
-        identity=job_settings.run_id if meeting else identity(job_settings.run_id, os.environ, at_terminal=at_terminal),
+        identity=job_settings.run_id
+        if meeting
+        else scheduler_run_id(job_settings.run_id, os.environ, at_terminal=at_terminal),
         labels={labels.HOSTNAME: socket.gethostname(), **labels.parse(node.labels)},
         hosts=source_of(node.discover) if node.discover else None,
         secret=secret,
@@ -243,7 +245,7 @@ def _autoscale(text: str) -> str:
 
 
 def locate_control_plane(
-    settings: Settings, home: Home, directory: JobDirectory, meeting: Meeting | None
+    settings: Settings, home: Home, directory: JobDirectory, meeting: RendezvousRole | None
 ) -> ControlPlaneLocation:
     """Determine which NATS broker a job uses.
 
@@ -279,7 +281,7 @@ def _warn_of_loopback(settings: Settings) -> None:
         )
 
 
-def workers_of(spec: JobSubmitted, nproc: int) -> int:
+def count_node_workers(spec: JobSubmitted, nproc: int) -> int:
     """Return the number of workers that a node starts. In a single-node job, this includes the standby workers."""
     return nproc + (spec.spares if spec.max_nodes == 1 else 0)
 
@@ -301,8 +303,8 @@ def agent_program(
         secret=order.secret,
         host=host,
         data_dir=str(Path(here.data_dir or directory.home / "data").expanduser().absolute()),
-        nproc=workers_of(spec, order.spec.nproc_per_node),
-        spares=workers_of(spec, 0),
+        nproc=count_node_workers(spec, order.spec.nproc_per_node),
+        spares=count_node_workers(spec, 0),
         script=order.script,
         args=order.spec.args,
         module=order.module,

@@ -13,7 +13,7 @@ import time
 import msgspec
 
 from reknit.bus.bus import Bus
-from reknit.config.home import ControlDirectory, Home, Mark, write_private
+from reknit.config.home import ControlDirectory, Home, ProcessId, write_private
 from reknit.config.settings import ControlSettings, Settings
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
 from reknit.runtime.non_utf8_text import from_json, to_json
@@ -30,11 +30,11 @@ PID_FILE = "up.json"
 class UpFile(msgspec.Struct, frozen=True, kw_only=True):
     """The content of up.json, which lists the processes for `reknit down` to stop."""
 
-    supervisor: Mark
-    children: tuple[Mark, ...] = ()
+    supervisor: ProcessId
+    children: tuple[ProcessId, ...] = ()
 
 
-def read_up(directory: ControlDirectory) -> UpFile | None:
+def read_up_file(directory: ControlDirectory) -> UpFile | None:
     """Read the processes of `reknit up` from up.json, or return None if the file is missing or invalid."""
     try:
         return from_json((directory.path / PID_FILE).read_bytes(), UpFile)
@@ -81,7 +81,7 @@ def _background(directory: ControlDirectory, host: str, control_settings: Contro
         )
     deadline = time.monotonic() + _STARTUP_TIMEOUT
     while time.monotonic() < deadline:
-        found = read_up(directory)
+        found = read_up_file(directory)
         if found is not None and found.supervisor.pid == process.pid:
             endpoint = directory.endpoint()
             services = (*SERVICES, STANDBY) if control_settings.standby else SERVICES
@@ -176,7 +176,9 @@ class _Supervisor:
             self._record_processes()
 
     def _record_processes(self) -> None:
-        file = UpFile(supervisor=Mark.of(os.getpid(), "up"), children=(*self._plane.marks, *self._supervisor.marks))
+        file = UpFile(
+            supervisor=ProcessId.of(os.getpid(), "up"), children=(*self._plane.marks, *self._supervisor.marks)
+        )
         write_private(self._directory.path / PID_FILE, to_json(file, indent=2))
 
 
@@ -186,7 +188,7 @@ def stop(home: Home, within: float) -> int:
     Processes that are still running after ``within`` seconds are killed.
     """
     directory = home.up
-    found = read_up(directory)
+    found = read_up_file(directory)
     if found is None and not directory.controlled:
         _clean(directory)
         own = [job.name for job in home.jobs() if job.controlled]
@@ -218,15 +220,15 @@ def _uses(home: Home, job: str) -> bool:
     return broker_lookup.store_directory(home, directory) == home.up and bool(directory.claimed())
 
 
-def _holder(directory: ControlDirectory) -> Mark | None:
+def _holder(directory: ControlDirectory) -> ProcessId | None:
     """Identify the `reknit up` process from its lock file, which also works while the process is still starting."""
     if not directory.controlled:
         return None
     what, _, pid = directory.holder().partition(" ")
-    return Mark.of(int(pid), what) if what == "up" and pid.isdigit() else None
+    return ProcessId.of(int(pid), what) if what == "up" and pid.isdigit() else None
 
 
-def _terminate(marks: list[Mark], within: float) -> list[Mark]:
+def _terminate(marks: list[ProcessId], within: float) -> list[ProcessId]:
     """Stop the processes of `reknit up`, and return those that could not be killed.
 
     The first process in `marks` is the supervisor, which receives SIGTERM. After `within` seconds, all remaining
@@ -240,7 +242,7 @@ def _terminate(marks: list[Mark], within: float) -> list[Mark]:
     return _wait(marks, 3.0)
 
 
-def _signal(mark: Mark, number: int) -> None:
+def _signal(mark: ProcessId, number: int) -> None:
     if not mark.alive:
         return
     try:
@@ -251,7 +253,7 @@ def _signal(mark: Mark, number: int) -> None:
         raise ReknitError(f"{mark.what} (pid {mark.pid}) belongs to another user") from error
 
 
-def _wait(marks: list[Mark], within: float) -> list[Mark]:
+def _wait(marks: list[ProcessId], within: float) -> list[ProcessId]:
     deadline = time.monotonic() + within
     while (left := [mark for mark in marks if mark.alive]) and time.monotonic() < deadline:
         time.sleep(0.02)

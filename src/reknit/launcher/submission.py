@@ -1,4 +1,7 @@
-"""Submits a new run of a job or joins the current one. Compare-and-set resolves concurrent submissions."""
+"""Submits a new run of a job or joins the current run.
+
+If several nodes submit a run at the same time, a compare-and-set on the event log ensures that only one succeeds.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,17 @@ import msgspec
 from reknit.bus.bus import Bus
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.latest import candidates, run_of_listed
-from reknit.checkpoint.lineage import Lineage, chosen, lines
+from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.config.home import JobDirectory
 from reknit.events import JobFinished, JobScaled, JobSubmitted
 from reknit.run import lifecycle, resume
-from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
+from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.run.resume import RunRecord
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StaleWorld, UsageError
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 from reknit.sampling.sample_order import schedule_of
-from reknit.status.worker_counts import in_words
+from reknit.status.worker_counts import format_worker_counts
 
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .output import Screen
@@ -57,13 +60,13 @@ async def enter(
     joining = JoiningNode(order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous)
     while True:
         run_state = await _read_lifecycle(bus, order.job, screen)
-        attended = not run_state.open or run_state.mode == "ring" or await _is_attended(bus, order, run_state)
+        attended = not run_state.open or run_state.mode == "ring" or await _has_live_launcher(bus, order, run_state)
         others = await responding_nodes(bus, order.job, run_state.nodes) if run_state.open else set()
         decision = await _decide(order, run_state, joining, others | directory.claimed(), attended=attended)
-        if isinstance(decision, Late):
+        if isinstance(decision, ExitDecision):
             assert run_state.spec is not None
             return Entry(run_state.spec, order.node, decision.end)
-        node = order.node if isinstance(decision, Begin) else decision.node
+        node = order.node if isinstance(decision, StartDecision) else decision.node
         if not claims.enter_context(directory.claim(node)):
             # Another local launcher holds this node name for a run that is starting or stopping.
             claims.close()
@@ -72,7 +75,7 @@ async def enter(
                 notified = True
             await asyncio.sleep(_RETRY_INTERVAL)
             continue
-        if isinstance(decision, Join):
+        if isinstance(decision, JoinDecision):
             if order.secured:
                 check_torch_connections(order.here, decision.spec)
             warning = await asyncio.to_thread(_prepare_to_join, decision.spec, order.job, run_state)
@@ -107,7 +110,7 @@ async def enter(
 
 async def _decide(
     order: LaunchSpec, run_state: lifecycle.RunState, joining: JoiningNode, alive: set[str], *, attended: bool
-) -> Begin | Join | Late:
+) -> StartDecision | JoinDecision | ExitDecision:
     """Decide whether this node starts a new run, joins the current run, or has arrived after the run finished.
 
     An interrupted run is replaced with a new one if another machine has since started a later run of the job.
@@ -115,11 +118,11 @@ async def _decide(
     same_directory = run_state.spec is not None and run_state.spec.checkpoint_dir == order.spec.checkpoint_dir
     interrupted = run_state.open and bool(run_state.parts) and not alive
     if interrupted and same_directory and resume.is_outdated(run_state, await asyncio.to_thread(_record, order)):
-        return Begin(order.spec, run_state.seq, gives_up=run_state.run)
+        return StartDecision(order.spec, run_state.seq, gives_up=run_state.run)
     return lifecycle.decide_join(order.job, run_state, joining, alive, attended=attended)
 
 
-async def _is_attended(bus: Bus, order: LaunchSpec, run_state: lifecycle.RunState) -> bool:
+async def _has_live_launcher(bus: Bus, order: LaunchSpec, run_state: lifecycle.RunState) -> bool:
     """Return whether any `reknit run` process is still taking part in the job's unfinished run.
 
     A launcher cannot reply just after it has submitted the run, or while it reconnects to a restarted broker. The
@@ -138,8 +141,8 @@ async def _workers(bus: Bus, job: str, here: int, scaled: int) -> str:
     """Scale a resumed run to `here` workers unless `here` is 0, and return a note about the worker count, if any."""
     if here:
         await bus.publish(job, JobScaled(workers=here))
-        return f"; using {in_words(here)}, as this command requests"
-    return f"; using {in_words(scaled)}, as set by `reknit scale`" if scaled else ""
+        return f"; using {format_worker_counts(here)}, as this command requests"
+    return f"; using {format_worker_counts(scaled)}, as set by `reknit scale`" if scaled else ""
 
 
 async def _read_lifecycle(bus: Bus, job: str, screen: Screen) -> lifecycle.RunState:
@@ -202,7 +205,7 @@ def _prepare_to_join(spec: JobSubmitted, job: str, run_state: lifecycle.RunState
     return warning
 
 
-def _submission(order: LaunchSpec, run_state: lifecycle.RunState, decision: Begin) -> tuple[JobSubmitted, str]:
+def _submission(order: LaunchSpec, run_state: lifecycle.RunState, decision: StartDecision) -> tuple[JobSubmitted, str]:
     """Return the `JobSubmitted` event for a new run, and a message about the checkpoint that it resumes from."""
     previous = resume.previous_run(run_state, _record(order))
     automatic = order.named and (decision.obeyed or not decision.spec.fresh)
@@ -242,18 +245,18 @@ def choose_starting_point(
     if not spec.resume:
         run = resume.run_to_resume(job, spec, last, {run_of_listed(one) for one in listed}) if automatic else ""
         if not run:
-            return spec, "" if spec.fresh else _unused_checkpoints_message(lines(manifests))
+            return spec, "" if spec.fresh else _unused_checkpoints_message(group_lineages(manifests))
         assert last is not None
         if not any(manifest.run == run for manifest in manifests):
             raise CheckpointError(
                 f"failed to resume run {run}: " + "; ".join(one.problem for one in listed if one.manifest is None),
                 hint="repair or remove the damaged checkpoints, or add --resume never to start at step 0",
             )
-        before = chosen(job, manifests, run)
+        before = select_lineage(job, manifests, run)
         assert before is not None
         message = f"the previous run did not complete; resuming from {before}, checkpoint {before.latest.checkpoint}"
         return _with_lineage(spec, before, last), f"{message}; {_FRESH_START_HINT}"
-    line = chosen(job, manifests, spec.resume_run)
+    line = select_lineage(job, manifests, spec.resume_run)
     skipped = "".join(f"; skipped an unreadable checkpoint: {one.problem}" for one in listed if one.manifest is None)
     if line is None and not skipped:
         raise UsageError(
@@ -267,7 +270,7 @@ def choose_starting_point(
     if terms is not None and line.latest.step >= schedule_of(terms).steps:
         message += f"; all {terms.epochs} epochs are complete, so training continues only if the script requests more"
     if line.latest.workers:
-        message += f"; saved with {in_words(line.latest.workers)}, resuming with {size(spec)}"
+        message += f"; saved with {format_worker_counts(line.latest.workers)}, resuming with {size(spec)}"
     return _with_lineage(spec, line, last), message
 
 
@@ -303,7 +306,7 @@ def size(spec: JobSubmitted) -> str:
     """Describe the number of workers and spares of a job, for example `2 workers and 1 spare`."""
     least, most = spec.min_nodes * spec.nproc_per_node, spec.max_nodes * spec.nproc_per_node
     active = min(most, spec.slots) if spec.slots else most
-    text = ("" if least >= active else f"{least} to ") + in_words(active, most + spec.spares - active)
+    text = ("" if least >= active else f"{least} to ") + format_worker_counts(active, most + spec.spares - active)
     if active < most:
-        text += f" (limited by {counted(spec.slots, 'slot')} per step)"
+        text += f" (limited by {format_count(spec.slots, 'slot')} per step)"
     return text

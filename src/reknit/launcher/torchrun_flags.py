@@ -55,7 +55,7 @@ class Rendezvous:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Interpretation:
+class TorchrunConfig:
     """The job name, rendezvous address and rank options that result from the torchrun flags of ``reknit run``."""
 
     job: str  # The job name from --job or --rdzv-id; empty if neither applies.
@@ -87,7 +87,7 @@ def name_from(text: str, suffix: str = "") -> str:
     return f"{name.rstrip('-_')[: MAX_NAME - len(suffix) - 1] or 'job'}-{suffix}"
 
 
-def interpret(settings: Settings, *, unique_id: str) -> Interpretation:
+def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
     """Derive the job name, rendezvous address and rank options from the torchrun flags in `settings`.
 
     ``unique_id`` is used as ``TORCHELASTIC_RUN_ID`` in the cases where torchrun would generate a random ID.
@@ -128,7 +128,7 @@ def interpret(settings: Settings, *, unique_id: str) -> Interpretation:
         tf_config=settings.job.tf_config,
     )
     last_call = settings.job.last_call
-    return Interpretation(
+    return TorchrunConfig(
         job=settings.job.job or (name_from(rdzv_id) if rdzv_id else ""),
         mode=_mode(settings, no_python=no_python),
         module=module,

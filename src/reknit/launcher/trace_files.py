@@ -93,7 +93,7 @@ def _is_notable(group: list[Span]) -> bool:
     return any(span.status == "error" or not span.name.startswith("checkpoint.") for span in group)
 
 
-def depth_of(spans: list[Span]) -> dict[str, int]:
+def compute_depths(spans: list[Span]) -> dict[str, int]:
     """Return the number of ancestors of each span within the trace, by span ID."""
     parents = {span.span: span.parent for span in spans}
     depths = {}

@@ -10,7 +10,7 @@ from .state import Leases
 
 
 def progress_of(known: Leases) -> list[dict[str, Any]]:
-    """Return how many work items (shards) of each lease are completed, in progress, unassigned or failed."""
+    """Return how many items of each work queue are completed, in progress, unassigned or failed."""
     return [
         {
             "lease": name,
@@ -37,14 +37,14 @@ def describe_resumed(before: Leases, now: Leases) -> str:
 
 
 def short_summaries(progress: Sequence[dict[str, Any]]) -> list[str]:
-    """Return a short string such as ``name 3/10`` for each lease that still has unfinished work items."""
+    """Return a short string such as ``name 3/10`` for each work queue that has unfinished items."""
     return [
         f"{entry['lease']} {entry['done']}/{entry['shards']}" for entry in progress if entry["done"] < entry["shards"]
     ]
 
 
 def summary_lines(progress: Sequence[dict[str, Any]]) -> list[str]:
-    """Return one line for each lease with the numbers of its completed, in-progress and failed work items."""
+    """Return one line for each work queue with the numbers of completed, in-progress and failed items."""
     return [
         f"{entry['lease']}: {entry['done']:,} of {entry['shards']:,} shards done"
         + (f", {entry['held']:,} held by {entry['workers']} workers" if entry["held"] else "")

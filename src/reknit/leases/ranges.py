@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from reknit.events import Spans
 
 
-def of(numbers: Iterable[int]) -> Spans:
+def from_numbers(numbers: Iterable[int]) -> Spans:
     """Convert a collection of integers to a sorted tuple of half-open ``(first, end)`` ranges."""
     return union(*(((number, number + 1),) for number in numbers))
 
@@ -60,7 +60,7 @@ def intersection(one: Spans, other: Spans) -> Spans:
     return tuple(found)
 
 
-def minus(one: Spans, other: Spans) -> Spans:
+def subtract(one: Spans, other: Spans) -> Spans:
     """Return the ranges of integers that are in `one` but not in `other`."""
     left, j = [], 0
     for begin, end in one:
@@ -78,7 +78,7 @@ def minus(one: Spans, other: Spans) -> Spans:
     return tuple(left)
 
 
-def take(spans: Spans, count: int) -> Spans:
+def take_lowest(spans: Spans, count: int) -> Spans:
     """Return the ranges that cover the lowest `count` integers in `spans`."""
     taken = []
     for first, end in spans:

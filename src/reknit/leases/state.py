@@ -1,10 +1,11 @@
-"""Tracks which worker processes which work item (shard), based on the event log. All functions are pure.
+"""Tracks the assignment of work items (shards) to workers, based on the event log. All functions are pure.
 
-Each shard of a `Lease` is always in exactly one of `again`, `todo`, `later`, `held`, `done` and `failed_shards`.
+A `Lease` is a named work queue. Each of its shards is in exactly one of the sets `again`, `todo`, `later`, `held`,
+`done` and `failed_shards`.
 
-Leases have no timeout, because agents report the failures of their workers. The shards of a worker that has certainly
-exited are released immediately. If the worker may still be alive, for example because its node is unreachable, its
-shards *lapse*: they can be granted to other workers, and its reports count until that happens.
+Assignments have no timeout, because agents report the failures of their workers. The shards of a worker that has exited
+are requeued immediately. If the worker may still be alive, for example because its node is unreachable, its shards
+become available to other workers, but its results are accepted until the shards are reassigned.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ Holder = tuple[str, int]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Held:
+class Assignment:
     """Work items (shards) that were assigned to a worker, which has not yet completed or returned them."""
 
     holder: Holder
@@ -72,7 +73,7 @@ class Lease:
     again: Spans = ()  # Shards that were returned, or released when their worker died.
     todo: Spans = ()  # Shards that have never been granted.
     later: Spans = ()  # Shards that failed and will be retried.
-    held: tuple[Held, ...] = ()
+    held: tuple[Assignment, ...] = ()
     done: Spans = ()
     failed_shards: Spans = ()  # Shards that failed too often and are not retried.
     requests: Mapping[Holder, int] = dataclasses.field(default_factory=dict)  # Pending request sizes, in request order.
@@ -123,13 +124,13 @@ def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
     taken = ranges.intersection(grant.shards, ranges.union(*lease.free))
     if not taken:
         return lease
-    others = (dataclasses.replace(h, shards=ranges.minus(h.shards, taken)) if h.lapsed else h for h in lease.held)
+    others = (dataclasses.replace(h, shards=ranges.subtract(h.shards, taken)) if h.lapsed else h for h in lease.held)
     return dataclasses.replace(
         lease,
-        again=ranges.minus(lease.again, taken),
-        todo=ranges.minus(lease.todo, taken),
-        later=ranges.minus(lease.later, taken),
-        held=(*(h for h in others if h.shards), Held(holder, token, taken)),
+        again=ranges.subtract(lease.again, taken),
+        todo=ranges.subtract(lease.todo, taken),
+        later=ranges.subtract(lease.later, taken),
+        held=(*(h for h in others if h.shards), Assignment(holder, token, taken)),
     )
 
 
@@ -149,11 +150,11 @@ def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
         lease = dataclasses.replace(lease, done=done, failures=failures, late=late, moved=moved)
     for part in event.returned:
         lease, accepted = _release(lease, holder, part.token, part.shards)
-        lease = _put_back(lease, accepted)
+        lease = _return_to_queue(lease, accepted)
     for failed in event.failed:
         lease, accepted = _release(lease, holder, failed.token, ((failed.number, failed.number + 1),))
         if accepted:
-            lease = _count_failure(_put_back(lease, accepted), failed.number, failed.reason)
+            lease = _count_failure(_return_to_queue(lease, accepted), failed.number, failed.reason)
     if event.returned:
         lease = dataclasses.replace(lease, ahead=lease.ahead - {holder})
     if not event.want:  # Any earlier request remains pending.
@@ -163,19 +164,19 @@ def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
 
 
 def _release(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[Lease, Spans]:
-    """Remove work items from a worker's assignment, and return the updated lease and the removed items.
+    """Remove work items from a worker's assignment, and return the updated work queue and the removed items.
 
-    Only items that the worker received under the fencing token `token` are removed.
+    Only items that were assigned to the worker with the fencing token `token` are removed.
     """
     for i, held in enumerate(lease.held):
         if (held.holder, held.token) == (holder, token):
-            left, accepted = ranges.minus(held.shards, shards), ranges.intersection(held.shards, shards)
+            left, accepted = ranges.subtract(held.shards, shards), ranges.intersection(held.shards, shards)
             rest = (dataclasses.replace(held, shards=left),) if left else ()
             return dataclasses.replace(lease, held=(*lease.held[:i], *rest, *lease.held[i + 1 :])), accepted
     return lease, ()
 
 
-def _put_back(lease: Lease, shards: Spans) -> Lease:
+def _return_to_queue(lease: Lease, shards: Spans) -> Lease:
     """Return work items (shards) to the front of the queue, so that they are assigned to another worker next."""
     return _defer_failed(dataclasses.replace(lease, again=ranges.union(lease.again, shards)))
 
@@ -191,18 +192,20 @@ def _count_failure(lease: Lease, number: int, why: str) -> Lease:
 
 def _defer_failed(lease: Lease) -> Lease:
     """Move failed work items to the end of the queue, and stop retrying those that have failed too often."""
-    failed = ranges.intersection(ranges.of(lease.failures), ranges.union(lease.again, lease.todo, lease.later))
+    failed = ranges.intersection(
+        ranges.from_numbers(lease.failures), ranges.union(lease.again, lease.todo, lease.later)
+    )
     if not failed:
         return lease
     tries = lease.opened.tries
     exhausted = ranges.intersection(
-        failed, ranges.of(n for n, reasons in lease.failures.items() if len(reasons) >= tries)
+        failed, ranges.from_numbers(n for n, reasons in lease.failures.items() if len(reasons) >= tries)
     )
     return dataclasses.replace(
         lease,
-        again=ranges.minus(lease.again, failed),
-        todo=ranges.minus(lease.todo, failed),
-        later=ranges.minus(ranges.union(lease.later, failed), exhausted),
+        again=ranges.subtract(lease.again, failed),
+        todo=ranges.subtract(lease.todo, failed),
+        later=ranges.subtract(ranges.union(lease.later, failed), exhausted),
         failed_shards=ranges.union(lease.failed_shards, exhausted),
     )
 
@@ -225,13 +228,13 @@ def _release_holders(lease: Lease, gone: Callable[[Holder], bool]) -> tuple[Leas
         ahead=frozenset(holder for holder in lease.ahead if not gone(holder)),
         refused={holder: why for holder, why in lease.refused.items() if not gone(holder)},
     )
-    return _put_back(lease, freed), in_progress
+    return _return_to_queue(lease, freed), in_progress
 
 
 def _mark_lapsed(lease: Lease, matches: Callable[[Holder], bool], *, lapsed: bool) -> Lease:
-    """Allow other workers to take over the work items of unresponsive workers, or undo that when they return.
+    """Make the work items of unresponsive workers available to others, or revert this when the workers reconnect.
 
-    An unresponsive worker's pending request is dropped. The worker repeats the request when it returns.
+    An unresponsive worker's pending request is dropped. The worker repeats the request after reconnecting.
     """
     held = tuple(dataclasses.replace(h, lapsed=lapsed) if matches(h.holder) else h for h in lease.held)
     requests = {holder: want for holder, want in lease.requests.items() if not (lapsed and matches(holder))}
@@ -241,15 +244,15 @@ def _mark_lapsed(lease: Lease, matches: Callable[[Holder], bool], *, lapsed: boo
 
 def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
     """Requeue the given permanently failed work items (shards), or all of them if `numbers` is empty."""
-    wanted = ranges.intersection(lease.failed_shards, ranges.of(numbers)) if numbers else lease.failed_shards
+    wanted = ranges.intersection(lease.failed_shards, ranges.from_numbers(numbers)) if numbers else lease.failed_shards
     failures = {n: why for n, why in lease.failures.items() if not ranges.contains(wanted, n)}
-    lease = dataclasses.replace(lease, failed_shards=ranges.minus(lease.failed_shards, wanted), failures=failures)
-    return _put_back(lease, wanted)
+    lease = dataclasses.replace(lease, failed_shards=ranges.subtract(lease.failed_shards, wanted), failures=failures)
+    return _return_to_queue(lease, wanted)
 
 
 def failed_shards(lease: Lease, limit: int | None = None) -> tuple[FailedShard, ...]:
     """Return the work items (shards) that failed too often to be retried, each with its last error."""
-    some = lease.failed_shards if limit is None else ranges.take(lease.failed_shards, limit)
+    some = lease.failed_shards if limit is None else ranges.take_lowest(lease.failed_shards, limit)
     return tuple(FailedShard(number=n, reason=lease.failures[n][-1]) for n in ranges.numbers(some))
 
 
@@ -279,9 +282,9 @@ class Leases:
 def apply_event(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, PLR0912 - one case per event type
     """Return the state of a job's leased work items after one event, or the same object if it has no effect."""
     match event:
-        case JobSubmitted() if lifecycle.begins(event, known.run, over=bool(known.outcome)):
-            return _submitted(known, event)
-        case JobFinished() if lifecycle.ends(event, known.run, over=bool(known.outcome)):
+        case JobSubmitted() if lifecycle.is_run_start(event, known.run, over=bool(known.outcome)):
+            return _reset_for_new_run(known, event)
+        case JobFinished() if lifecycle.is_run_end(event, known.run, over=bool(known.outcome)):
             return dataclasses.replace(known, outcome=event.outcome)
         case WorkerLeasing() if event.run == known.run or not known.run:  # The run is unknown after a log loss.
             return known if event.over else _opened(dataclasses.replace(known, run=event.run), event)
@@ -295,13 +298,17 @@ def apply_event(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
         case ShardsRequeued() if event.lease in known.leases:
             return _with(known, event.lease, _requeue(known.leases[event.lease], event.shards))
         case WorkerFailed():
-            return _blame(_freed(known, event.worker, event.incarnation), event.worker, event.error)
+            return _record_item_failure(_freed(known, event.worker, event.incarnation), event.worker, event.error)
         case WorkerDying():
-            return _gone(known, event.worker, event.incarnation)
+            return _release_dead_worker(known, event.worker, event.incarnation)
         case WorkerExited():
-            return _blame(_gone(known, event.worker, event.incarnation), event.worker, _own_fault(event))
+            return _record_item_failure(
+                _release_dead_worker(known, event.worker, event.incarnation),
+                event.worker,
+                _describe_worker_failure(event),
+            )
         case WorkerStarted():
-            return _gone(known, event.worker, event.incarnation - 1)
+            return _release_dead_worker(known, event.worker, event.incarnation - 1)
         case WorkerStuck() if event.state[:1] in ("T", "R"):
             return _lapse(known, lambda holder: holder[0] == event.worker, lapsed=event.state[:1] == "T")
         case AgentLeft() | AgentJoined(again=0):
@@ -315,7 +322,7 @@ def _with(known: Leases, name: str, lease: Lease) -> Leases:
     return dataclasses.replace(known, leases={**known.leases, name: lease})
 
 
-def _submitted(known: Leases, event: JobSubmitted) -> Leases:
+def _reset_for_new_run(known: Leases, event: JobSubmitted) -> Leases:
     """Reset the work queues for a new run. A resumed run keeps the completed items and retries the failed ones."""
     resumes = not event.fresh and (known.outcome != "completed" or event.resume)
     kept = {}
@@ -369,7 +376,7 @@ def _clear_in_progress(known: Leases, event: WorkerLeasing | ShardsReported) -> 
     return {worker: in_progress for worker, in_progress in known.in_progress.items() if worker != event.worker}
 
 
-def _gone(known: Leases, worker: str, incarnation: int) -> Leases:
+def _release_dead_worker(known: Leases, worker: str, incarnation: int) -> Leases:
     """Requeue a dead worker's work items, and ignore any further reports from that process."""
     if worker not in known.nodes or incarnation <= known.gone.get(worker, 0):
         return known
@@ -387,7 +394,7 @@ def _freed(known: Leases, worker: str, incarnation: int) -> Leases:
     return dataclasses.replace(known, leases=leases, in_progress=in_progress)
 
 
-def _blame(known: Leases, worker: str, why: str) -> Leases:
+def _record_item_failure(known: Leases, worker: str, why: str) -> Leases:
     """Count a worker's failure as a failed attempt of the work item that it was processing, unless `why` is empty."""
     if worker not in known.in_progress:
         return known
@@ -398,7 +405,7 @@ def _blame(known: Leases, worker: str, why: str) -> Leases:
     return _with(known, name, _count_failure(known.leases[name], shard, why)) if why else known
 
 
-def _own_fault(event: WorkerExited) -> str:
+def _describe_worker_failure(event: WorkerExited) -> str:
     """Describe why a worker process failed; empty if it succeeded or was terminated externally."""
     if event.expected:
         return ""
@@ -436,14 +443,14 @@ def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int
         known = apply_event(known, event)
         after = known.leases[lease].done if lease in known.leases else ()
         if isinstance(event, ShardsReported) and event.lease == lease:
-            received, accepted = given.pop((event.worker, event.incarnation), []), ranges.minus(after, before)
+            received, accepted = given.pop((event.worker, event.incarnation), []), ranges.subtract(after, before)
             if accepted and len(received) != event.results:
                 raise StateError(
                     f"results of lease {lease!r} are missing from the event log: {event.worker} reported "
                     f"{event.results} results"
                 )
             found |= {result.number: result.value for result in received if ranges.contains(accepted, result.number)}
-        elif isinstance(event, JobSubmitted | WorkerLeasing) and ranges.minus(before, after):
+        elif isinstance(event, JobSubmitted | WorkerLeasing) and ranges.subtract(before, after):
             # The lease was reset.
             found = {number: value for number, value in found.items() if ranges.contains(after, number)}
     one = known.leases.get(lease)

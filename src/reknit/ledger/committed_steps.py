@@ -1,6 +1,7 @@
-"""The history of committed steps in one run, and the detection of contradictory records.
+"""Stores the history of a run's committed training steps, and detects conflicting reports of the same step.
 
-A *record* is a `shards.committed` event. `exactly_once` describes the rules for combining records.
+Workers report committed steps in `shards.committed` events, which this module calls records. The `exactly_once` module
+describes how records are combined.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class Span:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Inherited:
-    """The steps before `step` come from an earlier run, whose checkpoint this run resumed."""
+    """A reference to the earlier run from whose checkpoint this run resumed at `step`."""
 
     line: StepHistory
     step: int
@@ -119,11 +120,12 @@ class Inherited:
 class StepHistory:
     """The history of a run's committed training steps, including which workers computed which micro-batches.
 
-    The steps are stored as ordered, non-overlapping ranges (`Span`). A long run has millions of steps, each with a
-    rolling hash. To limit memory, all but the latest `recent` records are merged into one span per assignment, which
-    keeps only its last hash. A discarded hash may be needed later, for example when a suspended worker reports old
-    steps or a run resumes from an old checkpoint. Those steps are then added to `missed`, and the history is invalid
-    until the event log is read again with them in `keep`.
+    The steps are stored as ordered, non-overlapping ranges (`Span`). Each step has a rolling hash, which summarizes the
+    results of all steps so far. To limit memory use, only the latest `recent` ranges keep all their hashes. Older
+    ranges are merged, and each merged range keeps only its last hash.
+
+    A discarded hash may be needed later, for example when a run resumes from an old checkpoint. The affected steps are
+    then added to `missed`, and the caller must rebuild the history from the event log, passing those steps as `keep`.
     """
 
     def __init__(self, run: str, recent: int = sys.maxsize, keep: Iterable[tuple[int, int]] = ()) -> None:
@@ -300,9 +302,10 @@ class StepHistory:
         return chains[0] if chains else 0
 
     def inherit(self, earlier: StepHistory, step: int, counted: int) -> None:
-        """Start this history with the steps of the earlier run whose checkpoint this run resumed.
+        """Initialize this history with the steps of the earlier run from whose checkpoint this run resumed.
 
-        The checkpoint has `counted` steps in the earlier run, which correspond to `step` steps in this run's schedule.
+        `counted` is the checkpoint's step number in the earlier run, and `step` is the corresponding step number in
+        this run. The two can differ if the global batch size has changed.
         """
         self.begun, self.inherited = True, Inherited(earlier, step)
         self.orders = earlier.orders | self.orders

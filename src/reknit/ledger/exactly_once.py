@@ -130,37 +130,39 @@ class Ledger:
         if event.step > 0 and not event.memory and not line.begun:
             donor = self._donor(line, event)
             if donor is not None:
-                line.inherit(donor, event.step, _counted(event))
+                line.inherit(donor, event.step, _original_step(event))
             elif not event.checkpoint:
                 line.before = event.step
         line.restore(event, seq)
 
     def _donor(self, line: StepHistory, event: CheckpointRestored) -> StepHistory | None:
         earlier = [other for other in reversed(self.lines.values()) if other is not line]
-        before = _counted(event)
+        before = _original_step(event)
         compatible = [
             other
             for other in earlier
-            if _continues(line.schedule, other.schedule, event) and other.chain_before(before)
+            if _is_continuation(line.schedule, other.schedule, event) and other.chain_before(before)
         ]
         same_chain = [other for other in compatible if other.chain_before(before) == event.chain]
         return next(iter(same_chain or compatible), None)
 
 
-def _counted(event: CheckpointRestored) -> int:
+def _original_step(event: CheckpointRestored) -> int:
     """Return the checkpoint's step count in the numbering of the run that wrote it."""
     return event.step if event.counted < 0 else event.counted
 
 
-def _continues(schedule: SampleSchedule | None, earlier: SampleSchedule | None, event: CheckpointRestored) -> bool:
-    """Return whether a resumed run continues at exactly the sample at which the earlier run's checkpoint ended.
+def _is_continuation(
+    schedule: SampleSchedule | None, earlier: SampleSchedule | None, event: CheckpointRestored
+) -> bool:
+    """Return whether a resumed run starts with the first sample that the earlier run's checkpoint had not used.
 
-    A different number of epochs or a different batch size does not change the sample order.
+    Changing the number of epochs or the batch size does not change the sample order.
     """
     if schedule is None or earlier is None:
         return False
     try:
-        return schedule.after(earlier, _counted(event)) == event.step
+        return schedule.after(earlier, _original_step(event)) == event.step
     except UsageError:
         return False
 
@@ -209,7 +211,7 @@ def prove(line: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     if line is None:
         return Proof()
     problems = line.problems + [c.text for c in line.contradictions]
-    problems += [*_gaps(line), *_stale(line)]
+    problems += [*_find_gaps(line), *_find_stale_records(line)]
     missing = ""
     epochs: tuple[EpochProof, ...] = ()
     schedule = line.schedule
@@ -263,7 +265,7 @@ def _claim(schedule: SampleSchedule | None, epochs: tuple[EpochProof, ...], line
     return "every sample"
 
 
-def _gaps(line: StepHistory) -> Iterator[str]:
+def _find_gaps(line: StepHistory) -> Iterator[str]:
     at = line.before
     for span in line.spans:
         if at < span.first:
@@ -273,7 +275,7 @@ def _gaps(line: StepHistory) -> Iterator[str]:
         at = span.end
 
 
-def _stale(line: StepHistory) -> Iterator[str]:
+def _find_stale_records(line: StepHistory) -> Iterator[str]:
     for before, span in itertools.pairwise(line.spans):
         if span.generation < before.generation:
             yield (

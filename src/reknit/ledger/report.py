@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -70,15 +70,17 @@ class Proof:
             samples = f"{self.samples} samples, " if self.samples else ""  # The count may be unknown.
             lines.append(
                 f"  {self.steps}{of} steps, {samples}"
-                f"{counted(self.generations, 'generation')}, "
-                f"{counted(self.computed_again, 'micro-batch', 'micro-batches')} recomputed"
+                f"{format_count(self.generations, 'generation')}, "
+                f"{format_count(self.computed_again, 'micro-batch', 'micro-batches')} recomputed"
             )
         if self.rollbacks and not self.lost_steps:
-            lines.append(f"  resumed from a checkpoint {counted(self.rollbacks, 'time')}; no recorded step was lost")
+            lines.append(
+                f"  resumed from a checkpoint {format_count(self.rollbacks, 'time')}; no recorded step was lost"
+            )
         elif self.rollbacks:
             lines.append(
-                f"  {counted(self.rollbacks, 'rollback')} to a checkpoint: "
-                f"{counted(self.lost_steps, 'recorded step')} discarded and repeated"
+                f"  {format_count(self.rollbacks, 'rollback')} to a checkpoint: "
+                f"{format_count(self.lost_steps, 'recorded step')} discarded and repeated"
             )
         if self.missing:
             lines.append(f"  {self.missing}")
@@ -87,12 +89,14 @@ class Proof:
 
     def _verdict(self) -> str:
         if self.problems:
-            return f"VERIFICATION FAILED, {counted(len(self.problems), 'problem')}"
+            return f"VERIFICATION FAILED, {format_count(len(self.problems), 'problem')}"
         if not self.steps and not self.rollbacks:
             return "no step was committed, so there is nothing to verify"
         # The event log has only sample indices. Contents are checked only where two workers computed the same slot.
         compared = (
-            f"compared on {counted(self.compared, 'micro-batch', 'micro-batches')}" if self.compared else "not compared"
+            f"compared on {format_count(self.compared, 'micro-batch', 'micro-batches')}"
+            if self.compared
+            else "not compared"
         )
         content = f"contents {compared}"
         if self.steps and self.steps == self.steps_in_all and all(epoch.steps == epoch.of for epoch in self.epochs):

@@ -19,7 +19,7 @@ _UNKNOWN = {
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Use:
+class SampleUse:
     """The training step, micro-batch and worker that used a given sample in one epoch."""
 
     epoch: int
@@ -31,7 +31,7 @@ class Use:
     missing: str = ""  # The reason if no worker used the sample.
 
 
-def uses(line: StepHistory, sample: int) -> Iterator[Use]:
+def find_uses(line: StepHistory, sample: int) -> Iterator[SampleUse]:
     """Yield where the sample with the given dataset index was used in each epoch that the run has started.
 
     Raises:
@@ -46,7 +46,7 @@ def uses(line: StepHistory, sample: int) -> Iterator[Use]:
         place = sample
         if schedule.order == "shuffled":
             place = permutation.position(sample, schedule.samples, schedule.seed, epoch)
-        yield _use(line, epoch, place)
+        yield _find_use(line, epoch, place)
 
 
 def known_order(line: StepHistory) -> SampleSchedule:
@@ -64,16 +64,16 @@ def known_order(line: StepHistory) -> SampleSchedule:
     return schedule
 
 
-def _use(line: StepHistory, epoch: int, position: int) -> Use:
+def _find_use(line: StepHistory, epoch: int, position: int) -> SampleUse:
     assert line.schedule is not None
     found = line.schedule.place_of(epoch, position)
     if found is None:
-        return Use(epoch, missing="skipped by drop_last")
+        return SampleUse(epoch, missing="skipped by drop_last")
     step, slot = found
     if line.inherited is not None and step < line.inherited.step:
-        return _use(line.inherited.line, epoch, position)  # Its batch size may differ.
+        return _find_use(line.inherited.line, epoch, position)  # Its batch size may differ.
     span = line.at(step)
     if span is None:
-        return Use(epoch, step, slot, missing="no record of this step")
+        return SampleUse(epoch, step, slot, missing="no record of this step")
     worker = next(worker for worker, first, end in line.known_owners[span.owner] if first <= slot < end)
-    return Use(epoch, step, slot, worker, span.generation, line.run)
+    return SampleUse(epoch, step, slot, worker, span.generation, line.run)

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from reknit.events import Stall
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ def _mismatch(waiting: dict[int, Stall], seconds: float) -> tuple[list[int], str
     if not others:
         return list(calls), f"all ranks have waited in {common} for {seconds:.0f} s, so the network may have failed"
     if count == others[0][1]:
-        listed = some([f"rank {rank} waits in {call}" for rank, call in calls.items()], 4)
+        listed = format_names([f"rank {rank} waits in {call}" for rank, call in calls.items()], 4)
         return list(calls), f"the ranks have waited in different collectives for {seconds:.0f} s: {listed}"
     suspects = [rank for rank, call in calls.items() if call != common]
     majority = [rank for rank, call in calls.items() if call == common]
@@ -71,4 +71,4 @@ def _mismatch(waiting: dict[int, Stall], seconds: float) -> tuple[list[int], str
 
 
 def _ranks(ranks: Sequence[int]) -> str:
-    return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {some([str(rank) for rank in ranks], 8)}"
+    return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {format_names([str(rank) for rank in ranks], 8)}"

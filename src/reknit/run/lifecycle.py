@@ -37,12 +37,12 @@ def is_open(run: str, *, over: bool) -> bool:
     return bool(run) and not over
 
 
-def begins(event: JobSubmitted, run: str, *, over: bool) -> bool:
+def is_run_start(event: JobSubmitted, run: str, *, over: bool) -> bool:
     """Return whether a `JobSubmitted` event starts a new run: none is in progress, and the event is no duplicate."""
     return not is_open(run, over=over) and event.run != run
 
 
-def ends(event: JobFinished, run: str, *, over: bool) -> bool:
+def is_run_end(event: JobFinished, run: str, *, over: bool) -> bool:
     """Return whether a `JobFinished` event ends the run in progress. Duplicates and events of other runs do not."""
     return is_open(run, over=over) and event.run == run
 
@@ -123,11 +123,11 @@ def read(run_state: RunState, event: Event, seq: int) -> RunState:  # noqa: PLR0
     match event:
         case JobSubmitted():
             # Even an ignored submission advances the sequence that the next compare-and-set must expect.
-            new = begins(event, run_state.run, over=run_state.end is not None)
+            new = is_run_start(event, run_state.run, over=run_state.end is not None)
             return RunState(event, seq, mode=event.mode) if new else dataclasses.replace(run_state, seq=seq)
         case ModeSelected() if event.run == run_state.run and run_state.mode == "undecided":
             return dataclasses.replace(run_state, mode=event.mode)
-        case JobFinished() if ends(event, run_state.run, over=run_state.end is not None):
+        case JobFinished() if is_run_end(event, run_state.run, over=run_state.end is not None):
             return dataclasses.replace(run_state, end=event)
         case AgentJoined() if run_state.spec is not None and event.run == run_state.spec.run:
             parts = {name: part for name, part in run_state.parts.items() if name != event.node}
@@ -170,7 +170,7 @@ class JoiningNode:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Begin:
+class StartDecision:
     """The decision that a node starts a new run by publishing the job submission `spec`.
 
     `expect_last` is the sequence number of the previous submission, which prevents two nodes from both starting a run.
@@ -183,7 +183,7 @@ class Begin:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Join:
+class JoinDecision:
     """The decision that a node joins an existing run under the name `node`.
 
     `interrupted` is True if the run had no nodes left.
@@ -197,7 +197,7 @@ class Join:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Late:
+class ExitDecision:
     """The decision to exit without training, because the node's run has already ended."""
 
     end: JobFinished
@@ -205,7 +205,7 @@ class Late:
 
 def decide_join(
     job: str, run_state: RunState, joining: JoiningNode, alive: Collection[str], *, attended: bool = True
-) -> Begin | Join | Late:
+) -> StartDecision | JoinDecision | ExitDecision:
     """Decide whether a node starts a new run, joins the run in progress, or exits because its run has ended.
 
     ``alive`` holds the node names that are in use. ``attended`` is False if no launcher takes part in the current run.
@@ -217,7 +217,7 @@ def decide_join(
     """
     submitted, spec = joining.spec, run_state.spec
     if spec is None:
-        return Begin(submitted, run_state.seq)
+        return StartDecision(submitted, run_state.seq)
     same = not first_difference(spec, submitted)
     # If the scheduler repeats the command that started the run, its `--resume` option has already been applied.
     repeated = same and joining.identity in run_state.identities and submitted.fresh == spec.fresh
@@ -228,9 +228,13 @@ def decide_join(
         completed = run_state.end.outcome == "completed"
         cut_off = ring and same and not has_resume_option and _was_cut_off(run_state, joining.node)
         late = joining.identity == spec.run or (completed and (repeated or cut_off))
-        return Late(run_state.end) if late else Begin(submitted, run_state.seq, obeyed=obeyed and not completed)
+        return (
+            ExitDecision(run_state.end)
+            if late
+            else StartDecision(submitted, run_state.seq, obeyed=obeyed and not completed)
+        )
     if not ring and not attended:
-        return Begin(submitted, run_state.seq, obeyed=obeyed, gives_up=spec.run)
+        return StartDecision(submitted, run_state.seq, obeyed=obeyed, gives_up=spec.run)
     if spec.secret_check and spec.secret_check != submitted.secret_check:
         raise Unauthorized(
             f"this node's secret does not match the secret of job {job!r}",
@@ -238,7 +242,7 @@ def decide_join(
             "the job's directory",
         )
     if ring and has_resume_option and run_state.parts and not alive:
-        return Begin(submitted, run_state.seq, gives_up=spec.run)
+        return StartDecision(submitted, run_state.seq, gives_up=spec.run)
     like_torchrun = joining.rendezvous and not ring
     if not same and not like_torchrun:
         raise _conflict_error(job, run_state, submitted, alive)
@@ -246,10 +250,10 @@ def decide_join(
     # In a multi-node job, each command only specifies its own node's workers, so it cannot rescale the job.
     newer = interrupted and not repeated and spec.max_nodes == 1
     wanted = submitted.nproc_per_node if submitted.nproc_per_node != (run_state.scaled or spec.nproc_per_node) else 0
-    node = _name(job, joining, alive)
+    node = _unique_node_name(job, joining, alive)
     if not like_torchrun and not (run_state.mode == "restart" and spec.max_nodes > 1):  # Otherwise it waits as a spare.
         _check_capacity(job, spec, alive)
-    return Join(spec, node, interrupted, wanted if newer else 0)
+    return JoinDecision(spec, node, interrupted, wanted if newer else 0)
 
 
 def _was_cut_off(run_state: RunState, node: str) -> bool:
@@ -273,7 +277,7 @@ def _conflict_error(job: str, run_state: RunState, submitted: JobSubmitted, aliv
     )
 
 
-def _name(job: str, joining: JoiningNode, alive: Collection[str]) -> str:
+def _unique_node_name(job: str, joining: JoiningNode, alive: Collection[str]) -> str:
     """Return a unique name for a joining node, adding a numeric suffix if its default name is taken."""
     node = joining.node
     if node in alive:
@@ -318,7 +322,7 @@ def _base(script: str) -> str:
     return script.rpartition("/")[2]
 
 
-def identity(given: str, env: Mapping[str, str], *, at_terminal: bool) -> str:
+def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -> str:
     """Return the scheduler-assigned ID of the run that this process belongs to; empty if there is none.
 
     `given` is the value of `--run-id` or REKNIT_RUN_ID, through which a Kubernetes Job passes its UID. A requeued Slurm

@@ -1,8 +1,9 @@
 """Decides which dead workers the all-reduce ring may bypass while the control plane is unavailable.
 
-A repaired ring keeps its generation, and omits only members that certainly died in that generation. All other members
-must take part. It can therefore commit a step only if the full ring could have done so, which rules out split brain.
-docs/design/membership.md has the full argument, and tests/simulation/test_ring_repair.py tests it.
+The repaired ring keeps its generation number and omits only workers whose exit was confirmed in that generation. All
+other workers must participate. The repaired ring can therefore commit a step only if the original ring could have,
+which prevents split brain. See docs/design/membership.md for details, and tests/simulation/test_ring_repair.py for the
+tests.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ PURPOSE = "deaths"  # The purpose of the connection over which an agent reports 
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Death:
+class ConfirmedExit:
     """An agent's confirmation that a worker process has exited."""
 
     worker: str
@@ -26,7 +27,7 @@ class Death:
     generation: int  # The last generation whose ring the worker started to connect; 0 if there is none.
 
 
-def bypassed_members(world: WorldChanged, deaths: Collection[Death], min_nodes: int) -> tuple[str, ...]:
+def bypassed_members(world: WorldChanged, deaths: Collection[ConfirmedExit], min_nodes: int) -> tuple[str, ...]:
     """Return the dead workers that the all-reduce ring may skip without waiting for the control plane.
 
     The result is in ring order. It is empty if fewer than `min_nodes` nodes would remain.

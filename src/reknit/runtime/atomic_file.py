@@ -24,10 +24,10 @@ _MAX_WRITE = 8 * 1024 * 1024
 
 
 class DurableFile:
-    """A context manager that writes a file atomically and durably, and leaves nothing behind on an exception.
+    """A context manager that writes a file atomically and durably, and removes its temporary file on an exception.
 
-    With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. That takes a third of the CPU time and
-    evicts no cached data, but makes reading the file soon afterward slower.
+    With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. This uses a third of the CPU time and
+    evicts no cached data, but reading the file soon afterward is slower.
     """
 
     def __init__(self, path: Path, mode: int = 0o644, *, direct: bool = False) -> None:

@@ -6,12 +6,12 @@ import difflib
 from collections.abc import Sequence
 
 
-def counted(number: int, word: str, plural: str = "") -> str:
+def format_count(number: int, word: str, plural: str = "") -> str:
     """Format a count with its noun, such as `1 worker` or `2 workers`."""
     return f"{number} {word if number == 1 else plural or word + 's'}"
 
 
-def sized(count: int) -> str:
+def format_bytes(count: int) -> str:
     """Format a number of bytes, such as `1.5 GiB`, `20.0 MiB` or `3.1 KiB`."""
     unit, scale = next(
         ((unit, scale) for unit, scale in (("GiB", 2**30), ("MiB", 2**20)) if count >= scale), ("KiB", 2**10)
@@ -19,12 +19,12 @@ def sized(count: int) -> str:
     return f"{count / scale:.1f} {unit}"
 
 
-def some(names: Sequence[str], most: int) -> str:
+def format_names(names: Sequence[str], most: int) -> str:
     """Join up to `most` names with commas and count the rest, as in `a, b and 3 more`."""
     return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
-def nearest(word: str, known: Sequence[str]) -> str:
+def closest_match(word: str, known: Sequence[str]) -> str:
     """Return the entry of `known` that is most similar to `word`, or "" if none is similar."""
     return next(iter(difflib.get_close_matches(word, known, n=1, cutoff=0.5)), "")
 
@@ -34,6 +34,6 @@ def did_you_mean(word: str, known: Sequence[str], others: str = "") -> str:
 
     If `others` is given, the hint also lists the entries of `known` under that heading.
     """
-    closest = nearest(word, known)
-    listing = f"{others}: {some(known, 10)}"
+    closest = closest_match(word, known)
+    listing = f"{others}: {format_names(known, 10)}"
     return " ".join(filter(None, [f"did you mean {closest!r}?" if closest else "", listing if others else ""]))

@@ -33,7 +33,7 @@ def combine(digests: Iterable[tuple[int, int]], samples: int) -> tuple[int, ...]
     return tuple(sums)
 
 
-def differing(ours: Content, theirs: Content) -> tuple[int, ...] | None:
+def find_differences(ours: Content, theirs: Content) -> tuple[int, ...] | None:
     """Compare two workers' dataset fingerprints, and return the indices of the samples that differ.
 
     Returns `()` if the differing samples cannot be located, and None if no difference is found.

@@ -11,7 +11,7 @@ Batch = list[Any]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Drawn:
+class EpochOrder:
     """The micro-batches that a script's sampler produced for one epoch, which are identical on all workers."""
 
     batches: Sequence[Batch]
@@ -20,7 +20,7 @@ class Drawn:
     distinct: int  # Number of distinct samples, or -1 if they cannot be compared.
 
 
-def cut(indices: Sequence[Any], size: int, *, drop_last: bool = False) -> list[Batch]:
+def split_batches(indices: Sequence[Any], size: int, *, drop_last: bool = False) -> list[Batch]:
     """Split indices into batches of `size`. A smaller last batch is dropped if `drop_last` is set."""
     batches = [list(indices[start : start + size]) for start in range(0, len(indices), size)]
     if drop_last:
@@ -28,7 +28,7 @@ def cut(indices: Sequence[Any], size: int, *, drop_last: bool = False) -> list[B
     return _merge_singletons(batches) if size > 1 else batches
 
 
-def of_ranks(
+def split_by_rank(
     indices: Sequence[Any], ranks: int, size: int, *, padding: int = 0, drop_last: bool = False
 ) -> list[Batch]:
     """Split a distributed sampler's order into batches, ordered by step and then by rank.
@@ -73,7 +73,7 @@ def interleave(per_rank: Sequence[Sequence[Batch]]) -> list[Batch]:
     return [batches[step] for step in range(longest) for batches in per_rank if step < len(batches)]
 
 
-def fit(batches: Sequence[Batch], count: int, weight: Callable[[Batch], int] = len) -> list[Batch]:
+def rebatch(batches: Sequence[Batch], count: int, weight: Callable[[Batch], int] = len) -> list[Batch]:
     """Return exactly `count` batches, by merging the smallest adjacent batches or splitting the largest ones.
 
     A sampler that batches by length yields a different number of batches in each epoch, but the number of steps is

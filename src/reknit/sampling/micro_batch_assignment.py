@@ -1,6 +1,6 @@
-"""Assigns the slots (micro-batch indices) of a step to workers, as contiguous ranges in ring order.
+"""Assigns the micro-batches of a training step to workers, as contiguous index ranges in ring order.
 
-The shards service uses these functions, and so do the workers when that service is unavailable.
+The shards service normally computes the assignment. If that service is unavailable, the workers compute it themselves.
 """
 
 from __future__ import annotations

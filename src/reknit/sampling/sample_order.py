@@ -1,10 +1,11 @@
-"""Computes which samples belong to each slot (micro-batch) of each step, as a pure function that any worker can call.
+"""Computes which samples belong to each micro-batch of each training step. The result is the same on all workers.
 
-A step takes `slots * micro_batch` samples from the epoch's permutation. The last step of an epoch spreads the remaining
-samples evenly over as few slots as possible. Single-sample micro-batches are avoided, because batch normalization
-cannot train on them: either the previous step gives up a sample, or one slot takes an extra sample.
+A step consists of `slots` micro-batches of `micro_batch` samples each, taken in order from the epoch's permutation. The
+last step of an epoch divides the remaining samples evenly among as few micro-batches as possible. Batch normalization
+cannot train on a single sample, so a single remaining sample is either paired with a sample from the previous step or
+added to another micro-batch.
 
-If the script's own sampler draws the order (`drawn`), the schedule knows only the number of micro-batches.
+If the script uses a custom sampler, the schedule contains only the number of micro-batches, not the sample indices.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ LAST_BUCKET = 22
 """Index of the last bucket of the step time histogram, which ends at 70 minutes and also counts longer steps."""
 
 
-def class_of(seconds: float) -> int:
+def bucket_index(seconds: float) -> int:
     """Return the histogram bucket for a duration in seconds."""
     return min(max(math.ceil(math.log2(seconds * 1000)), 0), LAST_BUCKET) if seconds > 0 else 0
 
@@ -25,4 +25,4 @@ def bound(number: int) -> float:
 
 def count(times: Iterable[float]) -> dict[int, int]:
     """Return the histogram of the given durations in seconds, as a mapping from buckets to counts."""
-    return dict(sorted(Counter(map(class_of, times)).items()))
+    return dict(sorted(Counter(map(bucket_index, times)).items()))

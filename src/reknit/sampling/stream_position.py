@@ -1,8 +1,9 @@
-"""Tracks a run's position in a streaming dataset and divides the stream's samples into micro-batches.
+"""Tracks a run's position in a streaming dataset and divides the dataset's samples into micro-batches.
 
-A stream is split into one partition (*lane*) per slot, and the worker that owns a slot reads its partition. A stream
-that cannot be split has one partition, which every worker reads and from which the slots take samples in turn. An epoch
-ends when all partitions are exhausted. A partition that ends early leaves its slot empty.
+The dataset is split into one partition (`lane` in the code) for each micro-batch of a step. A worker reads only the
+partitions of the micro-batches that it computes. A dataset that cannot be split has a single partition, which every
+worker reads and divides into consecutive micro-batches. An exhausted partition yields empty micro-batches, and the
+epoch ends when all partitions are exhausted.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class LaneNote:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Cut:
+class StreamLayout:
     """Describes how a streaming dataset is divided into partitions and micro-batches."""
 
     slots: int
@@ -82,7 +83,7 @@ class Position:
     """The latest saved state of each partition of a streaming dataset, as `(step within the epoch, state)`."""
     over: bool = False  # Whether the last epoch has ended.
 
-    def after(self, step: int, notes: Sequence[tuple[int, LaneNote]], cut: Cut) -> Position:
+    def after(self, step: int, notes: Sequence[tuple[int, LaneNote]], cut: StreamLayout) -> Position:
         """Return the read position in a streaming dataset after a step, given the workers' reports."""
         if sum(note.ended for _, note in notes) == cut.slots:
             return Position(self.epoch + 1, step + 1, {}, all(note.last for _, note in notes))
@@ -90,6 +91,6 @@ class Position:
         return dataclasses.replace(self, states={**self.states, **reported}) if reported else self
 
 
-def count(notes: Sequence[tuple[int, LaneNote]], cut: Cut) -> int:
+def count(notes: Sequence[tuple[int, LaneNote]], cut: StreamLayout) -> int:
     """Return the number of samples that a step read from a streaming dataset, given the workers' reports."""
     return cut.slots * cut.size + sum(note.size - cut.size for _, note in notes)

@@ -78,14 +78,16 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
             Unauthorized: If the credentials have expired or belong to a different job.
         """
         if self.expires < time.time():
-            raise Unauthorized(f"the credentials file for {self.name!r} expired on {day_of(self.expires)}", hint=RENEW)
+            raise Unauthorized(
+                f"the credentials file for {self.name!r} expired on {format_date(self.expires)}", hint=RENEW
+            )
         if ALL_JOBS not in (job, self.job) and job != self.job:
             raise Unauthorized(
                 f"the credentials file for {self.name!r} is valid for job {self.job!r}, not for {job!r}",
                 hint=f"pass --job {self.job}, or create credentials for this job: reknit secure node NAME --job {job}",
             )
         soon = self.expires < time.time() + _WARN_DAYS * DAY
-        return f"the credentials file for {self.name!r} expires on {day_of(self.expires)}: {RENEW}" if soon else ""
+        return f"the credentials file for {self.name!r} expires on {format_date(self.expires)}: {RENEW}" if soon else ""
 
 
 def key_path(directory: Path, name: str = CONTROL) -> Path:
@@ -93,7 +95,7 @@ def key_path(directory: Path, name: str = CONTROL) -> Path:
     return directory / "keys" / f"{name}.json"
 
 
-def day_of(seconds: int) -> str:
+def format_date(seconds: int) -> str:
     """Format a Unix time as a UTC date."""
     return time.strftime("%Y-%m-%d", time.gmtime(seconds))
 

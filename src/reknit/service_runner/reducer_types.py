@@ -59,7 +59,7 @@ class TraceStart:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """An event that a service wants to publish to the event log, with its deduplication ID and publishing options."""
+    """An event to publish to the event log, with its deduplication ID and publishing options."""
 
     event: Event
     id: str  # Deduplication ID. The broker stores only one event per ID, even across service instances.

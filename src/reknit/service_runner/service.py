@@ -1,13 +1,14 @@
-"""The event loop that runs a service's reducer and performs all of its I/O.
+"""The event loop that runs a service's decision function (its reducer) and performs all I/O for it.
 
-A service starts with `run_process("shards", run_service(Service(name="shards", ...)))`.
+Start a service with `run_process("shards", run_service(Service(name="shards", ...)))`.
 
-A reducer's own publications affect its state only when they are read back from the event log. Replaying the log
-therefore restores the state, and a service that was killed before publishing decides again on its next live input.
-Several instances can run at once, because events are deduplicated by ID and conflicting ones use compare-and-set.
+The events that a service publishes affect its state only when they are read back from the event log. Replaying the log
+therefore restores the state, and a service that was killed before publishing an event repeats the decision after a
+restart. Several instances can run concurrently, because events are deduplicated by ID and conflicts are resolved with
+compare-and-set.
 
-During the replay at startup (`ReducerInput.live` is False), the reducer's outputs are discarded: they were published
-earlier, or the first tick produces them again. An output that is repeated while it is in progress is published once.
+While the log is replayed at startup (`ReducerInput.live` is False), the reducer's outputs are discarded. They have
+either been published already or are produced again on the first timer tick. Duplicates of a pending output are ignored.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from reknit.run import lifecycle
 from reknit.runtime import log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 
 from .publish_queue import PublishQueue
 from .reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
@@ -196,7 +197,7 @@ class Runner(Generic[S]):
         if time.monotonic() - self._failed_at < _FAILING:
             return "warning", f"failed to process an input: {self._failure}"[:_REASON]
         jobs = sum(not job.ended for job in self._jobs.values())
-        return "passing", f"{counted(jobs, 'job')} active"
+        return "passing", f"{format_count(jobs, 'job')} active"
 
     async def run(self, ended: asyncio.Event) -> None:
         """Run the service until `ended` is set, then wait briefly for queued events and actions to complete."""
@@ -234,9 +235,9 @@ class Runner(Generic[S]):
         job = self._jobs.get(received.job)
         if job is not None:
             event, over = received.event, bool(job.ended)
-            if isinstance(event, JobSubmitted) and lifecycle.begins(event, job.run, over=over):
+            if isinstance(event, JobSubmitted) and lifecycle.is_run_start(event, job.run, over=over):
                 job.run, job.ended = event.run, 0.0
-            elif over or (isinstance(event, JobFinished) and lifecycle.ends(event, job.run, over=over)):
+            elif over or (isinstance(event, JobFinished) and lifecycle.is_run_end(event, job.run, over=over)):
                 job.ended = input_.now
 
     def _on_disconnect(self, client_id: int, name: str) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any, Literal
 
 from reknit.events import Alert, AlertSilenced
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 
 from .status import Key, Status
 
@@ -292,7 +292,7 @@ ALL = "all"  # A silence with this name matches every alert.
 
 
 def alerts_of(status: Status) -> dict[str, Any]:
-    """Return the fields of `Status` that describe alerts. They are kept when a new run starts."""
+    """Return the fields of `Status` that describe alerts. These fields are preserved when a new run starts."""
     return {name: getattr(status, name) for name in ("alerts", "numbers", "raised_at", "silences")}
 
 
@@ -345,7 +345,7 @@ class AlertGroup:
     suggestion: str
 
 
-def grouped(alerts: Iterable[Alert]) -> list[AlertGroup]:
+def group_alerts(alerts: Iterable[Alert]) -> list[AlertGroup]:
     """Group alerts by name, state and severity, in order of first appearance."""
     groups: dict[tuple[str, str, str], list[Alert]] = {}
     for alert in alerts:
@@ -355,5 +355,5 @@ def grouped(alerts: Iterable[Alert]) -> list[AlertGroup]:
 
 def _group(found: list[Alert]) -> AlertGroup:
     first, subjects = found[0], tuple(dict.fromkeys(alert.subject for alert in found))
-    more = f" (and {len(subjects) - 1} more: {some(subjects[1:], 4)})" if len(subjects) > 1 else ""
+    more = f" (and {len(subjects) - 1} more: {format_names(subjects[1:], 4)})" if len(subjects) > 1 else ""
     return AlertGroup(first.alert, first.state, first.severity, subjects, first.reason + more, first.suggestion)

@@ -23,7 +23,7 @@ def _signal_of(code: int) -> str:
     return name if name.startswith("SIG") else ""
 
 
-def in_words(code: int, *, out_of_memory: bool = False, machine_short: bool | None = None) -> str:
+def describe_exit_code(code: int, *, out_of_memory: bool = False, machine_short: bool | None = None) -> str:
     """Describe how a process exited, for use in an error message.
 
     Args:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from reknit.config.host_list import Listed
+from reknit.config.host_list import HostIndex
 from reknit.leases.progress import progress_of
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 
 from .alerts import silenced_until
-from .status import SILENT, Status, Worker, by_severity, finite
-from .worker_counts import spares_of
+from .status import SILENT, Status, Worker, finite_or_none, sort_by_severity
+from .worker_counts import count_spares
 
 
 def describe_nondeterminism(worker: str, difference: str) -> str:
@@ -44,7 +44,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             "generation": world.generation if world else 0,
             "status": world.status if world else "",
             "size": len(world.members) if world else 0,
-            "spares": spares_of(world.members, status.slots) if world else 0,
+            "spares": count_spares(world.members, status.slots) if world else 0,
             "members": [m.worker for m in world.members] if world else [],
             "reason": world.reason if world else "",
             "planned": world.planned if world else False,
@@ -89,7 +89,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
                 "since": status.raised_at.get((alert.alert, alert.subject), 0.0),
                 "silenced_until": silenced_until(status, alert.alert, alert.subject),
             }
-            for alert in by_severity(status.alerts)
+            for alert in sort_by_severity(status.alerts)
         ],
         "silences": [_fields(s, "alert subject until seconds reason") for _, s in sorted(status.silences.items())],
         "worlds": [
@@ -134,7 +134,7 @@ def _reason(status: Status) -> str:
 def _hosts(status: Status) -> list[dict[str, Any]]:
     """Return each host of the job's host list with its running nodes. A host without nodes has not joined yet."""
     on: dict[str, list[str]] = {host.host: [] for host in status.hosts}
-    listed = Listed(status.hosts)
+    listed = HostIndex(status.hosts)
     for node in status.nodes.values():
         host = listed.find(node.node, node.host, node.labels) if node.up else None
         if host is not None:
@@ -189,10 +189,10 @@ def _progress(status: Status, now: float | None) -> dict[str, Any]:
         "epoch": committed // status.steps_per_epoch if status.steps_per_epoch else 0,
         "epochs": terms.epochs if terms and status.steps else 0,
         "samples": samples,
-        "rate": finite(rate),
-        "step_seconds": finite(per_step),
-        "seconds_left": finite(left * per_step) if per_step and status.steps else None,
-        "loss": finite(loss),
+        "rate": finite_or_none(rate),
+        "step_seconds": finite_or_none(per_step),
+        "seconds_left": finite_or_none(left * per_step) if per_step and status.steps else None,
+        "loss": finite_or_none(loss),
         "loss_finite": status.not_finite < 0,
         "computed_again": status.computed_again,
     }
@@ -205,7 +205,7 @@ def describe_sync_progress(worker: Worker, committed: int) -> str:
     if worker.heartbeat is None or worker.heartbeat.committed <= 0:
         return "receiving the state"
     behind = committed - worker.heartbeat.committed
-    return f"{counted(behind, 'step')} behind" if behind > 0 else "up to date"
+    return f"{format_count(behind, 'step')} behind" if behind > 0 else "up to date"
 
 
 def _worker(worker: Worker, now: float | None, committed: int) -> dict[str, Any]:
@@ -218,7 +218,10 @@ def _worker(worker: Worker, now: float | None, committed: int) -> dict[str, Any]
     if heartbeat is not None:
         fields |= {
             **_fields(heartbeat, "phase step slots rss"),
-            **{k: finite(v) for k, v in _fields(heartbeat, "in_phase rate step_seconds compute_seconds loss").items()},
+            **{
+                k: finite_or_none(v)
+                for k, v in _fields(heartbeat, "in_phase rate step_seconds compute_seconds loss").items()
+            },
             "silent": max(now - worker.last_heartbeat, 0.0)
             if now is not None and worker.last_heartbeat is not None
             else None,

@@ -8,7 +8,7 @@ from typing import Any
 from reknit.events import AgentJoined, AgentLeft, Event, NodeQuarantined, WorkerExited
 from reknit.run import lifecycle
 
-from .status import GONE, SILENT, Node, Status, Worker, finite
+from .status import GONE, SILENT, Node, Status, Worker, finite_or_none
 
 
 def with_node(
@@ -60,7 +60,7 @@ def _without_workers(status: Status, node: str, reason: str) -> Status:
     return dataclasses.replace(status, workers=workers)
 
 
-def seen(status: Status, event: Event, wall: float) -> Status:
+def record_last_seen(status: Status, event: Event, wall: float) -> Status:
     """Record the time of a node's latest event. Events that other processes publish about the node are ignored."""
     node = status.nodes.get(getattr(event, "node", ""))
     from_other_process = isinstance(event, NodeQuarantined) or (isinstance(event, AgentLeft) and event.arrival > 0)
@@ -135,7 +135,7 @@ def _node(status: Status, node: Node, now: float | None, wall: float | None, liv
         "labels": dict(node.labels),
         "state": state,
         "up": node.up,
-        "load": finite(node.heartbeat.load) if node.heartbeat else None,
+        "load": finite_or_none(node.heartbeat.load) if node.heartbeat else None,
         "workers": sum(w.state not in GONE and w.state != "refused" for w in workers) if state != "gone" else 0,
         "members": sum(w.worker in members for w in workers),
         "restarts": node.restarts,

@@ -54,17 +54,17 @@ from reknit.run import lifecycle
 
 from .alerts import alerts_of, with_alert, with_silence
 from .exit_status import describe_worker_exit, exited_cleanly, last_line
-from .nodes import count_exit, seen, with_node
+from .nodes import count_exit, record_last_seen, with_node
 from .status import (
     GONE,
     MAX_LOSS_POINTS,
     MAX_MEMBERSHIP_RECORDS,
+    CheckpointStatus,
     MembershipRecord,
     Node,
-    Saving,
     Status,
     Worker,
-    finite,
+    finite_or_none,
 )
 
 WorkerEvent = (
@@ -92,7 +92,7 @@ def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq
         seq: The event's stream sequence. If it is 0, stale events about a node's previous agent cannot be ignored.
     """
     leases = state.apply_event(status.leases, event)
-    status = seen(_dispatch(status, event, now, wall, seq), event, wall)
+    status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
     return status if status.leases is leases else dataclasses.replace(status, leases=leases)
 
 
@@ -107,7 +107,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return change(_apply_worker_event(status, event, now), failure=event)
         case WorldChanged():
             return _apply_membership_change(status, event, now, wall)
-        case JobSubmitted() if lifecycle.begins(event, status.run, over=over):
+        case JobSubmitted() if lifecycle.is_run_start(event, status.run, over=over):
             return _submitted(status, event, now)
         case JobScaled():
             return change(status, wanted=event.workers, lost={}, partitioned=frozenset())
@@ -115,7 +115,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return change(status, stopping=event.reason or "stop requested")
         case JobInexact() if event.run == status.run:
             return change(status, inexact={**status.inexact, event.worker: event.difference})
-        case JobFinished() if lifecycle.ends(event, status.run, over=over):
+        case JobFinished() if lifecycle.is_run_end(event, status.run, over=over):
             return change(status, finished=event, lost={}, partitioned=frozenset())
         case AgentJoined() | AgentLeft() | NodeQuarantined():
             return with_node(status, event, wall, seq)
@@ -126,7 +126,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case StepsCommitted() if event.run == status.run:
             return _committed(status, event, now)
         case CheckpointRestored() if event.run == status.run:
-            return _restored(status, event)
+            return _apply_restore(status, event)
         case RingRecovered():
             worlds = tuple(
                 change(w, recovered=event.seconds) if w.generation == event.generation else w for w in status.worlds
@@ -175,7 +175,7 @@ def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> S
     """Update the run's progress from the heartbeat of the worker that has committed the most steps."""
     moved = now if heartbeat.committed > 0 else status.moved
     status = dataclasses.replace(status, ahead=(heartbeat.generation, heartbeat.committed), moved=moved)
-    if heartbeat.loss_finite and heartbeat.loss is not None and finite(heartbeat.loss) is not None:
+    if heartbeat.loss_finite and heartbeat.loss is not None and finite_or_none(heartbeat.loss) is not None:
         return dataclasses.replace(status, not_finite=-1, finite_at=heartbeat.committed)
     if not heartbeat.loss_finite and status.not_finite < 0:
         return dataclasses.replace(status, not_finite=max(heartbeat.committed - 1, 0))
@@ -201,7 +201,7 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
     )
 
 
-def _restored(status: Status, event: CheckpointRestored) -> Status:
+def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
     """Update the job status after a worker has loaded a checkpoint, rolling back the step count and loss curve."""
     worker = status.workers.get(event.worker)
     role = next((m.role for m in status.world.members if m.worker == event.worker), None) if status.world else None
@@ -236,7 +236,7 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
     )
     if event.loss is None:
         return status
-    if finite(event.loss) is None:
+    if finite_or_none(event.loss) is None:
         if count < status.finite_at and status.not_finite < 0:
             return dataclasses.replace(status, loss=event.loss)  # This record is stale: a later loss was finite.
         first = event.last if status.not_finite < 0 else status.not_finite
@@ -247,8 +247,10 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
 
 
 def _saving(
-    saving: Saving, event: CheckpointRequested | CheckpointWritten | CheckpointCommitted | CheckpointFailed, now: float
-) -> Saving:
+    saving: CheckpointStatus,
+    event: CheckpointRequested | CheckpointWritten | CheckpointCommitted | CheckpointFailed,
+    now: float,
+) -> CheckpointStatus:
     match event:
         case CheckpointRequested():
             return dataclasses.replace(
@@ -262,7 +264,7 @@ def _saving(
             begun = saving.begun or event.checkpoint == saving.in_flight
             return saving if begun == saving.begun else dataclasses.replace(saving, begun=begun)
         case CheckpointCommitted():
-            return Saving(event.step, event.checkpoint, event.path, now)
+            return CheckpointStatus(event.step, event.checkpoint, event.path, now)
         case CheckpointFailed() if event.checkpoint in (saving.checkpoint, saving.failed_id):
             return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
         case CheckpointFailed():

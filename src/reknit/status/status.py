@@ -32,7 +32,7 @@ from reknit.events import (
 )
 from reknit.leases.state import Leases
 from reknit.run import lifecycle
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 from reknit.sampling.sample_order import known_schedule
 
 GONE = frozenset({"finished", "lost", "dead"})  # States of workers that no longer participate.
@@ -100,7 +100,7 @@ class MembershipRecord:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Saving:
+class CheckpointStatus:
     """The latest committed checkpoint of a run, and any checkpoint that is in progress or has failed since."""
 
     step: int = -1
@@ -146,7 +146,7 @@ class Status:
     not_finite: int = -1  # First step with a non-finite loss, or -1 while the loss is finite.
     finite_at: int = 0  # Number of committed steps in the latest heartbeat with a finite loss.
     computed_again: int = 0
-    saving: Saving = dataclasses.field(default_factory=Saving)
+    saving: CheckpointStatus = dataclasses.field(default_factory=CheckpointStatus)
     # The reason for the removal of each worker that was lost and has not been replaced.
     lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
     # The lost workers that are still running, but were evicted because of a network partition.
@@ -223,22 +223,22 @@ class Status:
     def degraded_reason(self) -> str:
         """The missing workers and active alerts that make a running job `degraded`, or an empty string."""
         missing = sorted(self.lost)
-        problems = [f"{some(missing, 4)} {'is' if len(missing) == 1 else 'are'} missing"] if missing else []
+        problems = [f"{format_names(missing, 4)} {'is' if len(missing) == 1 else 'are'} missing"] if missing else []
         problems += [
             alert.alert if alert.subject == self.job else f"{alert.alert} ({alert.subject})"
-            for alert in by_severity(self.alerts)
+            for alert in sort_by_severity(self.alerts)
             # The job is running again, so an `insufficient-workers` alert is about to be cleared.
             if alert.severity != "info" and alert.subject not in self.lost and alert.alert != "insufficient-workers"
         ]
         return ", ".join(problems)
 
 
-def by_severity(alerts: Mapping[Key, Alert]) -> list[Alert]:
+def sort_by_severity(alerts: Mapping[Key, Alert]) -> list[Alert]:
     """Return the alerts sorted by severity, with the most severe first."""
     weight = {"critical": 0, "warning": 1, "info": 2}
     return sorted(alerts.values(), key=lambda a: (weight[a.severity], a.alert, a.subject))
 
 
-def finite(value: float | None) -> float | None:
+def finite_or_none(value: float | None) -> float | None:
     """Return `value` if it is finite, and None otherwise, because JSON cannot represent NaN or infinity."""
     return value if value is not None and math.isfinite(value) else None

@@ -5,24 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from reknit.events import Member
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 
 ADD_WORKERS_HINT = "start workers on running nodes with `reknit scale N`, or start another node with `reknit run`"
 """The suggestion that is shown when a job is waiting for workers."""
 
 
-def spares_of(members: Sequence[Member], slots: int) -> int:
+def count_spares(members: Sequence[Member], slots: int) -> int:
     """Return the number of standby workers: designated spares, or workers in excess of the micro-batches per step."""
     spares = sum(member.role == "spare" for member in members)
     return max(spares, len(members) - slots) if slots else spares
 
 
-def headcount(members: Sequence[Member], slots: int) -> str:
+def describe_group_size(members: Sequence[Member], slots: int) -> str:
     """Describe the size of a worker group, such as `1 worker` or `2 workers and 1 spare`."""
-    spares = spares_of(members, slots)
-    return in_words(len(members) - spares, spares)
+    spares = count_spares(members, slots)
+    return format_worker_counts(len(members) - spares, spares)
 
 
-def in_words(active: int, spares: int = 0) -> str:
+def format_worker_counts(active: int, spares: int = 0) -> str:
     """Format the numbers of active and spare workers, such as `2 workers and 1 spare`."""
-    return counted(active, "worker") + (f" and {counted(spares, 'spare')}" if spares else "")
+    return format_count(active, "worker") + (f" and {format_count(spares, 'spare')}" if spares else "")

@@ -13,7 +13,7 @@ import yaml
 
 from reknit.events import JobSubmitted
 from reknit.services.monitor.providers import kubernetes as provider
-from reknit.services.monitor.providers.provider import Wanted
+from reknit.services.monitor.providers.provider import ProviderRequest
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
@@ -62,7 +62,7 @@ def test_pods_are_scaled_evicted_within_their_budget_and_replaced(kube: Kubernet
 
     def scale(what: str, nodes: int, account: str = "monitor") -> None:
         (kube.directory / "token").write_text(kube.kubectl("create", "token", account))
-        wanted = Wanted("digits", nodes, (), JobSubmitted(run="r", script="s"))
+        wanted = ProviderRequest("digits", nodes, (), JobSubmitted(run="r", script="s"))
         asyncio.run(provider.Kubernetes(f"{what}@{kube.server}", kube.directory).provide(wanted))
 
     def evict(pod: dict[str, Any]) -> int:

@@ -120,10 +120,10 @@ def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm:
 PROVIDE = """
 import asyncio, sys
 from reknit.events import JobSubmitted
-from reknit.services.monitor.providers.provider import Wanted
-from reknit.services.monitor.providers.provision import provider_of
-wanted = Wanted("t", int(sys.argv[2]), tuple(sys.argv[3:]), JobSubmitted(run="r", script="/train.py"))
-print(*asyncio.run(provider_of(sys.argv[1]).provide(wanted)))
+from reknit.services.monitor.providers.provider import ProviderRequest
+from reknit.services.monitor.providers.provision import create_provider
+wanted = ProviderRequest("t", int(sys.argv[2]), tuple(sys.argv[3:]), JobSubmitted(run="r", script="/train.py"))
+print(*asyncio.run(create_provider(sys.argv[1]).provide(wanted)))
 """
 
 

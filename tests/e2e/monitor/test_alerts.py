@@ -18,7 +18,7 @@ from reknit.bus.bus_thread import BusThread
 from reknit.config.home import Home
 from reknit.events import Alert
 from reknit.status.reducer import apply_event
-from reknit.status.status import Status, by_severity
+from reknit.status.status import Status, sort_by_severity
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.probes import TIMEOUT
@@ -109,7 +109,7 @@ class Run:
         until(lambda: len(self.pids()) == 3 and not self.active() & FAILURE_ALERTS, "a healthy job", TIMEOUT)
 
     def active(self) -> set[str]:
-        return {alert.alert for alert in by_severity(self.status.alerts)}
+        return {alert.alert for alert in sort_by_severity(self.status.alerts)}
 
 
 @pytest.fixture(scope="module")

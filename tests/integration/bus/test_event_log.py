@@ -13,7 +13,7 @@ from nats.aio.msg import Msg
 
 from reknit.bus.connection import Connection, RequestError
 from reknit.bus.event_log import MSG_ID, EventLog
-from reknit.bus.jetstream import Stored, live
+from reknit.bus.jetstream import StoredMessage, live
 from reknit.config.child_process_env import Endpoint
 from reknit.events import EvaluationFinished
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld
@@ -45,8 +45,8 @@ async def event_logs(
         await lossy.close()
 
 
-async def read_all(event_log: EventLog, *filters: str) -> list[Stored]:
-    found: list[Stored] = []
+async def read_all(event_log: EventLog, *filters: str) -> list[StoredMessage]:
+    found: list[StoredMessage] = []
     await event_log.replay(filters or ["reknit.>"], 1, found.append)
     return found
 
@@ -181,7 +181,7 @@ async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
 async def test_replay_fails_immediately_when_connection_is_lost(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, lossy):
 
-        def cut(_stored: Stored) -> None:
+        def cut(_stored: StoredMessage) -> None:
             proxy.drop_replies = True
             proxy.cut()
 

@@ -1,4 +1,4 @@
-"""Tests for gap detection in `Follow`, using a fake broker that lets the test control each message."""
+"""Tests for gap detection in `LogSubscription`, using a fake broker that lets the test control each message."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from nats.aio.msg import Msg
 from reknit.bus import follow as follow_module
 from reknit.bus.connection import Connection, Listener, RequestError
 from reknit.bus.event_log import EventLog
-from reknit.bus.follow import Follow
-from reknit.bus.jetstream import Stored
+from reknit.bus.follow import LogSubscription
+from reknit.bus.jetstream import StoredMessage
 from support.buses import until
 
 
@@ -23,7 +23,7 @@ class FakeSubscription:
 
     def __init__(self, filter_: str, callback: Callable[[Msg], None]) -> None:
         self.filter = filter_
-        self.queue: list[Stored] = []
+        self.queue: list[StoredMessage] = []
         self.on_drop: Callable[[], None] | None = None
         self._callback = callback
 
@@ -54,7 +54,7 @@ class FakeBroker:
 
     def __init__(self, clustered: bool = False) -> None:
         self.clustered = clustered
-        self.stored: list[Stored] = []
+        self.stored: list[StoredMessage] = []
         self.first = 1
         """Sequence number of the first event. After a log is lost, its replacement starts at a higher number."""
         self.subscriptions: list[FakeSubscription] = []
@@ -66,20 +66,22 @@ class FakeBroker:
         """Number of most recent events that a replay does not see yet."""
         self.replay_starts: list[int] = []
         """Starting sequence number of each replay."""
-        self.received: list[Stored] = []
+        self.received: list[StoredMessage] = []
 
     def note(self, seq: int) -> None:
         """Do nothing. The real event log uses this call to detect lost events."""
 
-    async def follow(self, *filters: str) -> Follow:
-        follow = Follow(cast("Connection", self), cast("EventLog", self), filters or ["reknit.>"], self.received.append)
+    async def follow(self, *filters: str) -> LogSubscription:
+        follow = LogSubscription(
+            cast("Connection", self), cast("EventLog", self), filters or ["reknit.>"], self.received.append
+        )
         await follow.start(1)
         return follow
 
     def store(self, subject: str, *, sent: bool = True) -> None:
         """Store an event and, if `sent` is true, queue it for the matching subscriptions."""
         before = [s.seq for s in self.stored if s.subject == subject]
-        stored = Stored(subject, self.first + len(self.stored), {}, b"", previous=before[-1] if before else 0)
+        stored = StoredMessage(subject, self.first + len(self.stored), {}, b"", previous=before[-1] if before else 0)
         self.stored.append(stored)
         if sent:
             for subscription in self.subscriptions:
@@ -119,7 +121,7 @@ class FakeBroker:
         del deadline
         await self.up.wait()
 
-    async def replay(self, filters: Sequence[str], from_seq: int, sink: Callable[[Stored], None]) -> None:
+    async def replay(self, filters: Sequence[str], from_seq: int, sink: Callable[[StoredMessage], None]) -> None:
         self.replay_starts.append(from_seq)
         for stored in self.stored[: len(self.stored) - self.lag]:
             if stored.seq >= from_seq and any(matches(one, stored.subject) for one in filters):

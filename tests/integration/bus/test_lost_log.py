@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from reknit.bus.bus import Received
-from reknit.bus.follow import Follow
-from reknit.bus.jetstream import Stored
+from reknit.bus.follow import LogSubscription
+from reknit.bus.jetstream import StoredMessage
 from reknit.bus.lost_log import FILLER
 from support.buses import Broker, joined, numbered, numbers, until
 
@@ -77,12 +77,12 @@ async def test_filler_does_not_hide_earlier_event(broker: Broker) -> None:
     """An event appended while another task advances the sequence has a low number and predates the last filler."""
     async with joined(broker.endpoint) as bus:
         received: list[int] = []
-        follow = Follow(bus._connection, bus._event_log, [], lambda stored: received.append(stored.seq))
-        follow._deliver(Stored("reknit.j.job.x", 1205, {}, b"", time=1.0))
-        follow._deliver(Stored(FILLER, 1210, {}, b"", time=3.0))
+        follow = LogSubscription(bus._connection, bus._event_log, [], lambda stored: received.append(stored.seq))
+        follow._deliver(StoredMessage("reknit.j.job.x", 1205, {}, b"", time=1.0))
+        follow._deliver(StoredMessage(FILLER, 1210, {}, b"", time=3.0))
         follow.restart()
-        follow._deliver(Stored("reknit.j.job.x", 5, {}, b"", time=0.5))
-        follow._deliver(Stored("reknit.j.job.x", 6, {}, b"", time=2.0))
+        follow._deliver(StoredMessage("reknit.j.job.x", 5, {}, b"", time=0.5))
+        follow._deliver(StoredMessage("reknit.j.job.x", 6, {}, b"", time=2.0))
         assert received == [1205, 6]
 
 

@@ -14,12 +14,12 @@ from reknit.checkpoint.commit import commit
 from reknit.checkpoint.latest import read_latest
 from reknit.checkpoint.local_cache import (
     commit_locally,
+    describe_location,
     fetch,
     list_checkpoints,
     local_directory,
     mark_uploaded,
     prune_cache,
-    where,
 )
 from reknit.checkpoint.lookup import find
 from reknit.checkpoint.manifest import Manifest, list_manifests, read_manifest, verify
@@ -229,7 +229,7 @@ def draft(step: int) -> Manifest:
 
 def test_commit_is_idempotent_and_retention_follows_commit_order(server: ObjectServer) -> None:
     root = storage_path(ADDRESS)
-    assert cleanup.sweep(root, JOB, RUN, keep=2) == cleanup.Swept()
+    assert cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2) == cleanup.CleanupResult()
     drafts = [draft(step) for step in (10, 20, 30)]
     committed = [commit(root, one) for one in drafts]
     assert [manifest.number for manifest in committed] == [1, 2, 3]
@@ -238,7 +238,7 @@ def test_commit_is_idempotent_and_retention_follows_commit_order(server: ObjectS
     list_manifests(root, JOB)
     assert commit(root, draft(40)).number == 4
     ids = [f"{RUN}-{step}" for step in (10, 20, 30, 40)]
-    swept = cleanup.sweep(root, JOB, RUN, keep=2, kept=ids)
+    swept = cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2, kept=ids)
     assert [checkpoint for checkpoint, _ in swept.deleted] == ids[:2], (
         "retention must count the latest checkpoint even if it is not listed yet"
     )
@@ -262,7 +262,9 @@ def test_local_only_checkpoint_is_used_until_later_generation_commits(server: Ob
     mark_uploaded(ADDRESS, first)
     only = draft(20)
     commit_locally(ADDRESS, only)
-    assert [(item.manifest and item.manifest.step, where(item)) for item in list_checkpoints(ADDRESS, JOB)] == [
+    assert [
+        (item.manifest and item.manifest.step, describe_location(item)) for item in list_checkpoints(ADDRESS, JOB)
+    ] == [
         (20, "local only"),
         (10, "uploaded"),
     ]
@@ -271,7 +273,7 @@ def test_local_only_checkpoint_is_used_until_later_generation_commits(server: Ob
     commit(storage_path(ADDRESS), elsewhere)
     assert read_latest(ADDRESS, JOB, verify)[0].step == 15  # type: ignore[union-attr]
     mark_uploaded(ADDRESS, commit(storage_path(ADDRESS), only))
-    assert where(list_checkpoints(ADDRESS, JOB)[0]) == "uploaded and cached"
+    assert describe_location(list_checkpoints(ADDRESS, JOB)[0]) == "uploaded and cached"
 
 
 def test_cache_pruning_keeps_checkpoints_that_were_never_uploaded(server: ObjectServer) -> None:

@@ -46,12 +46,12 @@ def save(root: Path, recorder: Recorder, step: int) -> None:
         with contextlib.suppress(Killed):
             commit(root, draft)
             recorder.promise(step)
-            cleanup.sweep(root, JOB, RUN, keep=1, kept=[*before, checkpoint])
+            cleanup.clean_up_checkpoints(root, JOB, RUN, keep=1, kept=[*before, checkpoint])
             return
         recorder.restart()
         # The restarted service cleans up first, and may abort a checkpoint that was almost committed.
         aborted = [checkpoint] if step % 2 else []
-        for manifest in cleanup.sweep(root, JOB, RUN, keep=1, aborted=aborted, kept=before).found:
+        for manifest in cleanup.clean_up_checkpoints(root, JOB, RUN, keep=1, aborted=aborted, kept=before).found:
             recorder.promise(manifest.step)
         if aborted:
             return
@@ -78,7 +78,7 @@ def check_disk_state(seen: set[object], promised: int, tree: Tree, directory: Pa
     step_found = resumable_step(directory)
     assert step_found >= promised, f"step {promised} was announced, but step {step_found} was found in {sorted(tree)}"
     kept = [f"{RUN}-{step}" for step in range(1, step_found + 1)]
-    cleanup.sweep(directory, JOB, RUN, keep=1, aborted=[f"{RUN}-{step_found + 1}"], kept=kept)
+    cleanup.clean_up_checkpoints(directory, JOB, RUN, keep=1, aborted=[f"{RUN}-{step_found + 1}"], kept=kept)
     assert resumable_step(directory) == step_found
 
 

@@ -18,7 +18,7 @@ from reknit.events import (
     JobSubmitted,
     WorkerDying,
 )
-from reknit.services.checkpoint.decide import RecordLocalCopy, Sweep
+from reknit.services.checkpoint.decide import Cleanup, RecordLocalCopy
 from reknit.services.checkpoint.pending_checkpoint import (
     TIMEOUT,
     TIMEOUT_AFTER_END,
@@ -327,7 +327,7 @@ def test_worker_failure_report_aborts_checkpoint() -> None:
     harness.publish(steps(0, 19), written("r1-1", 0, "a"))
     harness.publish(CheckpointFailed(checkpoint="r1-1", reason="b cannot write: No space left on device", worker="b"))
     assert harness.state.pending is None
-    sweeps = [action for action in harness.done if isinstance(action, Sweep)]
+    sweeps = [action for action in harness.done if isinstance(action, Cleanup)]
     assert sweeps[-1].aborted == ("r1-1",)
     harness.publish(written("r1-1", 1, "a"))
     assert harness.state.pending is None
@@ -347,13 +347,13 @@ def test_manual_request_is_rejected_only_while_another_is_pending() -> None:
 
 def test_retention_runs_at_startup_and_after_each_commit() -> None:
     harness = service(checkpoint_keep=2)
-    assert [a.after for a in harness.done if isinstance(a, Sweep)] == ["start"]
+    assert [a.after for a in harness.done if isinstance(a, Cleanup)] == ["start"]
     harness.publish(steps(0, 19))
     harness.commit("r1-1", 20)
     harness.publish(CheckpointDeleted(checkpoint="r1-1"))
     harness.publish(steps(20, 39))
     harness.commit("r1-2", 40)
-    sweeps = [a for a in harness.done if isinstance(a, Sweep)]
+    sweeps = [a for a in harness.done if isinstance(a, Cleanup)]
     assert [(s.after, s.keep, s.kept) for s in sweeps[1:]] == [("r1-1", 2, ("r1-1",)), ("r1-2", 2, ("r1-2",))]
     assert len({hash(s) for s in sweeps}) == 3
 

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from reknit.bus.lost_log import first_after
+from reknit.bus.lost_log import next_sequence_start
 from reknit.checkpoint.manifest import last_checkpoint_id, run_of
 from reknit.events import (
     CheckpointCommitted,
@@ -46,7 +46,7 @@ def test_checkpoint_is_requested_half_an_interval_ahead() -> None:
 def test_checkpoint_ids_are_not_reused_after_event_log_loss() -> None:
     """Workers keep running when the event log is lost, and they ignore a checkpoint ID that they have already seen."""
     before, after = service(), service()
-    first = first_after(9)
+    first = next_sequence_start(9)
     after.decide = lambda view, item: decide(view, dataclasses.replace(item, seq=item.seq and first + item.seq))
     for harness in (before, after):
         harness.publish(steps(0, 9))

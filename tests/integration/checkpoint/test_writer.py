@@ -305,7 +305,7 @@ assert "No space left on device" in failed.reason, failed.reason
 assert not list(root.rglob("*.tmp")), list(root.rglob("*.tmp"))
 manifest, skipped = latest_verified(root, JOB)
 assert manifest.step == 2 and skipped == (), (manifest, skipped)
-cleanup.sweep(root, JOB, "run-a", keep=5, aborted=["c-3"])     # The service does this after a failure.
+cleanup.clean_up_checkpoints(root, JOB, "run-a", keep=5, aborted=["c-3"])     # The service does this after a failure.
 assert not (root / JOB / "step-00000003-c-3").exists()
 assert latest_verified(root, JOB)[0].step == 2
 delete(root / JOB / "step-00000001-c-1")     # Free some space.

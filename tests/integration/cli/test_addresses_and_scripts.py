@@ -11,7 +11,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import JobSubmitted
 from reknit.launcher import local_addresses, trace_files
 from reknit.launcher.broker_lookup import given
-from reknit.launcher.run_spec import random_name, workers_of
+from reknit.launcher.run_spec import count_node_workers, random_name
 from reknit.launcher.submission import size
 from reknit.launcher.user_script import find
 from reknit.runtime.errors import UsageError
@@ -155,7 +155,7 @@ def test_traces_are_ordered_and_truncated_last_line_is_ignored(tmp_path: Path) -
     assert [[s.name for s in group] for group in found] == names
     assert found[1][0].reason == "the disk is full"
     assert [s.trace for s in trace_files.latest_traces(spans, 1, every=True)[0]] == ["v"]
-    assert trace_files.depth_of(found[0]) == {"root": 0, "child": 1, "grandchild": 2}
+    assert trace_files.compute_depths(found[0]) == {"root": 0, "child": 1, "grandchild": 2}
     assert trace_files.latest_traces([], 3) == []
 
 
@@ -171,5 +171,6 @@ def test_default_selection_is_latest_failure_and_following_join(tmp_path: Path) 
 @pytest.mark.parametrize(("nodes", "spares", "starts"), [(1, 0, 2), (1, 1, 3), (3, 1, 2)])
 def test_single_node_job_starts_spares_locally(nodes: int, spares: int, starts: int) -> None:
     assert (
-        workers_of(JobSubmitted(run="r", script="t.py", max_nodes=nodes, spares=spares, nproc_per_node=2), 2) == starts
+        count_node_workers(JobSubmitted(run="r", script="t.py", max_nodes=nodes, spares=spares, nproc_per_node=2), 2)
+        == starts
     )

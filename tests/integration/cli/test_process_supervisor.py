@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.launcher.process_supervisor import Backoff, Notice, ProcessSupervisor, Program, Unreached
+from reknit.launcher.process_supervisor import Backoff, BrokerFailureCounter, Notice, ProcessSupervisor, Program
 from support.agents import alive, until
 
 FAST = Backoff(initial=0.01, maximum=0.05, healthy=1.0, max_failures=3)
@@ -58,7 +58,7 @@ def test_backoff_grows_until_failure_limit() -> None:
 
 
 def test_consecutive_unreachable_broker_exits_reach_limit() -> None:
-    unreached = Unreached(maximum=3)
+    unreached = BrokerFailureCounter(maximum=3)
     assert [unreached.ended(code) for code in (75, 75, 1, 75, 75, 75)] == [False] * 5 + [True]
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import Home, Mark, NodeRun, read_secret, secret_check
+from reknit.config.home import Home, NodeRun, ProcessId, read_secret, secret_check
 from reknit.runtime.errors import UsageError
 from support.agents import until
 
@@ -38,10 +38,10 @@ def mode(path: Path) -> int:
 
 def test_job_files_are_private_to_owner(home: Home) -> None:
     job = home.job("j")
-    job.keep_endpoint(Endpoint(url="nats://127.0.0.1:1", password="p"))
+    job.save_endpoint(Endpoint(url="nats://127.0.0.1:1", password="p"))
     assert job.endpoint() == Endpoint(url="nats://127.0.0.1:1", password="p")
     job.secret()
-    job.note(NodeRun(node="n", run="r", launcher=Mark.of(os.getpid())), "n")
+    job.note(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())), "n")
     assert {mode(job.path / name) for name in ("endpoint.json", "secret", "run.json")} == {0o600}
     assert {mode(path) for path in (job.path, job.logs, job.traces)} == {0o700}
 
@@ -100,8 +100,8 @@ def test_locks_are_released_when_holder_dies(home: Home) -> None:
 def test_run_file_lists_only_live_launchers(home: Home) -> None:
     job = home.job("j")
     with subprocess.Popen(["sleep", "100"]) as other:
-        job.note(NodeRun(node="a", run="r", launcher=Mark.of(other.pid)), "a", "/somewhere")
-        job.note(NodeRun(node="b", run="r", launcher=Mark.of(os.getpid())), "b")
+        job.note(NodeRun(node="a", run="r", launcher=ProcessId.of(other.pid)), "a", "/somewhere")
+        job.note(NodeRun(node="b", run="r", launcher=ProcessId.of(os.getpid())), "b")
         assert set(job.runs().nodes) == {"a", "b"}
         other.kill()
     job.note(None, "c")
@@ -113,12 +113,12 @@ def test_run_file_lists_only_live_launchers(home: Home) -> None:
 
 def test_process_mark_detects_pid_reuse() -> None:
     with subprocess.Popen(["sleep", "100"]) as process:
-        mark = Mark.of(process.pid, "sleep")
+        mark = ProcessId.of(process.pid, "sleep")
         assert mark.alive
-        assert not Mark(pid=process.pid, started=mark.started + 1).alive
+        assert not ProcessId(pid=process.pid, started=mark.started + 1).alive
         process.kill()
         until(lambda: not mark.alive, "a zombie counts as dead")
-    assert not Mark.of(process.pid).alive
+    assert not ProcessId.of(process.pid).alive
 
 
 def test_jobs_are_listed_latest_first(home: Home) -> None:
@@ -129,7 +129,7 @@ def test_jobs_are_listed_latest_first(home: Home) -> None:
         os.utime(job.run_file, (100 + i, (100, 300, 200)[i]))
     os.utime(home.job("j").path, (1, 1))
     assert [job.name for job in home.jobs()] == ["new", "middle", "old", "j"]
-    home.job("old").note(NodeRun(node="n", run="r", launcher=Mark.of(os.getpid())), "n")
+    home.job("old").note(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())), "n")
     os.utime(home.job("old").run_file, (100, 100))
     assert [job.name for job in home.jobs()] == ["old", "new", "middle", "j"], "running jobs must be listed first"
 

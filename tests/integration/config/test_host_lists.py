@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from reknit.config import host_discovery, host_list, labels
-from reknit.config.host_discovery import Source, Watch, read, source_of
-from reknit.config.host_list import Listed, unresolved
+from reknit.config.host_discovery import HostListWatcher, Source, read, source_of
+from reknit.config.host_list import HostIndex, unresolved
 from reknit.events import ListedHost
 from reknit.runtime.errors import UsageError
 
@@ -172,15 +172,15 @@ def test_hanging_script_is_killed_with_its_children(tmp_path: Path) -> None:
 
 
 def test_host_names_are_resolved() -> None:
-    found = asyncio.run(host_discovery.addresses_of("localhost"))
+    found = asyncio.run(host_discovery.resolve_host("localhost"))
     assert set(found) <= {"127.0.0.1", "::1"}
     assert found
-    assert asyncio.run(host_discovery.addresses_of("::1")) == ("::1",)
+    assert asyncio.run(host_discovery.resolve_host("::1")) == ("::1",)
 
 
 def test_overlong_host_name_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="does not resolve"):
-        asyncio.run(host_discovery.addresses_of("x" * 80 + ".example.org"))
+        asyncio.run(host_discovery.resolve_host("x" * 80 + ".example.org"))
 
 
 # --------------------------------------------------------------------------------------------------------------- watch
@@ -192,7 +192,7 @@ def host(name: str, slots: int = 0, *addresses: str) -> ListedHost:
 
 def test_poll_returns_list_only_when_it_changes(tmp_path: Path) -> None:
     async def scenario() -> None:
-        watch = Watch(listing(tmp_path, "10.0.0.1:2\n"))
+        watch = HostListWatcher(listing(tmp_path, "10.0.0.1:2\n"))
         assert await watch.poll() == (host("10.0.0.1", 2, "10.0.0.1"),)
         assert await watch.poll() is None
         listing(tmp_path, "10.0.0.1:2\n10.0.0.2\n")
@@ -205,7 +205,7 @@ def test_poll_returns_list_only_when_it_changes(tmp_path: Path) -> None:
 
 def test_last_valid_list_is_kept_and_error_is_reported_once(tmp_path: Path) -> None:
     async def scenario() -> None:
-        watch = Watch(script(tmp_path, "echo 10.0.0.1"))
+        watch = HostListWatcher(script(tmp_path, "echo 10.0.0.1"))
         good = await watch.poll()
         script(tmp_path, "echo at $$ >&2; exit 1")
         for _ in range(3):
@@ -230,7 +230,7 @@ def test_last_valid_list_is_kept_and_error_is_reported_once(tmp_path: Path) -> N
 
 def test_unresolvable_host_is_reported_and_kept(tmp_path: Path) -> None:
     async def scenario() -> None:
-        watch = Watch(listing(tmp_path, "localhost\nno-such-host.invalid\n"))
+        watch = HostListWatcher(listing(tmp_path, "localhost\nno-such-host.invalid\n"))
         hosts = await watch.poll()
         assert hosts is not None
         assert hosts[1] == host("no-such-host.invalid")
@@ -247,7 +247,7 @@ def test_previous_addresses_are_kept_while_resolution_fails(tmp_path: Path, monk
     """The first lookup uses the real resolver. Only the later failure is simulated."""
 
     async def scenario() -> None:
-        watch = Watch(listing(tmp_path, "localhost\n"))
+        watch = HostListWatcher(listing(tmp_path, "localhost\n"))
         hosts = await watch.poll()
 
         def fails(*_args: object, **_named: object) -> None:
@@ -266,7 +266,7 @@ def test_previous_addresses_are_kept_while_resolution_fails(tmp_path: Path, monk
 
 def test_localhost_entry_includes_own_address(tmp_path: Path) -> None:
     async def scenario() -> None:
-        hosts = await Watch(listing(tmp_path, "localhost\n10.0.0.9\n"), own="10.0.0.7").poll()
+        hosts = await HostListWatcher(listing(tmp_path, "localhost\n10.0.0.9\n"), own="10.0.0.7").poll()
         assert hosts is not None
         assert "10.0.0.7" in hosts[0].addresses
         assert hosts[1].addresses == ("10.0.0.9",)
@@ -279,7 +279,7 @@ def test_localhost_entry_includes_own_address(tmp_path: Path) -> None:
 
 def test_node_is_matched_to_listed_host() -> None:
     hosts = [host("n1", 2, "10.0.0.1"), host("big.example.org", 4), host("10.0.0.3")]
-    listed = Listed(hosts)
+    listed = HostIndex(hosts)
     assert listed.find("x", "10.0.0.1", {}) is hosts[0]
     assert listed.find("n1", "10.9.9.9", {}) is hosts[0]
     assert listed.find("x", "10.9.9.9", {"hostname": "big"}) is hosts[1]

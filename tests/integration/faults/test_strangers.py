@@ -89,7 +89,7 @@ def test_ring_recovers_despite_garbage_and_stale_handshakes(step: int) -> None:
 
 
 def frame(kind: Kind, generation: int, step: int, piece: int, coverage: int, payload: bytes = b"") -> bytes:
-    check = frames.check_of(memoryview(payload))
+    check = frames.payload_checksum(memoryview(payload))
     return Header(kind, generation, step, piece, coverage, len(payload), check=check).pack() + payload
 
 

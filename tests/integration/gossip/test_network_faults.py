@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from reknit.gossip.config import FAST
-from reknit.gossip.observers import count, observers
+from reknit.gossip.observers import aggregate_reports, observers
 from support import agents
 from support.runs.hosts import Hosts
 from support.runs.multi_host_job import network
@@ -74,7 +74,7 @@ class GossipCluster:
         reports = {
             name: one["silent"] for name, one in self.reports.items() if name != ignoring and not one["isolated"]
         }
-        return set(count(reports, observers(NAMES, FAST), FAST).out)
+        return set(aggregate_reports(reports, observers(NAMES, FAST), FAST).out)
 
     def agrees(self, names: Collection[str] = tuple(NAMES)) -> bool:
         """Return whether these nodes consider exactly each other alive."""

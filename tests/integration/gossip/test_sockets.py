@@ -12,7 +12,7 @@ import pytest
 
 from reknit.config.address import split
 from reknit.gossip.config import FAST, TRAIN, Preset
-from reknit.gossip.observers import count, observers
+from reknit.gossip.observers import aggregate_reports, observers
 from reknit.worker.agent.gossip_transport import GossipTransport
 
 
@@ -63,7 +63,7 @@ def test_nodes_discover_each_other_and_remove_failed_nodes(size: int) -> None:
 
             def unreachable() -> set[str]:
                 reports = {name: node.report()["silent"] for name, node in nodes.items()}
-                return set(count(reports, watched, FAST).out)
+                return set(aggregate_reports(reports, watched, FAST).out)
 
             await until(lambda: unreachable() == lost, "exactly the failed nodes are unreachable")
             await until(lambda: agree(nodes), "all nodes have removed the failed nodes")

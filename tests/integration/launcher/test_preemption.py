@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.launcher.preemption import CLOUDS, Notices, notice
+from reknit.launcher.preemption import CLOUDS, PreemptionWatcher, notice
 from support.servers.metadata_service import MetadataService
 
 AWS, PREEMPTED, MAINTENANCE, AZURE = CLOUDS["aws"][0], *CLOUDS["gcp"], CLOUDS["azure"][0]
@@ -55,7 +55,7 @@ async def test_requests_follow_each_provider_protocol(
     warnings: list[str] = []
 
     async def poll_notice(path: str, file: str = "") -> str:
-        return await Notices(file, service.url + path, lambda text, _: warnings.append(text)).poll()
+        return await PreemptionWatcher(file, service.url + path, lambda text, _: warnings.append(text)).poll()
 
     aws, google = "/latest/meta-data/spot/instance-action", "/computeMetadata/v1/instance/preempted"
     azure = "/metadata/scheduledevents?api-version=2020-07-01"
@@ -72,9 +72,9 @@ async def test_requests_follow_each_provider_protocol(
 
 async def test_failing_service_is_reported_once(service: MetadataService) -> None:
     warnings: list[str] = []
-    notices = Notices("", f"{service.url}/nothing", lambda text, _: warnings.append(text))
+    notices = PreemptionWatcher("", f"{service.url}/nothing", lambda text, _: warnings.append(text))
     assert [await notices.poll() for _ in range(3)] == [""] * 3
     assert len(warnings) == 1
     assert "400" in warnings[0]
     with pytest.raises(asyncio.TimeoutError):
-        await asyncio.wait_for(Notices("", "", print).wait(), 0.01)
+        await asyncio.wait_for(PreemptionWatcher("", "", print).wait(), 0.01)

@@ -15,16 +15,16 @@ from reknit.runtime.errors import UsageError
 from reknit.services.monitor.providers import local
 from reknit.services.monitor.providers.command import Command
 from reknit.services.monitor.providers.kubernetes import Kubernetes
-from reknit.services.monitor.providers.local import Local, command
-from reknit.services.monitor.providers.provider import Wanted
-from reknit.services.monitor.providers.provision import provider_of
+from reknit.services.monitor.providers.local import LocalProvider, command
+from reknit.services.monitor.providers.provider import ProviderRequest
+from reknit.services.monitor.providers.provision import create_provider
 from support.servers.api_server import TOKEN, ApiServer
 
 SPEC = JobSubmitted(run="r1", script="/w/train.py", args=("--lr", "1"), min_nodes=1, max_nodes=4, nproc_per_node=2)
 
 
-def wanted(nodes: int, *existing: str, spec: JobSubmitted = SPEC) -> Wanted:
-    return Wanted("digits", nodes, existing, spec)
+def wanted(nodes: int, *existing: str, spec: JobSubmitted = SPEC) -> ProviderRequest:
+    return ProviderRequest("digits", nodes, existing, spec)
 
 
 @pytest.fixture
@@ -101,12 +101,12 @@ async def test_local_provider_starts_missing_nodes_and_returns_surplus(monkeypat
         def poll(self) -> None:
             return None
 
-    def start(_wanted: Wanted, node: str) -> RunningProcess:
+    def start(_wanted: ProviderRequest, node: str) -> RunningProcess:
         started.append(node)
         return RunningProcess()
 
     monkeypatch.setattr(local, "start", start)
-    provider = Local()
+    provider = LocalProvider()
     assert await provider.provide(wanted(3, "box")) == ()
     assert started == ["local-1", "local-2"]
     assert await provider.provide(wanted(3, "box", "local-2")) == ()
@@ -136,12 +136,12 @@ def test_local_node_command_line() -> None:
 def test_invalid_provider_is_rejected(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
     with pytest.raises(UsageError):
-        provider_of(text)
+        create_provider(text)
 
 
 def test_kubernetes_provider_requires_address_outside_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     with pytest.raises(UsageError, match="not running in a pod"):
-        provider_of("kubernetes:job/digits")
-    assert isinstance(provider_of("kubernetes:job/digits@http://127.0.0.1:8001"), Kubernetes)
-    assert provider_of("") is None
+        create_provider("kubernetes:job/digits")
+    assert isinstance(create_provider("kubernetes:job/digits@http://127.0.0.1:8001"), Kubernetes)
+    assert create_provider("") is None

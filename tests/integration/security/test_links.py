@@ -14,13 +14,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from reknit.config.address import split
-from reknit.gossip.codec import Rejected
+from reknit.gossip.codec import InvalidDatagramError
 from reknit.gossip.messages import Packet
 from reknit.runtime import msgpack_codec
 from reknit.security import authority
 from reknit.worker.agent.gossip_transport import GossipTransport
 from reknit.worker.links import listener, peer_connection
-from reknit.worker.links.connect_neighbors import link_next, take_previous
+from reknit.worker.links.connect_neighbors import accept_previous, connect_next
 from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import Link, LinkBroken
 from reknit.worker.links.mutual_tls import MAX_SEND, MutualTls
@@ -45,10 +45,12 @@ def linked(
         for _ in range(idle_connections):
             closed(socket.create_connection(split(server.address)))
         tap, hello = closed(Tap(server.address)), Hello(JOB, "ring", 1, "a", 1, "b")
-        left = closed(link_next(tap.address, hello, "s", lambda: None, lambda: False, share_memory=share_memory, tls=a))
+        left = closed(
+            connect_next(tap.address, hello, "s", lambda: None, lambda: False, share_memory=share_memory, tls=a)
+        )
         yield (
             left,
-            closed(take_previous(server, 1, "a", on_error=lambda: None, wait=arrived.wait, moved=lambda: False)),
+            closed(accept_previous(server, 1, "a", on_error=lambda: None, wait=arrived.wait, moved=lambda: False)),
             tap,
         )
 
@@ -223,5 +225,5 @@ def test_nodes_interoperate_only_within_one_rotation_phase(keys: Keys, tmp_path)
             one, other = (GossipTransport("n", None, secret="s", changed=print) for _ in "ab")
             one.use_key(a, JOB)
             other.use_key(b, JOB)
-            with expected(Rejected):
+            with expected(InvalidDatagramError):
                 other._seal.open(one._seal.close(packet))

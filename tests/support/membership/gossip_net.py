@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from reknit.config.address import Address
 from reknit.gossip.config import TRAIN, LocalNode, Preset
 from reknit.gossip.dissemination import GossipEvent
-from reknit.gossip.members import MemberUpdate, Roster, shared
+from reknit.gossip.members import MemberUpdate, Roster, get_shared_roster
 from reknit.gossip.messages import Packet
 from reknit.gossip.protocol import Gossip
 from support.simulation.clock import Clock
@@ -29,7 +29,7 @@ def roster(names: Iterable[str]) -> Roster:
     digest = 0
     for update in entries.values():
         digest ^= update.digest()
-    return shared(entries, digest)
+    return get_shared_roster(entries, digest)
 
 
 @dataclass

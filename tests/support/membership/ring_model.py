@@ -28,7 +28,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.collective.step_agreement import Plan, Settled, StepRequests, merge, relieved
+from reknit.worker.collective.step_agreement import Plan, Settled, StepRequests, can_exit, merge
 from reknit.worker.ring import recovery
 from reknit.worker.ring.protocol import LAST_CHECKPOINT_TIMEOUT
 from reknit.worker.training.checkpointing import STANDBY_WRITERS
@@ -385,7 +385,7 @@ class Workers(FakeCluster):
             return
         stay = [m.worker for m in self.world.members if m.worker != me and m.worker not in self._leavers]
         stays = short(stay) and process.last_save.is_unwritten(self.now)
-        if relieved(me, settled, owners) if me in self._leavers else me not in busy and not stays:
+        if can_exit(me, settled, owners) if me in self._leavers else me not in busy and not stays:
             process.leaving = "idle"
             self._publish_from(process, WorkerLeaving(worker=me, incarnation=process.incarnation, idle=True))
 

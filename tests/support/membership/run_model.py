@@ -26,7 +26,7 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.run import lifecycle, resume
-from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
+from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.runtime.errors import UsageError
 from reknit.service_runner.service import ReducerInput, Tick
 from reknit.services.checkpoint.decide import Commit, decide
@@ -150,11 +150,11 @@ class Job(Workers):
         except UsageError:
             del self.launchers[node]
             return
-        if isinstance(decision, Late):
+        if isinstance(decision, ExitDecision):
             self.late.append(node)
             del self.launchers[node]
             return
-        if isinstance(decision, Begin):
+        if isinstance(decision, StartDecision):
             before = resume.run_to_resume(JOB, spec, resume.previous_run(state, None), {run for run, _, _ in self.disk})
             if before:
                 spec = msgspec.structs.replace(spec, resume=True, resume_run=before)
@@ -163,8 +163,8 @@ class Job(Workers):
                 return
             if not spec.resume:
                 self.furthest = self.reported = 0
-        assert isinstance(decision, Begin | Join)
-        run = spec.run if isinstance(decision, Begin) else decision.spec.run
+        assert isinstance(decision, StartDecision | JoinDecision)
+        run = spec.run if isinstance(decision, StartDecision) else decision.spec.run
         incarnation = self._incarnations[node] = self._incarnations.get(node, 0) + 1
         launcher.process = Process(node, incarnation, run, self.total)
         self.later(self.rng.uniform(0.01, 0.05), lambda: self._agent(launcher, run))

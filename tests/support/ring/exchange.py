@@ -24,7 +24,7 @@ def exchange(
     slots: int = 1,
     total: int = 1_000_000,
     used: Callable[[int], int] | None = None,
-    loss_of: Callable[[Result], float | None] = lambda _result: None,
+    evaluate_loss: Callable[[Result], float | None] = lambda _result: None,
     **overrides: object,
 ) -> RingDriver:
     """Create a ring driver for a fake worker.
@@ -33,7 +33,7 @@ def exchange(
     context.
     """
     schedule = types.SimpleNamespace(slots=slots, steps=total, used=used or (lambda _step: slots))
-    return RingDriver(context(worker, **overrides), sink or EventSink(), schedule, shape, loss_of=loss_of)
+    return RingDriver(context(worker, **overrides), sink or EventSink(), schedule, shape, evaluate_loss=evaluate_loss)
 
 
 def intercept(driver: RingDriver, kind: type[ev.Event], before: Callable[[Any], ev.Event | None]) -> None:

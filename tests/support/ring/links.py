@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from reknit.worker.links.connect_neighbors import link_next, take_previous
+from reknit.worker.links.connect_neighbors import accept_previous, connect_next
 from reknit.worker.links.link import Link
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.peer_authentication import Hello
@@ -17,8 +17,8 @@ def linked(*, share_memory: bool) -> tuple[Link, Link]:
     arrived = threading.Event()
     listener = Listener("job", "b", "secret", "127.0.0.1", arrived.set)
     hello = Hello("job", "ring", GENERATION, "a", 1, "b")
-    left = link_next(listener.address, hello, "secret", lambda: None, lambda: False, share_memory=share_memory)
-    right = take_previous(
+    left = connect_next(listener.address, hello, "secret", lambda: None, lambda: False, share_memory=share_memory)
+    right = accept_previous(
         listener,
         GENERATION,
         "a",

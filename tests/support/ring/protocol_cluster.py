@@ -317,7 +317,7 @@ class Worker:
             total, settled = yield from self._receive()
             if where.last == 0 and state.up_to_date:
                 yield from self._wait(state.weights_digest, in_ring=True)
-            if where.passes_final or where.last == 0:
+            if where.forwards_result or where.last == 0:
                 self._transmit((total, settled))
         return ev.AllReduceFinished(settled, _digest((operation.chain, total)), total, SHAPE)
 

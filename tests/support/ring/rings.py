@@ -119,7 +119,14 @@ class FakeWorker:
         self.hold: Callable[[int, int], None] = lambda step, slot: None
         self.on_phase: Callable[[str, int], None] = lambda when, step: None
         self.driver = exchange(
-            name, SHAPE, sink=self.sink, slots=slots, total=total, used=used, loss_of=_loss_of, verify_weights=verify
+            name,
+            SHAPE,
+            sink=self.sink,
+            slots=slots,
+            total=total,
+            used=used,
+            evaluate_loss=_loss_of,
+            verify_weights=verify,
         )
         self.ring_thread = RingThread(
             self.driver,

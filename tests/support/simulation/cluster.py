@@ -19,7 +19,7 @@ from reknit.config.address import Address
 from reknit.events import JobSubmitted, WorldChanged
 from reknit.gossip.config import TRAIN, Preset
 from reknit.gossip.dissemination import GossipEvent
-from reknit.gossip.members import MemberUpdate, Roster, State, shared
+from reknit.gossip.members import MemberUpdate, Roster, State, get_shared_roster
 from reknit.gossip.messages import Packet
 from reknit.services.membership.decide import decide
 
@@ -119,7 +119,7 @@ class Cluster:
             update = MemberUpdate(node.name, node.boots + 1, 0, int(State.ALIVE), *node.address, node.name)
             entries[node.name] = update
             digest ^= update.digest()
-        return shared(entries, digest)
+        return get_shared_roster(entries, digest)
 
     def run(self, seconds: float) -> None:
         """Advance the virtual clock."""

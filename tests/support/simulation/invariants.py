@@ -16,7 +16,7 @@ import itertools
 from reknit.events import NodeQuarantined, WorldChanged
 from reknit.gossip.dissemination import GossipEvent
 from reknit.runtime import msgpack_codec
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 
 from .cluster import Cluster
 from .processes.log_entry import Entry
@@ -181,4 +181,4 @@ class Invariants:
 
 def _format_names(items: list[WorkerKey] | list[str]) -> str:
     names = [item if isinstance(item, str) else f"{item[0]}/{item[1]}" for item in items]
-    return some(names, 5) or "nobody"
+    return format_names(names, 5) or "nobody"

@@ -19,7 +19,7 @@ from reknit.worker.agent.decision.state import (
     StartupCompleted,
     Ticked,
     WorkerRecord,
-    fresh,
+    initial_state,
     next_incarnation,
 )
 
@@ -32,7 +32,7 @@ class Node:
     """A simulated node that feeds inputs to the agent's reducer. Its processes are only PIDs."""
 
     def __init__(self, nproc: int = 2, *, begin: bool = True) -> None:
-        new = fresh("w0", "job", "run", nproc, grace=5, evict_grace=1, host="h", pid=1)
+        new = initial_state("w0", "job", "run", nproc, grace=5, evict_grace=1, host="h", pid=1)
         self.state = replace(new, joined=JOINED)
         self.now = 0.0
         self.seq = JOINED

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from reknit.checkpoint.latest import candidates, read_latest
-from reknit.checkpoint.lineage import ancestry, chosen, lines
+from reknit.checkpoint.lineage import ancestry, group_lineages, select_lineage
 from reknit.checkpoint.manifest import Listed, Manifest, StoredFile, write_manifest
 from reknit.events import JobSubmitted
 from reknit.launcher.submission import choose_starting_point
@@ -50,8 +50,8 @@ LONG_AFTER_SHORT = saved(("a", 10, ""), ("b", 5, ""), ("b", 50, "b-5"))
 
 def test_resumed_runs_form_one_lineage() -> None:
     assert ancestry(ONE_LINEAGE, "c") == {"a", "b", "c"}
-    assert [line.run for line in lines(ONE_LINEAGE)] == ["c"]
-    assert [line.run for line in lines(SHORT_AFTER_LONG)] == ["b", "a"]
+    assert [line.run for line in group_lineages(ONE_LINEAGE)] == ["c"]
+    assert [line.run for line in group_lineages(SHORT_AFTER_LONG)] == ["b", "a"]
 
 
 def test_ancestry_includes_run_of_deleted_parent() -> None:
@@ -59,31 +59,31 @@ def test_ancestry_includes_run_of_deleted_parent() -> None:
 
 
 def test_single_lineage_is_chosen_by_default() -> None:
-    line = chosen("j", ONE_LINEAGE, "")
+    line = select_lineage("j", ONE_LINEAGE, "")
     assert line is not None
     assert str(line) == "run c at step 40"
-    assert chosen("j", [], "") is None
+    assert select_lineage("j", [], "") is None
 
 
 def test_latest_lineage_is_chosen_when_it_has_most_steps() -> None:
-    line = chosen("j", LONG_AFTER_SHORT, "")
+    line = select_lineage("j", LONG_AFTER_SHORT, "")
     assert line is not None
     assert (line.run, line.latest.step) == ("b", 50)
 
 
 def test_choice_is_ambiguous_when_older_lineage_has_more_steps() -> None:
     with pytest.raises(UsageError, match="is ambiguous") as caught:
-        chosen("j", SHORT_AFTER_LONG, "")
+        select_lineage("j", SHORT_AFTER_LONG, "")
     assert caught.value.hint == ("select a run with --resume RUN: run b at step 5; run a at step 100")
     for run, step in (("a", 100), ("b", 5)):
-        line = chosen("j", SHORT_AFTER_LONG, run)
+        line = select_lineage("j", SHORT_AFTER_LONG, run)
         assert line is not None
         assert (line.run, line.latest.step) == (run, step)
 
 
 def test_run_without_checkpoint_is_rejected() -> None:
     with pytest.raises(UsageError, match="no checkpoint of run 'x'") as caught:
-        chosen("j", SHORT_AFTER_LONG, "x")
+        select_lineage("j", SHORT_AFTER_LONG, "x")
     assert "run a at step 100" in caught.value.hint
 
 

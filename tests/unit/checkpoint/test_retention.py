@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 
 from reknit.checkpoint.manifest import Listed, Manifest, StoredFile
-from reknit.checkpoint.policy import expendable
+from reknit.checkpoint.policy import find_deletable
 
 INDEX = StoredFile(number=-1, file="index-w.msgpack", bytes=1, hash="")
 CHUNK = StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=1, hash="")
@@ -42,7 +42,7 @@ def item(
 
 
 def deleted_steps(listed: list[Listed], **rule: int) -> list[int]:
-    return [manifest.step for _, manifest, _ in expendable(listed, run="r", keep=rule.pop("keep", 2), **rule)]
+    return [manifest.step for _, manifest, _ in find_deletable(listed, run="r", keep=rule.pop("keep", 2), **rule)]
 
 
 STEPS = [60, 50, 40, 30, 20, 10]
@@ -80,7 +80,7 @@ def test_latest_and_pinned_checkpoints_are_kept(
 def test_best_checkpoint_is_kept_in_addition_to_latest(goal: str, expected: list[int]) -> None:
     values = {10: 0.9, 20: 0.3, 30: 0.5, 40: 0.3}
     listed = [item(60), item(50), *(item(s, measured=values[s]) for s in (40, 30, 20, 10))]
-    assert [m.step for _, m, _ in expendable(listed, run="r", keep=3, goal=goal)] == expected
+    assert [m.step for _, m, _ in find_deletable(listed, run="r", keep=3, goal=goal)] == expected
 
 
 def test_foreign_and_unreadable_checkpoints_are_ignored() -> None:

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from reknit.cli import status_lines
-from reknit.cli.top.app import keys_in
+from reknit.cli.top.app import decode_keys
 from reknit.cli.top.drawing import draw
 from reknit.cli.top.screen import Drain, Quit, Scale, Screen, press
 from reknit.events import WorkerStuck
@@ -56,8 +56,9 @@ def test_selection_is_kept_when_other_workers_leave() -> None:
     assert press(screen, "d", WORKERS[:1])[0].confirm is None
 
 
-def test_keys_in_separates_escape_sequences() -> None:
-    assert keys_in(b"\x1b[Ad\x1b\x1b[6~\r\x7f\x1b[15~\x00") == ["up", "d", "escape", "page down", "enter", "backspace"]
+def test_decode_keys_separates_escape_sequences() -> None:
+    keys = decode_keys(b"\x1b[Ad\x1b\x1b[6~\r\x7f\x1b[15~\x00")
+    assert keys == ["up", "d", "escape", "page down", "enter", "backspace"]
 
 
 def drawn(status: dict[str, Any], screen: Screen, height: int = 24, width: int = 110) -> list[str]:

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reknit.gossip.config import TRAIN
-from reknit.gossip.observers import Observer, Reachability, count, observers
+from reknit.gossip.observers import Observer, Reachability, aggregate_reports, observers
 
 NAMES = [f"n{i}" for i in range(12)]
 WATCHED = observers(NAMES, TRAIN)
@@ -85,7 +85,7 @@ def test_every_node_has_observers_other_than_itself() -> None:
 
 def test_subject_is_unstable_between_thresholds_and_unreachable_above() -> None:
     subject = next(name for name, watchers in WATCHED.items() if len(watchers) == 5)
-    found = [count(reports(subject, n), WATCHED, TRAIN) for n in range(6)]
+    found = [aggregate_reports(reports(subject, n), WATCHED, TRAIN) for n in range(6)]
     assert [list(c.out) for c in found] == [[], [], [], [], [subject], [subject]]
     assert [subject in c.unstable for c in found] == [False, False, True, True, False, False]
     assert found[4].out[subject] == tuple(sorted(WATCHED[subject][:4]))
@@ -99,7 +99,7 @@ def test_unreachable_observer_counts_as_agreeing() -> None:
         for observer in WATCHED[victim]:
             if observer not in (subject, *dead):
                 reported_by.setdefault(observer, []).append(victim)
-    assert set(count(reported_by, WATCHED, TRAIN).out) == {subject, *dead}
+    assert set(aggregate_reports(reported_by, WATCHED, TRAIN).out) == {subject, *dead}
 
 
 def test_unhealthy_observers_abstain_and_thresholds_shrink() -> None:
@@ -107,29 +107,29 @@ def test_unhealthy_observers_abstain_and_thresholds_shrink() -> None:
     watchers = WATCHED[subject]
     for isolated, needed in ((0, 4), (1, 4), (2, 3), (3, 2), (4, 1)):
         reported_by = {
-            number: count(reports(subject, number), WATCHED, TRAIN, watchers[5 - isolated :])
+            number: aggregate_reports(reports(subject, number), WATCHED, TRAIN, watchers[5 - isolated :])
             for number in range(6 - isolated)
         }
         assert [number for number, found in reported_by.items() if subject in found.out] == list(
             range(needed, 6 - isolated)
         )
-    assert not count({}, WATCHED, TRAIN, watchers).out
+    assert not aggregate_reports({}, WATCHED, TRAIN, watchers).out
 
 
 def test_reports_about_self_and_unknown_nodes_are_ignored() -> None:
-    assert count({"n1": ["n1", "x"]}, WATCHED, TRAIN) == Reachability({}, frozenset())
+    assert aggregate_reports({"n1": ["n1", "x"]}, WATCHED, TRAIN) == Reachability({}, frozenset())
 
 
 def test_two_nodes_have_one_observer_each() -> None:
     watched = observers(["a", "b"], TRAIN)
     assert watched == {"a": ("b",), "b": ("a",)}
-    assert set(count({"a": ["b"]}, watched, TRAIN).out) == {"b"}
+    assert set(aggregate_reports({"a": ["b"]}, watched, TRAIN).out) == {"b"}
 
 
 @settings(max_examples=50)
 @given(st.dictionaries(st.sampled_from(NAMES), st.sets(st.sampled_from(NAMES)), max_size=12))
 def test_unreported_node_is_never_unreachable(reported_by: dict[str, set[str]]) -> None:
-    found = count(reported_by, WATCHED, TRAIN)
+    found = aggregate_reports(reported_by, WATCHED, TRAIN)
     reported = {subject for subjects in reported_by.values() for subject in subjects}
     assert set(found.out) | found.unstable <= reported
     assert not set(found.out) & found.unstable

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.gossip.codec import MAX_DATAGRAM, OVERHEAD, REPLAY_WINDOW, PacketCodec, Rejected, ReplayFilter
+from reknit.gossip.codec import MAX_DATAGRAM, OVERHEAD, REPLAY_WINDOW, InvalidDatagramError, PacketCodec, ReplayFilter
 from reknit.gossip.members import BUCKETS, MemberUpdate
 from reknit.gossip.messages import Ack, Nack, Packet, Ping, PingReq, Sync
 from reknit.runtime.errors import WireError
@@ -50,13 +50,13 @@ def test_oversized_packet_is_not_sent() -> None:
 def test_flipped_bit_is_rejected(place: int, bit: int) -> None:
     data = bytearray(PacketCodec("s").close(Packet("a", 1, "b", (Ping(1),))))
     data[place % len(data)] ^= 1 << bit
-    with pytest.raises(Rejected):
+    with pytest.raises(InvalidDatagramError):
         PacketCodec("s").open(bytes(data))
 
 
 @given(st.binary(max_size=1500))
 def test_garbage_is_rejected(data: bytes) -> None:
-    with pytest.raises(Rejected):
+    with pytest.raises(InvalidDatagramError):
         PacketCodec("s").open(data)
 
 
@@ -66,7 +66,7 @@ def test_replayed_packet_is_rejected() -> None:
     for i in (2, 0, 1):  # Reordering is allowed.
         assert receiver.open(sent[i]).parts == (Ping(i),)
     for data in sent:
-        with pytest.raises(Rejected):
+        with pytest.raises(InvalidDatagramError):
             receiver.open(data)
 
 
@@ -74,12 +74,12 @@ def test_replayed_packet_is_rejected() -> None:
 def test_replay_window_accepts_each_counter_once(counters: list[int]) -> None:
     replay, seen, highest = ReplayFilter(), set(), -1
     for counter in counters:
-        fresh = replay.fresh(b"s", counter)
+        fresh = replay.accept(b"s", counter)
         assert fresh == (counter not in seen and highest - counter < REPLAY_WINDOW)
         seen.add(counter)
         highest = max(highest, counter)
 
 
 def test_packet_with_another_secret_is_rejected() -> None:
-    with pytest.raises(Rejected):
+    with pytest.raises(InvalidDatagramError):
         PacketCodec("s").open(PacketCodec("other").close(Packet("a", 1, "b")))

@@ -7,7 +7,7 @@ import pytest
 from reknit.gossip.config import FAST, TRAIN, LocalNode
 from reknit.gossip.members import MemberUpdate, State, with_state
 from reknit.gossip.messages import Packet, Ping
-from reknit.gossip.observers import count, observers
+from reknit.gossip.observers import aggregate_reports, observers
 from reknit.gossip.protocol import Gossip
 from support.membership.gossip_net import Net, address
 
@@ -39,7 +39,7 @@ def test_crash_is_reported_within_timeout(seed: int, preset: object) -> None:
 
     def out() -> bool:
         reports = {name: node.observer.silent for name, node in net.nodes.items()}
-        return set(count(reports, watched, net.preset).out) == {"n3", "n4"}
+        return set(aggregate_reports(reports, watched, net.preset).out) == {"n3", "n4"}
 
     assert net.until(out) <= net.preset.silence + 0.1
     net.until(net.agree, 15.0)
@@ -101,7 +101,7 @@ def test_failed_link_between_two_nodes_evicts_neither() -> None:
     net.run(60.0)
     assert net.events_of("gone") == []  # Indirect probes through other nodes succeeded.
     watched = observers(net.nodes, TRAIN)
-    assert not count({n: g.observer.silent for n, g in net.nodes.items()}, watched, TRAIN).out
+    assert not aggregate_reports({n: g.observer.silent for n, g in net.nodes.items()}, watched, TRAIN).out
 
 
 def test_restart_under_same_name_takes_effect_immediately() -> None:

@@ -15,7 +15,7 @@ from reknit.config.resolve import resolve
 from reknit.events import JobSubmitted
 from reknit.launcher import torchrun_flags
 from reknit.launcher.process_supervisor import Program
-from reknit.launcher.run_spec import agent_program, order_of
+from reknit.launcher.run_spec import agent_program, build_launch_spec
 from reknit.launcher.user_script import find
 
 
@@ -27,7 +27,7 @@ def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
     job_dir.make()
     script = find(str(directory / "train.py"), (), module=False, no_python=False)
     interpreted = torchrun_flags.interpret(settings, unique_id="id")
-    order = order_of(settings, interpreted, script, job_dir, secret="", key=None, meeting=None)
+    order = build_launch_spec(settings, interpreted, script, job_dir, secret="", key=None, meeting=None)
     endpoint = Endpoint(url="nats://127.0.0.1:1", system_user="system", system_password="hunter2")
     program = agent_program(order, order.spec, node="n", endpoint=endpoint, host="127.0.0.1", directory=job_dir)
     for descriptor in program.pass_fds:

@@ -28,19 +28,19 @@ def checked_set(found: Spans) -> set[int]:
     [
         (ranges.union, frozenset.union),
         (ranges.intersection, frozenset.intersection),
-        (ranges.minus, frozenset.difference),
+        (ranges.subtract, frozenset.difference),
     ],
 )
 def test_binary_operations_match_set_operations(
     of_spans: Callable[..., Spans], of_sets: Callable[..., frozenset[int]], a: frozenset[int], b: frozenset[int]
 ) -> None:
-    assert checked_set(of_spans(ranges.of(a), ranges.of(b))) == of_sets(a, b)
+    assert checked_set(of_spans(ranges.from_numbers(a), ranges.from_numbers(b))) == of_sets(a, b)
 
 
 @given(SETS, st.integers(0, 45))
 def test_unary_operations_match_set_operations(a: frozenset[int], count: int) -> None:
-    one = ranges.of(a)
+    one = ranges.from_numbers(a)
     assert checked_set(one) == a
     assert ranges.size(one) == len(a)
-    assert checked_set(ranges.take(one, count)) == set(sorted(a)[:count])
+    assert checked_set(ranges.take_lowest(one, count)) == set(sorted(a)[:count])
     assert ranges.contains(one, count) == (count in a)

@@ -6,7 +6,7 @@ import pytest
 
 from reknit.events import AgentJoined, DrainRequested
 from reknit.services.membership.state import MembershipState
-from reknit.worker.agent.decision.broker_outage import EventCache, missing_events, remember
+from reknit.worker.agent.decision.broker_outage import EventCache, cache_event, missing_events
 from support.membership.fake_cluster import JOB, FakeCluster, FakeService
 
 
@@ -14,7 +14,7 @@ def lose_log(cluster: FakeCluster, *, restart_service: bool) -> None:
     """Restart the broker with an empty log and republish the agents' events, optionally to a new service."""
     known = EventCache(cluster.run_id)
     for _, event, _ in cluster.log:
-        known = remember(known, event)
+        known = cache_event(known, event)
     joined = {e.node: (seq, e) for seq, e, _ in cluster.log if isinstance(e, AgentJoined)}
     # Fill the log with placeholders, because sequence numbers continue after a loss.
     cluster.log[:] = [(seq, DrainRequested(target="nobody"), "") for seq, _, _ in cluster.log]

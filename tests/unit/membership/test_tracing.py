@@ -35,7 +35,7 @@ def world(*names: str, status: str = "running", **more: object) -> WorldChanged:
 def test_membership_change_starts_trace_named_after_cause(
     log_state: LogState, after: WorldChanged, dead: set[str], name: str, error: str
 ) -> None:
-    trace, trace_start = tracing.of_world(log_state, LocalObservations(), after, frozenset(dead))
+    trace, trace_start = tracing.trace_for_change(log_state, LocalObservations(), after, frozenset(dead))
     assert trace_start is not None
     assert (trace, trace_start.name, trace_start.error) == ("", name, error)
 
@@ -43,9 +43,14 @@ def test_membership_change_starts_trace_named_after_cause(
 def test_join_continues_worker_trace_unless_worker_died() -> None:
     terms = Terms(slots=1, micro_batch=1, samples=1, epochs=1, seed=0, parameters="")
     registration = WorkerRegistered(worker="c", incarnation=1, node="c", run="r", pid=1, address="h:1", terms=terms)
-    local = tracing.note(HEALTHY, LocalObservations(), registration, "its trace", 5.0)
-    assert tracing.of_world(HEALTHY, local, world("a", "b", "c", added=("c",)), frozenset()) == ("its trace", None)
-    trace, trace_start = tracing.of_world(HEALTHY, local, world("a", "c", removed=("b",), added=("c",)), frozenset("b"))
+    local = tracing.record_trace_cause(HEALTHY, LocalObservations(), registration, "its trace", 5.0)
+    assert tracing.trace_for_change(HEALTHY, local, world("a", "b", "c", added=("c",)), frozenset()) == (
+        "its trace",
+        None,
+    )
+    trace, trace_start = tracing.trace_for_change(
+        HEALTHY, local, world("a", "c", removed=("b",), added=("c",)), frozenset("b")
+    )
     assert trace == ""
     assert trace_start is not None
     # The join trace is kept until the worker is part of a running membership.
@@ -54,7 +59,7 @@ def test_join_continues_worker_trace_unless_worker_died() -> None:
 
 
 def test_paused_membership_starts_no_trace() -> None:
-    assert tracing.of_world(
+    assert tracing.trace_for_change(
         LogState(), LocalObservations(), world("a", status="paused", added=("a",)), frozenset()
     ) == (
         "",
@@ -64,7 +69,9 @@ def test_paused_membership_starts_no_trace() -> None:
 
 def test_trace_starts_at_earliest_recent_evidence() -> None:
     def note_exit(local: LocalObservations, wall: float) -> LocalObservations:
-        return tracing.note(HEALTHY, local, WorkerExited(worker="c", incarnation=1, node="c", pid=1, code=-9), "", wall)
+        return tracing.record_trace_cause(
+            HEALTHY, local, WorkerExited(worker="c", incarnation=1, node="c", pid=1, code=-9), "", wall
+        )
 
     local = note_exit(
         note_exit(LocalObservations(), 1000.2), 1000.0
@@ -73,4 +80,4 @@ def test_trace_starts_at_earliest_recent_evidence() -> None:
     assert note_exit(local, 1000.5).since == 1000.0
     assert note_exit(local, 1000.0 + tracing.STALE_AFTER + 1.0).since == 1011.0
     unknown = WorkerExited(worker="x", incarnation=1, node="x", pid=1, code=-9)
-    assert tracing.note(HEALTHY, LocalObservations(), unknown, "", 1000.0).since == 0.0
+    assert tracing.record_trace_cause(HEALTHY, LocalObservations(), unknown, "", 1000.0).since == 0.0

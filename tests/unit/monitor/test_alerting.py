@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reknit.events import Alert, WorkerCaughtUp, WorkerExited, WorkerStuck
-from reknit.services.monitor.alerting import Finding, PendingAlerts, alert_id, damping, reconcile
+from reknit.services.monitor.alerting import Finding, PendingAlerts, alert_id, clear_delay, reconcile
 from reknit.status.alerts import AlertType, with_alert
 from reknit.status.status import Status
 from support.services.history import random_history
@@ -49,7 +49,7 @@ def test_flapping_condition_is_damped() -> None:
     assert len(job.events(Alert)) < 12
     job.advance(320)
     assert job.events(Alert)[-1].state == "cleared"
-    assert [damping((1.0,) * n) for n in (0, 1, 2, 3, 4, 20)] == [0.0, 0.0, 0.0, 10.0, 20.0, 300.0]
+    assert [clear_delay((1.0,) * n) for n in (0, 1, 2, 3, 4, 20)] == [0.0, 0.0, 0.0, 10.0, 20.0, 300.0]
 
 
 def test_alert_is_not_duplicated_when_monitor_restarts() -> None:

@@ -31,7 +31,7 @@ from reknit.services.monitor.dashboard.server import application
 from reknit.services.monitor.dashboard.snapshot import snapshot
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.exporter import MetricsCollector
-from reknit.services.monitor.state import View, up_to_date, with_event, with_heartbeat
+from reknit.services.monitor.state import View, flush_heartbeats, with_event, with_heartbeat
 from reknit.status.status import Status, Worker
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
@@ -81,7 +81,7 @@ def with_heartbeats(view: View, step: int, now: float) -> View:
             worker=name, incarnation=1, generation=1, step=step, committed=step, phase="compute"
         )
         view = with_heartbeat(view, heartbeat, now)
-    return up_to_date(view)
+    return flush_heartbeats(view)
 
 
 def test_patch_for_one_step_is_independent_of_worker_count() -> None:

@@ -24,7 +24,14 @@ from reknit.events import (
 )
 from reknit.sampling.micro_batch_assignment import split
 from reknit.services.monitor.history import MAX_CHANGES, History
-from reknit.services.monitor.time_series import KEPT, Series, add, along_steps, between, speed
+from reknit.services.monitor.time_series import (
+    KEPT,
+    Series,
+    add,
+    filter_increasing_steps,
+    points_between,
+    rate_of_change,
+)
 from reknit.status.reducer import apply_event
 from reknit.status.status import Status
 from support.services.history import member, registered, world
@@ -41,7 +48,7 @@ def curve_of(values: list[float], every: float = 1.0) -> Series:
 
 @given(st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=3000), st.integers(2, 400))
 def test_downsampling_preserves_extremes_weight_and_order(values: list[float], most: int) -> None:
-    points = between(curve_of(values), 0.0, math.inf, most)
+    points = points_between(curve_of(values), 0.0, math.inf, most)
     assert len(points) <= most
     assert sum(p.weight for p in points) == len(values)
     assert (min(p.low for p in points), max(p.high for p in points)) == (min(values), max(values))
@@ -61,9 +68,9 @@ def test_long_series_is_bounded_and_keeps_recent_points_unmerged() -> None:
 
 def test_speed_is_computed_between_points_and_rolled_back_steps_count_once() -> None:
     growing = curve_of([0.0, 10.0, 10.0, 40.0], every=2.0)[0]
-    assert [p.mean for p in speed(growing)] == [5.0, 0.0, 15.0]
+    assert [p.mean for p in rate_of_change(growing)] == [5.0, 0.0, 15.0]
     curve = add(add(add(add((), 1.0, 5, 0.9), 2.0, 10, 0.8), 3.0, 6, 0.85), 4.0, 12, 0.7)
-    assert [(p.step, p.mean) for p in along_steps(curve[0])] == [(5, 0.9), (6, 0.85), (12, 0.7)]
+    assert [(p.step, p.mean) for p in filter_increasing_steps(curve[0])] == [(5, 0.9), (6, 0.85), (12, 0.7)]
 
 
 def committed(first: int, last: int, generation: int = 1, **more: object) -> StepsCommitted:

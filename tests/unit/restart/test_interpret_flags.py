@@ -21,9 +21,9 @@ from reknit.config.settings import NAMES, Settings, env_names
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobSubmitted, ModeSelected
 from reknit.events.subjects import valid_name
 from reknit.launcher import local_addresses, rendezvous
-from reknit.launcher.torchrun_flags import Interpretation, Rendezvous, interpret, name_from, parse_endpoint
+from reknit.launcher.torchrun_flags import Rendezvous, TorchrunConfig, interpret, name_from, parse_endpoint
 from reknit.run import lifecycle
-from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
+from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.runtime.errors import UsageError
 
 ROOT = Path(__file__).parents[3]
@@ -43,7 +43,7 @@ def settings_of(command: str, **variables: str) -> Settings:
     return resolve(flags, variables, Path(__file__).parent)
 
 
-def interpreted(command: str, **variables: str) -> Interpretation:
+def interpreted(command: str, **variables: str) -> TorchrunConfig:
     return interpret(settings_of(command, **variables), unique_id="unique")
 
 
@@ -193,7 +193,7 @@ JOINED = AgentJoined(node="a", run="old", host="h", pid=1, nproc=1, identity="jo
 RING = ModeSelected(run="old", mode="ring", worker="a-0", reason="called reknit.join()")
 
 
-def decide(joining_node: JoiningNode, *events: Event, alive: str = "") -> Begin | Join | Late:
+def decide(joining_node: JoiningNode, *events: Event, alive: str = "") -> StartDecision | JoinDecision | ExitDecision:
     run_state = lifecycle.RunState()
     for seq, event in enumerate((SUBMITTED, JOINED, *events), 1):
         run_state = lifecycle.read(run_state, event, seq)
@@ -201,13 +201,17 @@ def decide(joining_node: JoiningNode, *events: Event, alive: str = "") -> Begin 
 
 
 def test_abandoned_run_is_replaced_unless_it_is_in_ring_mode() -> None:
-    assert decide(JoiningNode(OTHER_COMMAND, "a"), AgentLeft(node="a")) == Begin(OTHER_COMMAND, 1, gives_up="old")
-    assert decide(JoiningNode(SUBMITTED, "a"), RING, AgentLeft(node="a")) == Join(SUBMITTED, "a", interrupted=True)
+    assert decide(JoiningNode(OTHER_COMMAND, "a"), AgentLeft(node="a")) == StartDecision(
+        OTHER_COMMAND, 1, gives_up="old"
+    )
+    assert decide(JoiningNode(SUBMITTED, "a"), RING, AgentLeft(node="a")) == JoinDecision(
+        SUBMITTED, "a", interrupted=True
+    )
 
 
 def test_rendezvous_admits_spares_and_other_arguments_unless_run_is_in_ring_mode() -> None:
     joining_node = JoiningNode(OTHER_COMMAND, "c", rendezvous=True)
-    assert decide(joining_node, alive="a b") == Join(SUBMITTED, "c", interrupted=False)
+    assert decide(joining_node, alive="a b") == JoinDecision(SUBMITTED, "c", interrupted=False)
     with pytest.raises(UsageError, match="argument 1"):
         decide(joining_node, RING, alive="a")
     with pytest.raises(UsageError, match="argument 1"):
@@ -216,5 +220,5 @@ def test_rendezvous_admits_spares_and_other_arguments_unless_run_is_in_ring_mode
 
 def test_node_is_late_for_completed_run_only_when_run_id_matches() -> None:
     end = JobFinished(run="old", outcome="completed")
-    assert isinstance(decide(JoiningNode(SUBMITTED, "b"), end), Begin)
-    assert decide(JoiningNode(SUBMITTED, "b", identity="job-uid"), end) == Late(end)
+    assert isinstance(decide(JoiningNode(SUBMITTED, "b"), end), StartDecision)
+    assert decide(JoiningNode(SUBMITTED, "b", identity="job-uid"), end) == ExitDecision(end)

@@ -42,14 +42,14 @@ def test_status_shows_ranks() -> None:
         for row in status_lines.workers(status_report)
     ]
     assert [(row["worker"], row["rank"], row["note"]) for row in rows] == [("a-0", 0, ""), ("a-1", 1, "")]
-    assert "2 ranks" in dict(status_lines.summary_lines(status_report))["world"]
+    assert "2 ranks" in dict(status_lines.summary_lines(status_report))["members"]
     assert len(status_lines.alerts(status_report)) == 1
 
 
 def test_status_shows_failure_only_as_history_when_job_has_completed() -> None:
     status_report = after_restart(JobFinished(run="r", outcome="completed", reason=""))
     lines = dict(status_lines.summary_lines(status_report))
-    assert list(lines) == ["job", "state", "mode", "restarts", "world"]
+    assert list(lines) == ["job", "state", "mode", "restarts", "members"]
     assert lines["restarts"].startswith("1 ")
     assert ERROR in lines["restarts"]
     assert status_lines.alerts(status_report) == []

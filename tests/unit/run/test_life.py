@@ -8,7 +8,16 @@ import msgspec
 import pytest
 
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobScaled, JobSubmitted
-from reknit.run.lifecycle import Begin, Join, JoiningNode, Late, decide_join, first_difference, identity, run_state_of
+from reknit.run.lifecycle import (
+    ExitDecision,
+    JoinDecision,
+    JoiningNode,
+    StartDecision,
+    decide_join,
+    first_difference,
+    run_state_of,
+    scheduler_run_id,
+)
 from reknit.runtime.errors import Unauthorized, UsageError
 
 
@@ -45,7 +54,7 @@ def decision(
     asked: bool = False,
     alive: str = "",
     identity: str = "",
-) -> Begin | Join | Late:
+) -> StartDecision | JoinDecision | ExitDecision:
     joining_node = JoiningNode(mine or spec("r9"), node, asked, identity)
     return decide_join("j", run_state_of(log(*events)), joining_node, set(alive.split()))
 
@@ -80,46 +89,48 @@ def test_phases() -> None:
 @pytest.mark.parametrize(
     ("events", "given", "found"),
     [
-        ((), {}, Begin(spec("r9"), 0)),
-        ((), {"mine": FRESH}, Begin(FRESH, 0)),
+        ((), {}, StartDecision(spec("r9"), 0)),
+        ((), {"mine": FRESH}, StartDecision(FRESH, 0)),
         # A node joins a running job even with `--resume never`, because all nodes have the same command.
-        (STARTED, {"alive": "a"}, Join(spec(max_nodes=4), "n", interrupted=False)),
-        (STARTED, {"alive": "a", "mine": FRESH}, Join(spec(max_nodes=4), "n", interrupted=False)),
-        (STARTED, {"alive": "a", "mine": RESUMES}, Join(spec(max_nodes=4), "n", interrupted=False)),
+        (STARTED, {"alive": "a"}, JoinDecision(spec(max_nodes=4), "n", interrupted=False)),
+        (STARTED, {"alive": "a", "mine": FRESH}, JoinDecision(spec(max_nodes=4), "n", interrupted=False)),
+        (STARTED, {"alive": "a", "mine": RESUMES}, JoinDecision(spec(max_nodes=4), "n", interrupted=False)),
         # A node joins an interrupted run, regardless of how it was interrupted.
-        (INTERRUPTED, {}, Join(spec(max_nodes=4), "n", interrupted=True)),
-        (KILLED, {}, Join(spec(max_nodes=4), "n", interrupted=True)),
-        (STARTED, {}, Join(spec(max_nodes=4), "n", interrupted=True)),
-        (INTERRUPTED, {"mine": FRESH}, Begin(FRESH, 1, gives_up="r1")),
-        (INTERRUPTED, {"mine": RESUMES}, Begin(RESUMES, 1, gives_up="r1")),
+        (INTERRUPTED, {}, JoinDecision(spec(max_nodes=4), "n", interrupted=True)),
+        (KILLED, {}, JoinDecision(spec(max_nodes=4), "n", interrupted=True)),
+        (STARTED, {}, JoinDecision(spec(max_nodes=4), "n", interrupted=True)),
+        (INTERRUPTED, {"mine": FRESH}, StartDecision(FRESH, 1, gives_up="r1")),
+        (INTERRUPTED, {"mine": RESUMES}, StartDecision(RESUMES, 1, gives_up="r1")),
         # After completion, a node that saw the run finish starts a new run, and a node that missed the end exits.
-        (DONE, {"node": "a"}, Begin(spec("r9"), 1)),
-        (DONE, {"node": "x"}, Begin(spec("r9"), 1)),
-        (ONE_LOST, {"node": "b"}, Late(finished("completed"))),
-        (ONE_LOST, {"node": "x"}, Late(finished("completed"))),
-        (ONE_LOST, {"node": "a"}, Begin(spec("r9"), 1)),
-        (ONE_LOST, {"node": "b", "mine": FRESH}, Begin(FRESH, 1)),
-        (ONE_LOST, {"node": "b", "mine": RESUMES}, Begin(RESUMES, 1)),
-        (ONE_LOST, {"node": "b", "mine": spec("r9", args=("2",))}, Begin(spec("r9", args=("2",)), 1)),
-        (ONE_DRAINED, {"node": "b"}, Late(finished("completed"))),
+        (DONE, {"node": "a"}, StartDecision(spec("r9"), 1)),
+        (DONE, {"node": "x"}, StartDecision(spec("r9"), 1)),
+        (ONE_LOST, {"node": "b"}, ExitDecision(finished("completed"))),
+        (ONE_LOST, {"node": "x"}, ExitDecision(finished("completed"))),
+        (ONE_LOST, {"node": "a"}, StartDecision(spec("r9"), 1)),
+        (ONE_LOST, {"node": "b", "mine": FRESH}, StartDecision(FRESH, 1)),
+        (ONE_LOST, {"node": "b", "mine": RESUMES}, StartDecision(RESUMES, 1)),
+        (ONE_LOST, {"node": "b", "mine": spec("r9", args=("2",))}, StartDecision(spec("r9", args=("2",)), 1)),
+        (ONE_DRAINED, {"node": "b"}, ExitDecision(finished("completed"))),
         # With a scheduler-assigned run ID, every node that starts after the end of that run exits.
-        (WITH_RUN_ID, {"node": "a", "identity": "uid-1"}, Late(finished("completed"))),
-        (WITH_RUN_ID, {"node": "x", "identity": "uid-1"}, Late(finished("completed"))),
-        (WITH_RUN_ID, {"node": "a", "identity": "uid-2"}, Begin(spec("r9"), 1)),
-        (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": RESUMES}, Late(finished("completed"))),
-        (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": FRESH}, Begin(FRESH, 1)),
+        (WITH_RUN_ID, {"node": "a", "identity": "uid-1"}, ExitDecision(finished("completed"))),
+        (WITH_RUN_ID, {"node": "x", "identity": "uid-1"}, ExitDecision(finished("completed"))),
+        (WITH_RUN_ID, {"node": "a", "identity": "uid-2"}, StartDecision(spec("r9"), 1)),
+        (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": RESUMES}, ExitDecision(finished("completed"))),
+        (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": FRESH}, StartDecision(FRESH, 1)),
         # A node that was started for a specific run never starts another, regardless of the outcome.
-        (DONE, {"identity": "r1"}, Late(finished("completed"))),
-        ((*STARTED, finished("stopped")), {"identity": "r1"}, Late(finished("stopped"))),
-        (STARTED, {"identity": "r1", "alive": "a"}, Join(spec(max_nodes=4), "n", interrupted=False)),
+        (DONE, {"identity": "r1"}, ExitDecision(finished("completed"))),
+        ((*STARTED, finished("stopped")), {"identity": "r1"}, ExitDecision(finished("stopped"))),
+        (STARTED, {"identity": "r1", "alive": "a"}, JoinDecision(spec(max_nodes=4), "n", interrupted=False)),
         # After a failure or a stop, every command starts a new run. The module `resume` decides where it starts.
-        ((*STARTED, finished("failed")), {}, Begin(spec("r9"), 1)),
-        ((*STARTED, finished("stopped")), {}, Begin(spec("r9"), 1)),
-        ((*STARTED, finished("failed")), {"mine": FRESH}, Begin(FRESH, 1)),
-        ((*STARTED, finished("failed")), {"mine": spec("r9", args=("2",))}, Begin(spec("r9", args=("2",)), 1)),
+        ((*STARTED, finished("failed")), {}, StartDecision(spec("r9"), 1)),
+        ((*STARTED, finished("stopped")), {}, StartDecision(spec("r9"), 1)),
+        ((*STARTED, finished("failed")), {"mine": FRESH}, StartDecision(FRESH, 1)),
+        ((*STARTED, finished("failed")), {"mine": spec("r9", args=("2",))}, StartDecision(spec("r9", args=("2",)), 1)),
     ],
 )
-def test_join_decision(events: tuple[Event, ...], given: dict, found: Begin | Join | Late) -> None:
+def test_join_decision(
+    events: tuple[Event, ...], given: dict, found: StartDecision | JoinDecision | ExitDecision
+) -> None:
     wide = [msgspec.structs.replace(e, max_nodes=4) if isinstance(e, JobSubmitted) else e for e in events]
     assert decision(*wide, **given) == found
 
@@ -133,17 +144,17 @@ def test_latest_requested_worker_count_applies(scaled: int, nproc: int, identity
     scale_events = (JobScaled(workers=scaled),) if scaled else ()
     run = (spec(nproc_per_node=3), joined("a", "uid-1"), *scale_events, left("a"))
     found = decision(*run, mine=spec("r9", nproc_per_node=nproc), identity=identity)
-    assert isinstance(found, Join)
+    assert isinstance(found, JoinDecision)
     assert found.scale == expected_scale
 
 
 def test_resume_never_applies_once_per_run_id() -> None:
     """`--resume never` in a pod's manifest applies to the first start, and not again after each interruption."""
     run = (spec(fresh=True), joined("a", "uid-1"), left("a"))
-    assert isinstance(decision(*run, mine=FRESH, identity="uid-1"), Join)
-    assert isinstance(decision(*run, mine=FRESH, identity="uid-2"), Begin)
-    assert isinstance(decision(*run, finished("completed"), mine=FRESH, identity="uid-1"), Late)
-    assert decision(*run, finished("failed"), mine=FRESH, identity="uid-1") == Begin(FRESH, 1, obeyed=True)
+    assert isinstance(decision(*run, mine=FRESH, identity="uid-1"), JoinDecision)
+    assert isinstance(decision(*run, mine=FRESH, identity="uid-2"), StartDecision)
+    assert isinstance(decision(*run, finished("completed"), mine=FRESH, identity="uid-1"), ExitDecision)
+    assert decision(*run, finished("failed"), mine=FRESH, identity="uid-1") == StartDecision(FRESH, 1, obeyed=True)
 
 
 def test_interrupted_run_with_different_command_gives_hint() -> None:
@@ -178,13 +189,13 @@ def test_nodes_exclude_those_that_left() -> None:
 
 def test_interrupted_run_is_resumed_under_same_node_name() -> None:
     found = decision(spec("r1"), joined("n"), node="n", asked=True)
-    assert found == Join(spec("r1"), "n", interrupted=True)
+    assert found == JoinDecision(spec("r1"), "n", interrupted=True)
 
 
 def test_duplicate_node_name_is_numbered_if_default_and_rejected_if_explicit() -> None:
     live = (spec("r1", max_nodes=4), joined("n"))
     found = decision(*live, alive="n n-2")
-    assert isinstance(found, Join)
+    assert isinstance(found, JoinDecision)
     assert found.node == "n-3"
     with pytest.raises(UsageError, match="job 'j' already has a node named 'n'"):
         decision(*live, alive="n", asked=True)
@@ -194,7 +205,7 @@ def test_duplicate_node_name_is_numbered_if_default_and_rejected_if_explicit() -
 def test_node_limit_includes_spares(spares: int, nproc: int, most: int) -> None:
     live = spec("r1", max_nodes=2, spares=spares, nproc_per_node=nproc)
     names = " ".join(f"a{i}" for i in range(most))
-    assert isinstance(decision(live, alive=names.rpartition(" ")[0]), Join)
+    assert isinstance(decision(live, alive=names.rpartition(" ")[0]), JoinDecision)
     with pytest.raises(UsageError, match=f"is full: {most} of {most}"):
         decision(live, alive=names)
 
@@ -248,4 +259,4 @@ def test_first_difference_is_reported(change: dict[str, object], expected: str) 
 def test_run_id_is_derived_from_scheduler_environment(
     given: str, env: dict[str, str], terminal: bool, found: str
 ) -> None:
-    assert identity(given, env, at_terminal=terminal) == found
+    assert scheduler_run_id(given, env, at_terminal=terminal) == found

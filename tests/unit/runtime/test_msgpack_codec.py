@@ -119,7 +119,7 @@ def test_arbitrary_bytes_inflate_or_raise_wire_error(data: bytes) -> None:
 def test_decompressed_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(msgpack_codec, "LARGEST", 10_000)
     assert len(msgpack_codec.inflate(zlib.compress(bytes(10_000)))) == 10_000
-    with pytest.raises(WireError, match="at most 10000 bytes"):
+    with pytest.raises(WireError, match="more than 10000 bytes"):
         msgpack_codec.inflate(zlib.compress(bytes(10_001)))
 
 

@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from reknit.runtime.errors import UsageError
-from reknit.sampling.drawn_order import cut, fit, interleave, of_ranks
+from reknit.sampling.drawn_order import interleave, rebatch, split_batches, split_by_rank
 from reknit.sampling.sample_order import SampleSchedule
 
 
@@ -19,7 +19,7 @@ def flat(batches: list[list[int]]) -> list[int]:
 
 @given(st.integers(0, 60), st.integers(1, 9))
 def test_cut_preserves_order_and_avoids_single_sample_batches(samples: int, size: int) -> None:
-    batches = cut(list(range(samples)), size)
+    batches = split_batches(list(range(samples)), size)
     assert flat(batches) == list(range(samples))
     assert {len(batch) for batch in batches[:-1]} <= {size}
     assert not batches or size == 1 or samples == 1 or len(batches[-1]) in range(2, size + 2)
@@ -27,7 +27,7 @@ def test_cut_preserves_order_and_avoids_single_sample_batches(samples: int, size
 
 @given(st.integers(0, 60), st.integers(1, 9))
 def test_drop_last_leaves_full_batches(samples: int, size: int) -> None:
-    assert flat(cut(list(range(samples)), size, drop_last=True)) == list(range(samples - samples % size))
+    assert flat(split_batches(list(range(samples)), size, drop_last=True)) == list(range(samples - samples % size))
 
 
 @given(st.integers(1, 80), st.integers(1, 6), st.integers(1, 7))
@@ -37,7 +37,7 @@ def test_steps_match_distributed_sampler_without_padding(samples: int, ranks: in
     padding = each * ranks - samples
     order = list(range(samples))
     padded = (order + order * padding)[: each * ranks]
-    batches = of_ranks(padded, ranks, size, padding=padding)
+    batches = split_by_rank(padded, ranks, size, padding=padding)
     assert sorted(flat(batches)) == order
     schedule = SampleSchedule(samples, size, ranks, 1, 0, order="drawn", batches=len(batches))
     steps = [flat(batches[slice(*schedule.span(step))]) for step in range(schedule.steps)]
@@ -52,7 +52,7 @@ def test_steps_match_distributed_sampler_without_padding(samples: int, ranks: in
 
 
 def test_each_slot_corresponds_to_one_rank() -> None:
-    assert of_ranks(list(range(12)), 3, 2) == [[0, 3], [1, 4], [2, 5], [6, 9], [7, 10], [8, 11]]
+    assert split_by_rank(list(range(12)), 3, 2) == [[0, 3], [1, 4], [2, 5], [6, 9], [7, 10], [8, 11]]
 
 
 def test_per_rank_batches_are_interleaved() -> None:
@@ -63,9 +63,9 @@ def test_per_rank_batches_are_interleaved() -> None:
 def test_fit_rebatches_epoch_to_given_batch_count(batches: list[list[int]], count: int) -> None:
     if sum(map(len, batches)) < count:
         with pytest.raises(ValueError, match="cannot split"):
-            fit(batches, count)
+            rebatch(batches, count)
         return
-    fitted = fit(batches, count)
+    fitted = rebatch(batches, count)
     assert len(fitted) == count
     assert all(fitted)
     assert collections.Counter(flat(fitted)) == collections.Counter(flat(batches))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from reknit.sampling.stream_position import Cut, LaneNote, Position, count
+from reknit.sampling.stream_position import LaneNote, Position, StreamLayout, count
 
 
-def run(lengths: list[int], cut: Cut, epochs: int) -> tuple[list[list[tuple[int, int]]], list[int]]:
+def run(lengths: list[int], cut: StreamLayout, epochs: int) -> tuple[list[list[tuple[int, int]]], list[int]]:
     """Simulate workers that read ahead in the stream partitions.
 
     Returns:
@@ -44,7 +44,7 @@ def run(lengths: list[int], cut: Cut, epochs: int) -> tuple[list[list[tuple[int,
 @example([1, 1], 2, False, 1)
 @example([5, 0, 9], 4, False, 2)
 def test_each_sample_is_used_once_per_epoch(lengths: list[int], size: int, drop: bool, epochs: int) -> None:
-    cut = Cut(len(lengths), size, len(lengths), drop_last=drop)
+    cut = StreamLayout(len(lengths), size, len(lengths), drop_last=drop)
     steps, ends = run(lengths, cut, epochs)
     left = [length - length % size if drop else length for length in lengths]
     everything = [(lane, place) for lane, length in enumerate(left) for place in range(length)]
@@ -58,14 +58,14 @@ def test_each_sample_is_used_once_per_epoch(lengths: list[int], size: int, drop:
 
 @given(st.integers(1, 60), st.integers(1, 5), st.integers(1, 6), st.booleans())
 def test_single_partition_is_shared_by_all_slots(length: int, slots: int, size: int, drop: bool) -> None:
-    steps, ends = run([length], Cut(slots, size, 1, drop_last=drop), 1)
+    steps, ends = run([length], StreamLayout(slots, size, 1, drop_last=drop), 1)
     taken = [place for step in steps for _, place in step]
     assert taken == list(range(length - length % size if drop else length))
     assert ends == [len(steps) - 1]
 
 
 def test_partition_states_are_saved_in_turn_and_reset_each_epoch() -> None:
-    cut = Cut(2, 4, 2)
+    cut = StreamLayout(2, 4, 2)
     assert [place for place in range(4, 200) if cut.marked(1, place)] == [60, 124, 188]
     position = Position().after(15, [(1, LaneNote(4, state=b"s"))], cut)
     assert position.states == {1: (15, b"s")}

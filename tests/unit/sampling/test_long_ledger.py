@@ -14,7 +14,7 @@ from reknit.bus.bus import Received
 from reknit.events import CheckpointRestored, Event, JobSubmitted, Logged, StepsCommitted, Terms
 from reknit.ledger.committed_steps import StepHistory
 from reknit.ledger.exactly_once import Ledger, prove, read
-from reknit.ledger.sample_lookup import Use, uses
+from reknit.ledger.sample_lookup import SampleUse, find_uses
 from reknit.runtime.errors import UsageError
 from reknit.sampling.micro_batch_assignment import split
 from reknit.sampling.sample_order import schedule_of
@@ -63,7 +63,7 @@ def test_memory_is_bounded_for_ten_million_steps() -> None:
     assert (proof.steps, proof.samples, proof.generations) == (steps, 10**9, 100)
     assert peak < 32 * MIB, f"{peak / MIB:.0f} MiB"
     assert line is not None
-    (use,) = uses(line, 123_456_789)
+    (use,) = find_uses(line, 123_456_789)
     assert use.worker in {"a", "b", "c"}
 
 
@@ -81,7 +81,7 @@ def test_sample_lookup_matches_schedule(seed: int) -> None:
     history = random_history(seed)
     line = ledger_of(history.events).line()
     assert line is not None
-    found = {sample: list(uses(line, sample)) for sample in range(history.terms.samples)}
+    found = {sample: list(find_uses(line, sample)) for sample in range(history.terms.samples)}
     schedule = history.schedule
     for step in range(schedule.steps):
         span = line.at(step)
@@ -90,7 +90,7 @@ def test_sample_lookup_matches_schedule(seed: int) -> None:
             for slot in range(first, end):
                 for sample in schedule.slot_samples(step, slot):
                     epoch = schedule.epoch_of(step)
-                    assert found[int(sample)][epoch] == Use(epoch, step, slot, worker, span.generation, "r1")
+                    assert found[int(sample)][epoch] == SampleUse(epoch, step, slot, worker, span.generation, "r1")
 
 
 def record(run: str, step: int, slots: int, worker: str, generation: int) -> StepsCommitted:
@@ -119,11 +119,11 @@ def test_sample_lookup_spans_runs_with_different_batch_sizes() -> None:
     assert line is not None
     for step, run, schedule in [(1, "r1", schedule_of(terms)), (5, "r2", schedule_of(other))]:
         sample = int(schedule.slot_samples(step, 1)[0])
-        assert [(use.run, use.step, use.slot, use.worker) for use in uses(line, sample)] == [
+        assert [(use.run, use.step, use.slot, use.worker) for use in find_uses(line, sample)] == [
             (run, step, 1, "a" if run == "r1" else "b")
         ]
     later = int(schedule_of(other).slot_samples(7, 0)[0])
-    assert [use.missing for use in uses(line, later)] == ["no record of this step"]
+    assert [use.missing for use in find_uses(line, later)] == ["no record of this step"]
 
 
 def empty_history(terms: Terms) -> StepHistory:
@@ -134,13 +134,13 @@ def empty_history(terms: Terms) -> StepHistory:
 
 def test_sample_lookup_explains_missing_results() -> None:
     with pytest.raises(UsageError, match="sample index 50 is out of range"):
-        list(uses(empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)), 50))
+        list(find_uses(empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)), 50))
     with pytest.raises(UsageError, match="uses its own sampler"):
         list(
-            uses(
+            find_uses(
                 empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="drawn", batches=9)), 1
             )
         )
     line = empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="in order", left_out=2))
     line.commit(record("r1", 0, 4, "a", 1), 9)
-    assert [use.missing for use in uses(line, 49)] == ["skipped by drop_last"]
+    assert [use.missing for use in find_uses(line, 49)] == ["skipped by drop_last"]

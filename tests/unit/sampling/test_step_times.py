@@ -3,12 +3,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.sampling.step_time_histogram import LAST_BUCKET, bound, class_of, count
+from reknit.sampling.step_time_histogram import LAST_BUCKET, bound, bucket_index, count
 
 
 @given(st.floats(min_value=0, max_value=bound(LAST_BUCKET)))
 def test_time_falls_in_smallest_matching_bucket(seconds: float) -> None:
-    number = class_of(seconds)
+    number = bucket_index(seconds)
     assert seconds <= bound(number) * (1 + 1e-12)
     assert number == 0 or seconds > bound(number - 1) * (1 - 1e-12)
 

@@ -17,7 +17,7 @@ from reknit.config.settings import MonitorSettings
 from reknit.runtime import msgpack_codec
 from reknit.runtime.atomic_file import own_directory
 from reknit.runtime.errors import StateError, UsageError, WireError
-from reknit.services.monitor.providers.provision import Provision
+from reknit.services.monitor.providers.provision import Provisioner
 from reknit.worker.collective import flat_layout
 
 
@@ -62,7 +62,7 @@ def test_export_rejects_file_names_chosen_by_checkpoint(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("listed", "starts"), [("", False), ("other", False), ("other,mine", True)])
 def test_provider_serves_only_listed_jobs_when_secured(listed: str, starts: bool) -> None:
-    provision = Provision(MonitorSettings(provider="local", provider_jobs=listed))
+    provision = Provisioner(MonitorSettings(provider="local", provider_jobs=listed))
     assert provision.serves("mine", secured=True) == starts
     assert provision.serves("mine", secured=False)
 
@@ -86,7 +86,7 @@ def test_enum_decoding_does_not_trigger_module_getattr(monkeypatch) -> None:
 
 def test_decompressed_schema_size_is_limited(monkeypatch) -> None:
     monkeypatch.setattr(msgpack_codec, "LARGEST", 1000)
-    with pytest.raises(WireError, match="at most"):
+    with pytest.raises(WireError, match="more than"):
         flat_layout.unpack_schema(zlib.compress(bytes(2000)))
 
 

@@ -51,7 +51,7 @@ def report(worker: str, incarnation: int = 1, run: str = "r1", **what: object) -
 
 
 def done(token: int, *numbers: int) -> tuple[Taken, ...]:
-    return (Taken(token=token, shards=ranges.of(numbers)),)
+    return (Taken(token=token, shards=ranges.from_numbers(numbers)),)
 
 
 def lease(log: ReducerHarness[ShardsState]) -> Lease:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from reknit.events import JobSubmitted, ShardsPlanned, Terms, WorkerHeartbeat
 from reknit.sampling.micro_batch_assignment import optimal_step_seconds, shares, split
 from reknit.services.shards.decide import decide
-from reknit.services.shards.speed import by_speed, gain_of, predicted
+from reknit.services.shards.speed import assign_by_speed, predict_compute_time, predicted_gain
 from reknit.services.shards.state import ShardsState
 from support.services.history import member, registered, world
 from support.services.reducer_harness import ReducerHarness
@@ -147,7 +147,7 @@ def test_shares_are_optimal(slots: int, seconds: list[float]) -> None:
 @given(slots=st.integers(1, 64), seconds=st.lists(st.floats(0.001, 9.0), min_size=1, max_size=12))
 def test_split_by_speed_covers_all_slots(slots: int, seconds: list[float]) -> None:
     workers = [f"w{i}" for i in range(len(seconds))]
-    ranges = by_speed(slots, dict(zip(workers, seconds, strict=True)))
+    ranges = assign_by_speed(slots, dict(zip(workers, seconds, strict=True)))
     assert [r.worker for r in ranges] == workers
     assert ranges[0].first == 0
     assert ranges[-1].end == slots
@@ -157,9 +157,9 @@ def test_split_by_speed_covers_all_slots(slots: int, seconds: list[float]) -> No
 def test_prediction_and_gain() -> None:
     even, better = split(8, ["a", "b"]), split(8, ["a", "b"], [7, 1])
     seconds = {"a": 0.1, "b": 0.4}
-    assert predicted(even, seconds) == pytest.approx(1.6)
-    assert gain_of(even, better, seconds) == pytest.approx((1.6 - 0.7) / 1.6)
-    assert gain_of(even, even, seconds) == 0.0
+    assert predict_compute_time(even, seconds) == pytest.approx(1.6)
+    assert predicted_gain(even, better, seconds) == pytest.approx((1.6 - 0.7) / 1.6)
+    assert predicted_gain(even, even, seconds) == 0.0
 
 
 @given(st.lists(st.sampled_from((0.1, 0.2, 0.3, 0.7)), min_size=1, max_size=9), st.integers(0, 40))

@@ -8,7 +8,7 @@ from reknit.events import Alert, AlertSilenced, JobSubmitted
 from reknit.runtime.errors import UsageError
 from reknit.services.monitor.decide import ALL_RULES
 from reknit.status import requests
-from reknit.status.alerts import AlertType, grouped, silenced_until
+from reknit.status.alerts import AlertType, group_alerts, silenced_until
 from reknit.status.json_report import report
 from reknit.status.reducer import apply_event
 from reknit.status.status import Status
@@ -75,7 +75,7 @@ def test_report_includes_alert_start_and_silence_end() -> None:
 
 def test_alerts_of_same_type_are_grouped() -> None:
     lost = [raised("worker-lost", f"n-{i}") for i in range(7)]
-    one, other = grouped([lost[0], raised("straggler", "a"), *lost[1:]])
+    one, other = group_alerts([lost[0], raised("straggler", "a"), *lost[1:]])
     assert (one.alert, len(one.subjects), one.reason) == (
         "worker-lost",
         7,

@@ -10,7 +10,7 @@ from reknit.events import AgentJoined, CheckpointRequested, DrainRequested, JobS
 from reknit.runtime.errors import UsageError
 from reknit.status import requests
 from reknit.status.reducer import apply_event
-from reknit.status.status import Saving, Status
+from reknit.status.status import CheckpointStatus, Status
 from support.services.history import member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
@@ -52,6 +52,6 @@ def test_invalid_request_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="cannot scale job 'j' to 5 workers"):
         requests.scale(status, 5)
     with pytest.raises(UsageError, match="checkpoint r1-1 is being written"):
-        requests.checkpoint(dataclasses.replace(status, saving=Saving(in_flight="r1-1")), "")
+        requests.checkpoint(dataclasses.replace(status, saving=CheckpointStatus(in_flight="r1-1")), "")
     with pytest.raises(UsageError, match="no checkpoint directory"):
         requests.checkpoint(Status("j"), "")

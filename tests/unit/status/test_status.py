@@ -210,7 +210,7 @@ def test_degraded_reason_lists_missing_workers_without_duplicates() -> None:
     status = apply_event(status, alert("insufficient-workers", "j", "critical"), 9.0)
     assert status.degraded_reason == "b is missing, checkpoint-failed"
     status = apply_event(status, world(3, member("a"), member("b", 2)), 9.0)
-    assert status.degraded_reason == "the alert is listed until the monitor clears it", "until the monitor clears it"
+    assert status.degraded_reason == "checkpoint-failed, worker-failed (b)", "listed until the monitor clears it"
 
 
 def test_epoch_is_derived_from_committed_steps() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import Member
-from reknit.status.worker_counts import headcount, spares_of
+from reknit.status.worker_counts import count_spares, describe_group_size
 
 
 def members(active: int, spare: int) -> list[Member]:
@@ -28,11 +28,11 @@ def members(active: int, spare: int) -> list[Member]:
     ],
 )
 def test_headcount_lists_workers_and_spares(active: int, spare: int, slots: int, expected: str) -> None:
-    assert headcount(members(active, spare), slots) == expected
+    assert describe_group_size(members(active, spare), slots) == expected
 
 
 def test_spare_count_never_exceeds_member_count() -> None:
     for active in range(5):
         for spare in range(4):
             for slots in range(7):
-                assert 0 <= spares_of(members(active, spare), slots) <= active + spare
+                assert 0 <= count_spares(members(active, spare), slots) <= active + spare

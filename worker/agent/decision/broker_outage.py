@@ -53,7 +53,7 @@ class OutageReporter:
 
 
 # ------------------------------------------------------------------------------------------------------ The event cache
-# `remember` applies each received event to the cache. `missing_events` compares the cache with the broker's event log
+# `cache_event` adds each received event to the cache. `missing_events` compares the cache with the broker's event log
 # and returns the events to republish: the submission, the latest membership and its members' registrations. Events that
 # are not cached (sample ledger, alerts, checkpoints) are lost, and tools that verify a run from the log report the gap.
 
@@ -77,7 +77,7 @@ class EventCache:
     ended: Mapping[str, WorkerExited | WorkerDying] = dataclasses.field(default_factory=dict)
 
 
-def remember(known: EventCache, event: Event) -> EventCache:  # noqa: PLR0911 - One return per event type.
+def cache_event(known: EventCache, event: Event) -> EventCache:  # noqa: PLR0911 - One return per event type.
     """Return the event cache updated with the next event from the event log."""
     match event:
         case JobSubmitted(run=known.run) if known.spec is None:
@@ -101,9 +101,9 @@ def remember(known: EventCache, event: Event) -> EventCache:  # noqa: PLR0911 - 
 def missing_events(known: EventCache, stored: Iterable[Event]) -> tuple[Event, ...]:
     """Return the cached events that the broker has lost, in the order in which to republish them.
 
-    All member workers are registered again and reported as up to date. If a worker was still syncing state, the next
-    recovery handshake detects that. Members that have exited are also registered, and their exit event is repeated
-    afterward, because consumers do not match an exit with a later registration.
+    The result registers every member worker again and marks it as up to date. If a worker was still syncing state, the
+    workers detect that when they next rebuild the ring. For a member that has exited, the exit event is repeated after
+    the registration, because consumers ignore an exit that precedes the registration.
     """
     if known.spec is None or known.world is None or known.over:
         return ()
@@ -129,11 +129,11 @@ def missing_events(known: EventCache, stored: Iterable[Event]) -> tuple[Event, .
         registered, end = known.registered.get(member.worker), known.ended.get(member.worker)
         if registered is None or registered.incarnation != member.incarnation:
             continue  # The member must register itself again, or it is detected as unresponsive.
-        missing += [registered, _current(member, known.world)]
+        missing += [registered, _caught_up_event(member, known.world)]
         if end is not None and end.incarnation == member.incarnation:
             missing.append(end)
     return tuple(missing)
 
 
-def _current(member: Member, world: WorldChanged) -> WorkerCaughtUp:
+def _caught_up_event(member: Member, world: WorldChanged) -> WorkerCaughtUp:
     return WorkerCaughtUp(worker=member.worker, incarnation=member.incarnation, generation=world.generation, step=0)

@@ -29,7 +29,7 @@ from reknit.events import (
 )
 
 from . import exits, membership, ranks, shutdown
-from .frozen_process import follow
+from .frozen_process import update_stall
 from .state import (
     Action,
     Decision,
@@ -52,7 +52,7 @@ from .state import (
 )
 
 _SIGNAL_REASON = "requested by a signal"
-"""The reason that is recorded when a node leaves because its agent received a signal."""
+"""The reason that is recorded when a node leaves the job because its agent received a signal."""
 _DUPLICATE_SIGNAL_SECONDS = 2.0
 """Seconds during which a second stop signal is treated as a duplicate: Slurm and the launcher may both send one."""
 
@@ -67,7 +67,7 @@ def decide(state: State, trigger: Input) -> Decision:
         membership.advance_replacements,
         membership.expire_quarantine,
         _fork_due,
-        shutdown.over,
+        shutdown.exit_if_idle,
     ):
         if decision.state.mode != "ended":
             decision = rule(decision.state, trigger.now).onto(decision.do)
@@ -89,13 +89,13 @@ def _dispatch(state: State, trigger: Input) -> Decision:
         case EventReceived():
             decision = _on_event(state, trigger)
         case Ticked():
-            decision = _ticked(state, trigger)
+            decision = _on_tick(state, trigger)
         case Forked():
-            decision = _forked(state, trigger)
+            decision = _on_forked(state, trigger)
         case ForkFailed():
             decision = exits.on_fork_failed(state, trigger)
         case Signaled():
-            decision = _signaled(state, trigger)
+            decision = _on_signal(state, trigger)
         case StartupCompleted():
             decision = Decision(replace(state, mode="running") if state.mode == "starting" else state)
     return decision
@@ -190,7 +190,7 @@ def _drain(state: State, target: str, reason: str, now: float, *, replaced: bool
     )
 
 
-def _signaled(state: State, trigger: Signaled) -> Decision:
+def _on_signal(state: State, trigger: Signaled) -> Decision:
     if state.signals == 0:
         state = replace(state, signaled_at=trigger.now, stop_signal=trigger.number)
     elif trigger.now < state.signaled_at + _DUPLICATE_SIGNAL_SECONDS:
@@ -204,7 +204,7 @@ def _signaled(state: State, trigger: Signaled) -> Decision:
     )
 
 
-def _forked(state: State, trigger: Forked) -> Decision:
+def _on_forked(state: State, trigger: Forked) -> Decision:
     record = state.record(trigger.worker)
     if record is None:
         return Decision(state)
@@ -238,22 +238,22 @@ def _forked(state: State, trigger: Forked) -> Decision:
     return Decision(state, first)
 
 
-def _ticked(state: State, trigger: Ticked) -> Decision:
+def _on_tick(state: State, trigger: Ticked) -> Decision:
     decision = Decision(state)
     for record in state.records:
         sample = trigger.samples.get(record.worker)
         if sample is None or not record.living:
             continue
-        stall, notice = follow(record.stall, sample, trigger.now)
+        stall, notice = update_stall(record.stall, sample, trigger.now)
         decision = Decision(decision.state.with_record(replace(record, stall=stall)), decision.do)
         if notice is not None:
-            decision = decision.then(*_stuck(state.node, record, notice.state, notice.seconds, trigger.now))
-    for rule in (membership.replace_evicted, shutdown.overdue):
+            decision = decision.then(*_report_stuck(state.node, record, notice.state, notice.seconds, trigger.now))
+    for rule in (membership.replace_evicted, shutdown.enforce_deadlines):
         decision = rule(decision.state, trigger.now).onto(decision.do)
     return decision
 
 
-def _stuck(node: str, record: WorkerRecord, state: str, seconds: float, now: float) -> tuple[Action, ...]:
+def _report_stuck(node: str, record: WorkerRecord, state: str, seconds: float, now: float) -> tuple[Action, ...]:
     event = WorkerStuck(worker=record.worker, incarnation=record.incarnation, node=node, state=state, seconds=seconds)
     ident = f"stuck/{record.worker}/{record.incarnation}/{state[0]}/{int(now * 1000)}"
     return Post(event, ident), Report(f"{record.worker} (pid {record.pid}): {state}, {seconds:.1f} s")

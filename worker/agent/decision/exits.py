@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from reknit.events import WorkerDying, WorkerExited
-from reknit.status.exit_status import in_words, signal_name
+from reknit.status.exit_status import describe_exit_code, signal_name
 
 from .state import Action, Decision, Dying, Exited, ForkFailed, Post, Report, State, WorkerRecord
 
@@ -35,7 +35,7 @@ class RestartDecision:
     reason: str  # Explanation for the console.
 
 
-def pause_after(failures: int) -> float:
+def backoff_seconds(failures: int) -> float:
     """Return the restart backoff in seconds after this many consecutive failures: 0, 0.5, 1, 2, ... up to 30."""
     return 0.0 if failures <= 1 else float(min(LONGEST_PAUSE, 0.5 * 2.0 ** (min(failures, 32) - 2)))
 
@@ -60,7 +60,7 @@ def after_exit(
             count,
             f"not restarting it after {count} consecutive failures, the last before joining the job",
         )
-    pause = pause_after(count)
+    pause = backoff_seconds(count)
     # SIGKILL is rarely the worker's fault, so its uptime counts toward the backoff.
     if code == -signal.SIGKILL and registered:
         pause = round(max(0.0, pause - seconds_alive), 1)
@@ -77,13 +77,13 @@ def on_dying(state: State, trigger: Dying) -> Decision:
         return Decision(state)
     if _is_done(record) or state.mode in {"finishing", "failing"}:
         return Decision(state)
-    expected = _expected(state, record)
+    expected = _is_exit_expected(state, record)
     others = {
         other.worker: other.pid
         for other in state.records
         if other.worker in trigger.others
         and other.living
-        and _expected(state, other) == expected
+        and _is_exit_expected(state, other) == expected
         and not _is_done(other)
     }
     dying = WorkerDying(
@@ -109,7 +109,7 @@ def on_exit(state: State, trigger: Exited) -> Decision:
         return Decision(state)
     if trigger.code != 0:
         record = replace(record, tail=trigger.stderr_tail, log=trigger.log)
-    expected = _expected(state, record) or (trigger.code == 0 and not record.registered)
+    expected = _is_exit_expected(state, record) or (trigger.code == 0 and not record.registered)
     exited = WorkerExited(
         worker=record.worker,
         incarnation=record.incarnation,
@@ -151,7 +151,7 @@ def on_fork_failed(state: State, trigger: ForkFailed) -> Decision:
     return Decision(state.with_record(record), (message,))
 
 
-def _expected(state: State, record: WorkerRecord) -> bool:
+def _is_exit_expected(state: State, record: WorkerRecord) -> bool:
     """Return whether a worker's exit is expected, because it finished or was drained or stopped."""
     requested = bool(record.why) and not record.again
     over = state.mode in {"draining", "finishing", "failing"}
@@ -159,7 +159,9 @@ def _expected(state: State, record: WorkerRecord) -> bool:
 
 
 def _next(state: State, record: WorkerRecord, trigger: Exited, expected: bool) -> Decision:
-    description = in_words(trigger.code, out_of_memory=trigger.out_of_memory, machine_short=trigger.machine_short)
+    description = describe_exit_code(
+        trigger.code, out_of_memory=trigger.out_of_memory, machine_short=trigger.machine_short
+    )
     if trigger.orphaned:
         description = "died because the forkserver, the parent process of this node's workers, was killed"
     alive = f"(alive for {trigger.now - record.forked_at:.1f} s)"
@@ -170,7 +172,7 @@ def _next(state: State, record: WorkerRecord, trigger: Exited, expected: bool) -
         + (f", see {trigger.log}" if trigger.log else "")
     )
     if record.successor and state.mode == "running" and not expected:
-        gone = replace(_vacant(record), phase="empty", wanted=False, successor="", result="ok")
+        gone = replace(_reset_record(record), phase="empty", wanted=False, successor="", result="ok")
         return Decision(
             state.with_record(gone), (Report(f"{record.worker} {description} {alive}; {record.successor} replaces it"),)
         )
@@ -207,15 +209,17 @@ def _restart(state: State, record: WorkerRecord, trigger: Exited, what: str) -> 
     message = Report(f"{what}; {after.reason}")
     if after.verdict == "again":
         record = replace(record, phase="waiting", due=trigger.now + after.pause, failures=after.failures)
-        return Decision(state.with_record(_vacant(record)), (message,))
+        return Decision(state.with_record(_reset_record(record)), (message,))
     if after.verdict == "done":
-        return Decision(state.with_record(replace(_vacant(record), phase="empty", result="ok", failures=0)), (message,))
+        return Decision(
+            state.with_record(replace(_reset_record(record), phase="empty", result="ok", failures=0)), (message,)
+        )
     root = state.root or what + (f", see {trigger.log}" if trigger.log else "")
-    record = replace(_vacant(record), phase="empty", result="failed", failures=after.failures)
+    record = replace(_reset_record(record), phase="empty", result="failed", failures=after.failures)
     return Decision(replace(state.with_record(record), root=root), (message,))
 
 
-def _vacant(record: WorkerRecord) -> WorkerRecord:
+def _reset_record(record: WorkerRecord) -> WorkerRecord:
     return replace(
         record,
         registered=False,

@@ -34,12 +34,12 @@ class StuckReport:
     seconds: float
 
 
-def follow(before: StallState, sample: ProcessSample, now: float) -> tuple[StallState, StuckReport | None]:
+def update_stall(before: StallState, sample: ProcessSample, now: float) -> tuple[StallState, StuckReport | None]:
     """Update the stall state of a process with a new sample of its scheduling state.
 
     Returns the new stall state, and a report if the process has just become stuck or resumed.
     """
-    if not _still(before.sample, sample):
+    if not _is_stalled(before.sample, sample):
         # A single sample in state D only counts if the next sample shows that the process did not run in between.
         fresh = StallState(sample, now if sample.letter in MEANING else None)
         if before.reported and before.since is not None:
@@ -51,7 +51,7 @@ def follow(before: StallState, sample: ProcessSample, now: float) -> tuple[Stall
     return StallState(sample, since, before.reported), None
 
 
-def _still(before: ProcessSample | None, sample: ProcessSample) -> bool:
+def _is_stalled(before: ProcessSample | None, sample: ProcessSample) -> bool:
     """Return whether two consecutive samples show that the process did not run between them."""
     if before is None or sample.letter not in MEANING or before.letter not in MEANING:
         return False

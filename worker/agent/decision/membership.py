@@ -1,7 +1,6 @@
-"""The agent's reactions to decisions of the membership service.
+"""The agent's handling of events from the membership service.
 
-These are the admission, eviction and rejection of its workers, a new worker count for the node, the proactive
-replacement of a worker, and the node's quarantine.
+These events admit, evict, reject or replace the node's workers, change their number, or quarantine the node.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 
 from .shutdown import kill, request_exit, request_exit_all
 from .state import Decision, Report, State, Watch, WorkerRecord, add_worker
@@ -26,7 +25,7 @@ from .state import Decision, Report, State, Watch, WorkerRecord, add_worker
 
 
 UNKNOWN_TARGET = -1
-"""Placeholder for the node's target worker count. It differs from every real target, so the next one is applied."""
+"""Placeholder for an unknown target worker count. It differs from all valid counts, so the next target is applied."""
 
 
 def on_world(state: State, world: WorldChanged, now: float) -> Decision:
@@ -50,11 +49,11 @@ def on_targets(state: State, event: TargetsSet, now: float) -> Decision:
     target = event.targets.get(state.node)
     if event.run != state.run or target is None or target == state.target:
         return Decision(state)
-    return _to_target(replace(state, target=target), target, event.spares, now)
+    return _scale_to_target(replace(state, target=target), target, event.spares, now)
 
 
 def on_registered(state: State, event: WorkerRegistered) -> Decision:
-    """Record that a local worker has requested admission to the job, and start watching for its death."""
+    """Record that a local worker has requested admission to the job, and start monitoring its process."""
     record = state.record(event.worker)
     if record is None or event.node != state.node or event.pid != record.pid or not record.living:
         return Decision(state)
@@ -131,10 +130,10 @@ def _on_evicted(state: State, record: WorkerRecord, world: WorldChanged, now: fl
     return Decision(state, (message,))
 
 
-def _to_target(state: State, target: int, spares: int, now: float) -> Decision:
+def _scale_to_target(state: State, target: int, spares: int, now: float) -> Decision:
     kept = [p for p in state.records if p.wanted and not p.successor]
     decision = Decision(state)
-    for record in _to_drop(kept, len(kept) - target, spares):
+    for record in _select_for_removal(kept, len(kept) - target, spares):
         unwanted = replace(record, wanted=False)
         stopping = request_exit(
             decision.state.with_record(unwanted), unwanted, now, state.grace, "the job was scaled down"
@@ -142,13 +141,13 @@ def _to_target(state: State, target: int, spares: int, now: float) -> Decision:
         decision = stopping.onto(decision.do)
     for _ in range(target - len(kept)):
         decision = Decision(add_worker(decision.state, now)[0], decision.do)
-    return decision.then(Report(f"scaling {state.node} to {counted(target, 'worker')} (was {len(kept)})"))
+    return decision.then(Report(f"scaling {state.node} to {format_count(target, 'worker')} (was {len(kept)})"))
 
 
-def _to_drop(kept: list[WorkerRecord], number: int, spares: int) -> list[WorkerRecord]:
+def _select_for_removal(kept: list[WorkerRecord], number: int, spares: int) -> list[WorkerRecord]:
     """Choose the workers to remove in a scale-down.
 
-    Workers that are still joining are chosen first, then surplus spares, active workers and the remaining spares.
+    The order of removal is: joining workers, surplus spare workers, active workers, and the remaining spare workers.
     """
     spare_workers = [p for p in kept if p.member and p.spare]
     stay = spare_workers[:spares]
@@ -178,7 +177,7 @@ def start_replacement(state: State, record: WorkerRecord, now: float, why: str) 
 
 
 def advance_replacements(state: State, now: float) -> Decision:
-    """Gracefully stop each worker whose replacement has joined the job, and keep it if the replacement failed."""
+    """Gracefully stop each worker whose replacement has joined the job. If the replacement failed, keep the worker."""
     decision = Decision(state)
     for record in state.records:
         if not record.successor or record.phase != "alive" or state.mode != "running":
@@ -205,8 +204,8 @@ def advance_replacements(state: State, now: float) -> Decision:
 def on_quarantined(state: State, event: NodeQuarantined, ahead: float, now: float) -> Decision:
     """Stop starting workers while the membership service quarantines this node for repeated failures.
 
-    `ahead` is the broker's clock minus the agent's monotonic clock, in seconds. A quarantine for `flapping` is ignored,
-    because the node's workers are healthy and can sync state in the meantime.
+    `ahead` is the broker's clock minus the agent's monotonic clock, in seconds. A quarantine for an unstable connection
+    (cause `flapping`) is ignored, because the node's workers are healthy and can sync state in the meantime.
     """
     if event.node != state.node or event.run != state.run or event.cause != "failing":
         return Decision(state)

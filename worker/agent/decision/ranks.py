@@ -113,7 +113,7 @@ def on_preloaded(state: State, now: float) -> Decision:
 def manages(state: State, worker: str) -> bool:
     """Return whether a worker's exit is handled by the restart-mode logic instead of the ring-mode logic.
 
-    In ring mode, this is true only for processes that were idle or being stopped when the mode was selected.
+    In ring mode, this is true only for processes that were idle or stopping when the job switched to ring mode.
     """
     record = state.record(worker)
     if state.training_mode != "ring" or record is None:

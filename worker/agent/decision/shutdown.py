@@ -1,4 +1,4 @@
-"""Decides how workers and the agent shut down: a graceful request, then SIGKILL, each with a deadline."""
+"""Shutdown logic for workers and the agent. Workers get a grace period to exit, and then receive SIGKILL."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def finish(state: State, event: JobFinished, now: float) -> Decision:
     return request_exit_all(state, now, min(state.grace, FAIL_FAST_SECONDS), "the run failed")
 
 
-def overdue(state: State, now: float) -> Decision:
+def enforce_deadlines(state: State, now: float) -> Decision:
     """Kill each worker that has missed its shutdown deadline, and stop waiting for workers that survived SIGKILL."""
     decision = Decision(state)
     for record in state.records:
@@ -102,7 +102,7 @@ def overdue(state: State, now: float) -> Decision:
     return decision
 
 
-def over(state: State, now: float) -> Decision:
+def exit_if_idle(state: State, now: float) -> Decision:
     """Stop the agent if it has no workers left to supervise."""
     if any(p.busy for p in state.records):
         return Decision(replace(state, linger_until=None) if state.linger_until is not None else state)
@@ -111,10 +111,10 @@ def over(state: State, now: float) -> Decision:
     if state.training_mode != "ring":
         return Decision(state)  # If a rank on another node fails, the ranks that have finished start again.
     kept = [p for p in state.records if p.wanted]
-    return _all_done(state, kept, now) if state.mode == "running" and kept else Decision(state)
+    return _exit_after_outcome(state, kept, now) if state.mode == "running" and kept else Decision(state)
 
 
-def _all_done(state: State, kept: list[WorkerRecord], now: float) -> Decision:
+def _exit_after_outcome(state: State, kept: list[WorkerRecord], now: float) -> Decision:
     """Exit an agent that has no workers left, once the run's outcome is known or the wait for it times out."""
     if not any(p.ever_registered or p.result == "failed" for p in kept):
         return _end(replace(state, why="its scripts exited"))

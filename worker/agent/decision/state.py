@@ -83,7 +83,7 @@ class WorkerRecord:
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The state on which the agent bases its decisions: the status of its node and of each local worker."""
+    """The state of the agent's reducer: the status of the node and of each local worker."""
 
     node: str  # Name of the node.
     job: str  # Name of the job.
@@ -123,7 +123,7 @@ class State:
 
     @property
     def healthy(self) -> bool:
-        """Whether no rank has failed since the last restart, so that all ranks can still stop at a step boundary."""
+        """Whether no rank has failed since the last restart, in which case all ranks can be stopped gracefully."""
         return not self.attempt_failed and self.mode != "failing"
 
     def record(self, worker: str) -> WorkerRecord | None:
@@ -142,8 +142,10 @@ def _worker_id(node: str, index: int) -> str:
     return f"{node}-{index}"
 
 
-def fresh(node: str, job: str, run: str, nproc: int, *, grace: float, evict_grace: float, host: str, pid: int) -> State:
-    """Return the state of a node whose agent has just started."""
+def initial_state(
+    node: str, job: str, run: str, nproc: int, *, grace: float, evict_grace: float, host: str, pid: int
+) -> State:
+    """Return the initial state of an agent's reducer."""
     records = tuple(WorkerRecord(_worker_id(node, i)) for i in range(nproc))
     return State(node, job, run, grace, evict_grace, records, host=host, pid=pid, target=nproc)
 
@@ -282,7 +284,7 @@ Input = (
 
 @dataclass(frozen=True, slots=True)
 class Fork:
-    """Action: fork a new process for a worker, once the child processes of its previous process have exited."""
+    """Action: fork a new process for a worker after the children of its previous process have exited."""
 
     worker: str
     attempt: int
@@ -318,7 +320,7 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class Watch:
-    """Action: start watching a worker process, so that its death is detected before it is reaped."""
+    """Action: start monitoring a worker process, so that its termination is detected before it is reaped."""
 
     worker: str
 

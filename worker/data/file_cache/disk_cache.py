@@ -123,7 +123,7 @@ class DiskCache:
             raise CacheFullError(*error.args) from error
         path = Path(name)
         try:
-            file, found = written(descriptor, write)
+            file, found = write_and_hash(descriptor, write)
             if digest and found != digest:
                 file.close()
                 raise CorruptedFileError(f"the file has digest {found}, expected {digest}")
@@ -158,10 +158,10 @@ class DiskCache:
             yield
 
     def _named(self, name: str) -> Path:
-        return self._directory / "names" / _checked(name)[:8] / name[8:10] / name
+        return self._directory / "names" / _validate_key(name)[:8] / name[8:10] / name
 
     def _content(self, digest: str) -> Path:
-        return self._directory / "data" / _checked(digest)[:2] / digest
+        return self._directory / "data" / _validate_key(digest)[:2] / digest
 
     def _forget_names(self, run: str) -> None:
         """Delete up to two cache keys of the oldest run, so that old runs are cleaned up incrementally."""
@@ -221,7 +221,7 @@ class DiskCache:
         return total
 
 
-def written(descriptor: int, write: Callable[[BinaryIO], object]) -> tuple[BinaryIO, str]:
+def write_and_hash(descriptor: int, write: Callable[[BinaryIO], object]) -> tuple[BinaryIO, str]:
     """Call ``write`` to fill the file at ``descriptor``, and return a read-only handle to it and its digest."""
     with open(descriptor, "w+b") as file:
         write(file)
@@ -244,7 +244,7 @@ def _lock(file: BinaryIO, start: int = 0, length: int = 0) -> None:
             return
 
 
-def _checked(name: str) -> str:
+def _validate_key(name: str) -> str:
     if not _NAME.fullmatch(name):
         raise ValueError(f"invalid cache key {name!r}")
     return name

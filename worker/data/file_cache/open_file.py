@@ -15,8 +15,8 @@ from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Member
 from reknit.runtime.errors import UsageError
 
-from .disk_cache import ANY_RUN, CacheFullError, name_of, written
-from .peer_files import Peers, disk_of, ranked
+from .disk_cache import ANY_RUN, CacheFullError, name_of, write_and_hash
+from .peer_files import Peers, disk_of, rank_nodes
 
 _NOT_VERSION_KEYS = {"name", "size", "type", "mimetype", "url", "partial", "islink"}
 """Metadata keys that do not identify a file's version, because they can stay the same when the content changes."""
@@ -85,7 +85,7 @@ class Files:
 
     def _fetch(self, store: AbstractFileSystem, path: str, address: str, name: str) -> BinaryIO:
         nodes, copies = self._peers.nodes(), self._context.data_copies
-        order = ranked(address, [*nodes, self._context.node])
+        order = rank_nodes(address, [*nodes, self._context.node])
         # Query one node more than there are copies, because a node that has just joined may have displaced an owner.
         owners = [nodes[node] for node in order[: copies + 1] if node in nodes]
         names = [name]
@@ -106,7 +106,7 @@ class Files:
                 try:
                     found = self._disk.add(names, read)
                 except CacheFullError:
-                    found = written(os.memfd_create("reknit-file"), read)
+                    found = write_and_hash(os.memfd_create("reknit-file"), read)
             else:
                 self._disk.link(names, found[1])
         for node in order[:copies]:

@@ -38,7 +38,7 @@ _PURPOSE = "file"
 _RETRY_AFTER = 10.0  # Seconds for which an unreachable worker is not contacted again.
 
 
-def ranked(address: str, nodes: Iterable[str]) -> list[str]:
+def rank_nodes(address: str, nodes: Iterable[str]) -> list[str]:
     """Sort nodes by their rendezvous hash for a file. The first nodes in the result are responsible for caching it."""
     return sorted(nodes, key=lambda node: digest_of_text(f"{node} {address}"))
 
@@ -54,7 +54,7 @@ class FileServer(SideServer):
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(_PURPOSE, self._handle_requests)
         self._disk = disk_of(context)
-        self._list = _list_of(context)
+        self._list = _members_path(context)
 
     def serving(self, members: Sequence[Member]) -> None:
         """Write the job's current workers to a file, so that data loader processes can find peers that cache files."""
@@ -94,7 +94,7 @@ class Peers:
 
     def __init__(self, context: WorkerContext, disk: DiskCache) -> None:
         self._context, self._disk = context, disk
-        self._list = _list_of(context)
+        self._list = _members_path(context)
         self._local = threading.local()  # The connections of the current thread.
         self._retry_at: dict[str, float] = {}  # Maps an unreachable address to the time at which it is tried again.
 
@@ -178,7 +178,7 @@ def _receive(sock: socket.socket, size: int, file: BinaryIO) -> None:
         size -= len(chunk)
 
 
-def _list_of(context: WorkerContext) -> Path:
+def _members_path(context: WorkerContext) -> Path:
     return Path(
         tempfile.gettempdir(), f"reknit-members-{os.getuid()}", digest_of_text(f"{context.run} {context.worker}")
     )

@@ -1,4 +1,4 @@
-"""Horovod's collective operations. They are matched by the order of the calls, and their names are ignored."""
+"""Horovod's collective operations. Calls are matched across ranks by their order, and `name` is ignored."""
 
 # ruff: noqa: ARG001, PLR0917 - The signatures are Horovod's.
 

@@ -28,7 +28,7 @@ class _AppendingWriter(ExperimentWriter):  # type: ignore[misc]
             _compat.file_system(self).rm_file(self.metrics_file_path)
 
 
-def keep_rows(loggers: Iterable[Any]) -> None:
+def enable_append(loggers: Iterable[Any]) -> None:
     """Make each `CSVLogger` append to its metrics file instead of replacing it."""
     for logger in loggers:
         if isinstance(logger, CSVLogger) and _compat.csv_writer(logger) is None:

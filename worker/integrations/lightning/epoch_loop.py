@@ -104,7 +104,7 @@ class RingEpochLoop(_compat.TrainingEpochLoop):  # type: ignore[misc]
                 number = self._batches.before(step.index) + self.ring._session.slot  # noqa: SLF001 - Internal to reknit.
                 kept = unsupported_options.lengths(module)
                 output = _compat.training_step(self, batch, number)
-                unsupported_options.check_kept(module, kept, step.index)
+                unsupported_options.check_lists_unchanged(module, kept, step.index)
                 loss = ClosureResult.from_training_step_output(output).closure_loss
                 if loss is None:
                     raise UnsupportedInRingMode(

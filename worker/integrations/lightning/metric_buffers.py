@@ -45,10 +45,11 @@ class MetricBuffers:
         self._unmerged = {path: self._metrics[path].update_count for path in self._unmerged}
 
     def end(self, step: int) -> None:
-        """After a step, mark the metrics that were merged across workers as updated, and check the remaining ones.
+        """After a step, mark the merged torchmetrics metrics as updated, and check that no other metric was updated.
 
         Raises:
-            UsageError: If, early in a run, `training_step` updated a metric whose state cannot be merged.
+            UsageError: If, early in a run, `training_step` updated a metric whose state cannot be merged across
+                workers.
         """
         for path, metric in self._metrics.items():
             if path not in self._unmerged:

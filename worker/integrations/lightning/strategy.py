@@ -55,7 +55,7 @@ class RingStrategy(SingleDeviceStrategy):  # type: ignore[misc]
         return self.is_main
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        """Write a checkpoint from the main process. If that process dies first, its successor writes it."""
+        """Write a checkpoint from the main process. If that process fails, the new main process writes it."""
         self.files.add(os.fspath(filepath))
         write = functools.partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)
         self.saves.save(write, is_main=self.is_main)

@@ -58,7 +58,7 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
                 strategy.saves = CoordinatedSaves(ring._session)  # noqa: SLF001 - Internal to reknit.
             for logger in self.loggers if context is not None else ():
                 _compat.set_default_version(logger, ring.run)  # Otherwise each worker takes the next free number.
-            csv_writer.keep_rows(self.loggers if context is not None else ())
+            csv_writer.enable_append(self.loggers if context is not None else ())
             try:
                 super().fit(model, *args, **options)
             except Stopped as error:

@@ -87,7 +87,7 @@ def lengths(module: LightningModule) -> dict[str, int]:
     return {name: len(value) for name, value in vars(module).items() if isinstance(value, list)}
 
 
-def check_kept(module: LightningModule, before: dict[str, int], step: int) -> None:
+def check_lists_unchanged(module: LightningModule, before: dict[str, int], step: int) -> None:
     """Check that `training_step` did not append to a list attribute of the module during a micro-batch.
 
     Raises:

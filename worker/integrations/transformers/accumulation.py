@@ -3,7 +3,7 @@
 The Trainer divides each loss either by the number of micro-batches or by `num_items_in_batch`, the token count N of the
 whole step. A worker only knows the token counts nᵢ of its own micro-batches. It therefore divides each loss sum Sᵢ by
 nᵢ and weights the result by nᵢ: `Σ nᵢ (Sᵢ / nᵢ) / Σ nᵢ = Σ Sᵢ / N`. This is only correct if the whole loss is divided
-by the token count, which `scaling_of` verifies before the first step.
+by the token count, which `detect_scaling` verifies before the first step.
 """
 
 from __future__ import annotations
@@ -76,11 +76,12 @@ class Accumulation:
         """
         if not self._calls and any(p.grad is not None for p in model.parameters()):
             raise UnsupportedInRingMode(
-                "training_step called loss.backward()", hint="call self.accelerator.backward(loss), as the Trainer does"
+                "training_step called loss.backward() directly, which is not supported in ring mode",
+                hint="call self.accelerator.backward(loss), as the Trainer does",
             )
 
 
-def scaling_of(trainer: Any, model: torch.nn.Module, inputs: Any) -> Scaling:
+def detect_scaling(trainer: Any, model: torch.nn.Module, inputs: Any) -> Scaling:
     """Determine how the losses that `training_step` backpropagates depend on `num_items_in_batch`.
 
     Args:

@@ -17,7 +17,7 @@ def is_shared(trainer: Any, loader: Any, *, loss_only: bool | None) -> bool:
     return bool(only and in_order and has_length(loader.dataset) and not args.batch_eval_metrics)
 
 
-def loss_of(trainer: Any, loader: Any, *, ignore_keys: list[str] | None, prefix: str) -> EvalLoopOutput:
+def evaluate_loss(trainer: Any, loader: Any, *, ignore_keys: list[str] | None, prefix: str) -> EvalLoopOutput:
     """Compute the mean evaluation loss across all workers, in the format of `Trainer.evaluation_loop`."""
     model, handler = trainer.model_wrapped, trainer.callback_handler
     model.eval()

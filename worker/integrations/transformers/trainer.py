@@ -33,7 +33,7 @@ from reknit.worker.training.ring_api import Ring, join
 from reknit.worker.training.step_api import Step
 
 from . import _compat, evaluation, unsupported_options
-from .accumulation import Accumulation, scaling_of
+from .accumulation import Accumulation, detect_scaling
 from .callbacks import RingCallbackHandler
 from .trainer_state import SAVE_HINT, Progress, latest_checkpoint, saved_names
 
@@ -146,7 +146,9 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
         """
         args, slots = self.args, self.args.gradient_accumulation_steps
         loader = ring_loader(loader)
-        self._accumulation = Accumulation(MicroBatches(slots, batches), scaling_of(self, model, first_batch(loader)))
+        self._accumulation = Accumulation(
+            MicroBatches(slots, batches), detect_scaling(self, model, first_batch(loader))
+        )
         tracked = {
             "model": self.model,
             "optimizer": getattr(self.optimizer, "optimizer", self.optimizer),  # Unwrap Accelerate's optimizer.
@@ -237,7 +239,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
     ) -> Any:
         """Evaluate like `transformers.Trainer`, but distribute the work if only the loss is needed."""
         if self._last is not None and evaluation.is_shared(self, dataloader, loss_only=prediction_loss_only):
-            return evaluation.loss_of(self, dataloader, ignore_keys=ignore_keys, prefix=metric_key_prefix)
+            return evaluation.evaluate_loss(self, dataloader, ignore_keys=ignore_keys, prefix=metric_key_prefix)
         return super().evaluation_loop(dataloader, description, prediction_loss_only, ignore_keys, metric_key_prefix)
 
     def _save_checkpoint(self, model: torch.nn.Module, trial: Any) -> None:
@@ -267,7 +269,8 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
     def save_model(self, output_dir: str | None = None, *args: Any, **options: Any) -> None:
         """Save the model.
 
-        After training, workers on the main process's node wait for the files, to be able to load them.
+        After training, the other workers on the main process's node block until the files are written, so that they can
+        load them.
         """
         super().save_model(output_dir, *args, **options)
         if self._final_saves is not None:

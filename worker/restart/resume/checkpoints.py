@@ -1,7 +1,8 @@
-"""Persists snapshots as checkpoints, in the format that ring mode uses.
+"""Writes in-memory snapshots of a ``reknit.State`` to storage, in the same checkpoint format as ring mode.
 
-The flat bytes of a checkpoint are the parts of a snapshot, each padded to whole chunks. Every rank writes its own
-chunks in the background, and rank 0 commits the manifest. None of this needs the broker.
+The checkpoint data is the concatenation of each rank's snapshot data, padded to a multiple of the chunk size. Each rank
+writes its own chunk files in the background, and rank 0 then writes the manifest. Saving works even if the message
+broker is unavailable.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.delete import remove_directory, tidy
+from reknit.checkpoint.delete import remove_directory, remove_leftover_files
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
 from reknit.checkpoint.latest import candidates, read_latest
 from reknit.checkpoint.local_cache import list_checkpoints, mark_uploaded
@@ -51,7 +52,7 @@ from reknit.worker.state.snapshot import Snapshot
 
 from .group import Group
 from .items import Items, local
-from .memory import Written
+from .memory import WrittenPart
 from .snapshot_format import LOOPS, Description, Part
 
 _CHUNKS_PER_PART = 4  # A minimum, which keeps the padding small for a small state.
@@ -128,12 +129,12 @@ class Checkpoints:
         self._parent = source.manifest.checkpoint if source is not None else ""
         if len(set(self._group.all_gather(self._parent, str))) > 1:
             raise CheckpointError(
-                f"the ranks find different checkpoints in {context.checkpoint_dir}",
+                f"the ranks found different checkpoints in {context.checkpoint_dir}",
                 hint="use a --checkpoint-dir that all nodes share, or an object store",
             )
         return source
 
-    def start(self, written: Written, items: Items) -> None:
+    def start(self, written: WrittenPart, items: Items) -> None:
         """Copy this rank's part of a snapshot, and start writing it to a checkpoint in the background."""
         self.finish()
         gathered = self._group.all_gather((written.part, written.description), tuple[Part, Description])
@@ -237,7 +238,7 @@ class Checkpoints:
         for path in (storage_path(self._context.checkpoint_dir) / self._context.job).iterdir():
             step, checkpoint = parse_directory(path.name) or (0, "")
             if run_of(checkpoint) == self._context.run and step < before_step and not (path / MANIFEST).exists():
-                tidy(path, frozenset())
+                remove_leftover_files(path, frozenset())
                 remove_directory(path)
 
 

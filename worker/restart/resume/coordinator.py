@@ -14,7 +14,7 @@ import torch
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime import log
 from reknit.runtime.errors import StoreUnreachable, UsageError
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 from reknit.worker.restart import channel
 
 from . import schedule
@@ -22,7 +22,7 @@ from .checkpoints import Checkpoints
 from .group import Group
 from .items import Items
 from .memory import MemorySnapshots
-from .saved import Saved
+from .saved import SavedState
 from .snapshot_format import LOOPS, Copy, Part, choose, complete_snapshots
 from .verification import Comparison, verdict
 
@@ -65,7 +65,7 @@ class Coordinator:
         self._stop: channel.StopRequested | None = None
         self._stopped = False
 
-    def find_saved(self) -> Saved | None:
+    def find_saved(self) -> SavedState | None:
         """Return the state to resume from, or ``None`` if the run starts from the beginning."""
         complete = complete_snapshots(self._memory.copies)
         if complete and not self._checkpoint_is_newer(complete[max(complete)][0].part):
@@ -77,7 +77,7 @@ class Coordinator:
                 self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
             return None
-        saved = self._resume(Saved(source, self.group.rank, self.group.size))
+        saved = self._resume(SavedState(source, self.group.rank, self.group.size))
         self.group.report(f"resuming after step {saved.step} from checkpoint {source.manifest.directory}")
         self.group.report("resume not compared: a checkpoint has no record of later steps")
         return saved
@@ -127,11 +127,11 @@ class Coordinator:
         )
         return bool(self.group.maximum([newer])[0])
 
-    def _from_memory(self, copies: list[Copy]) -> Saved:
+    def _from_memory(self, copies: list[Copy]) -> SavedState:
         part = copies[0].part
-        saved = self._resume(Saved(self._memory.source(copies), self.group.rank, self.group.size))
+        saved = self._resume(SavedState(self._memory.source(copies), self.group.rank, self.group.size))
         reached = max(copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot)
-        repeated = counted(reached - saved.step, "completed step")
+        repeated = format_count(reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
         if saved.resized:
             self.group.report("resume not compared: the world size has changed")
@@ -142,7 +142,7 @@ class Coordinator:
             self.group.report("resume not compared: no recorded step is repeated")
         return saved
 
-    def _resume(self, saved: Saved) -> Saved:
+    def _resume(self, saved: SavedState) -> SavedState:
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = saved.step
         return saved
 

@@ -1,4 +1,4 @@
-"""Starts the iterable of a loop at a saved position."""
+"""Advances a ``DataLoader`` or another iterable to a saved position when a ``state.loop()`` call resumes."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ def generators(iterable: object) -> list[torch.Generator]:
 
 
 def fingerprint(iterable: object) -> int:
-    """Return a digest of a range or of a list of indices or names, and 0 for other iterables.
+    """Return a hash of a range or of a list of indices or names, or 0 for other iterables.
 
-    The end of a range is left out, so that a run can be extended.
+    The end of a range is not hashed, so that a run can be resumed with more iterations.
     """
     if isinstance(iterable, np.ndarray | torch.Tensor) and iterable.ndim == 1:
         iterable = iterable.tolist()
@@ -61,7 +61,7 @@ def is_indexed(iterable: object) -> bool:
 
 
 def resume_warning(iterable: object) -> str:
-    """Return why a loader may not resume exactly, or an empty string."""
+    """Return the reason why a data loader may not resume deterministically, or an empty string if there is none."""
     if isinstance(iterable, enumerate | zip):
         return "it hides the sampler and generators of a loader; pass the loader itself, and declare a counter"
     if not isinstance(iterable, DataLoader) or not iterable.num_workers:

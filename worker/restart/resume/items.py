@@ -15,7 +15,7 @@ import xxhash
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, dtype_named
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, parse_dtype
 from reknit.runtime.errors import StateError
 from reknit.worker.state.serialization import raw
 
@@ -56,7 +56,7 @@ def local(tensor: Any) -> torch.Tensor:
 
 
 @dataclasses.dataclass(slots=True)
-class Captured:
+class CapturedState:
     """The serialized objects of a ``State``, and the live tensors that they refer to by index."""
 
     items: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -127,7 +127,7 @@ class Items:
                 hasher.update(raw(local(parameter.grad)).data)
         return hasher.intdigest() if parameters else None
 
-    def capture(self, extra: Mapping[str, Any]) -> Captured:
+    def capture(self, extra: Mapping[str, Any]) -> CapturedState:
         """Serialize all objects in the ``State``, and the plain values in ``extra``, without copying their tensors.
 
         Raises:
@@ -215,7 +215,7 @@ class _Capture:
         self._sharded_tensors = sharded_tensors
         self._declared_indices = {id(tensor): index for index, tensor in enumerate(contained)}
         self._templates: dict[Any, str] = {}
-        self._result = Captured()
+        self._result = CapturedState()
         self._encode = Encoder(self._take).encode
         self._indices: dict[Any, int] = {}
         self._optimizer_indices: list[int] = []
@@ -239,7 +239,7 @@ class _Capture:
             self._optimizer_indices += range(first, len(self._result.stored))
         self._result.items[name] = coded
 
-    def finish(self, parameters: list[torch.Tensor]) -> Captured:
+    def finish(self, parameters: list[torch.Tensor]) -> CapturedState:
         indices = [self._indices.get(_identity(local(parameter))) for parameter in parameters]
         stored = [self._result.stored[index] for index in (*indices, *self._optimizer_indices) if index is not None]
         digests = [entry.digest for entry in stored if not entry.sharded_like]
@@ -303,7 +303,7 @@ def _read_dtensor(entry: StoredTensor, template: Any, reader: TensorReader) -> t
         raise StateError(f"{entry.sharded_like} was sharded in the saved state, but is not sharded now")
     tensor = torch.distributed.tensor.empty(
         entry.global_shape,
-        dtype=dtype_named(entry.dtype),
+        dtype=parse_dtype(entry.dtype),
         device_mesh=template.device_mesh,
         placements=template.placements,
     )

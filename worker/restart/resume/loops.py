@@ -1,6 +1,6 @@
-"""Tracks the position of nested ``state.loop()`` calls, and returns to a saved position.
+"""Tracks the position of nested ``state.loop()`` calls, and restores that position after a restart.
 
-A *step* is an iteration that contains no other ``state.loop()``. Snapshots are taken between two steps.
+One iteration of an innermost ``state.loop()`` counts as a training step. Snapshots are taken between steps.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes snapshots to the shared memory that the agent holds, replicates them, and finds them after a restart."""
+"""Stores state snapshots in shared memory, replicates them to other nodes, and locates them after a restart."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from reknit.worker.restart import channel, snapshot_transfer
 
 from . import part_file
 from .group import Group, report
-from .items import Captured
+from .items import CapturedState
 from .part_file import PartFile
 from .snapshot_format import SHARED_FROM_BYTES, Copy, Description, Part, SnapshotId, place_shared, sharing_key
 
@@ -37,8 +37,8 @@ class _Inventory(msgspec.Struct, frozen=True):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Written:
-    """One rank's part of a snapshot that was just written. ``memory`` is overwritten two snapshots later."""
+class WrittenPart:
+    """One rank's data in a newly written snapshot. ``memory`` is valid until the second following snapshot."""
 
     part: Part
     description: Description
@@ -88,7 +88,7 @@ class MemorySnapshots:
         }
         return _MemorySource(copies, here, self._context)
 
-    def write(self, captured: Captured, position: bytes, header: Part, *, leaving: bool) -> Written:
+    def write(self, captured: CapturedState, position: bytes, header: Part, *, leaving: bool) -> WrittenPart:
         """Write this rank's part of a snapshot to shared memory, and start replicating it to another node.
 
         Args:
@@ -130,7 +130,7 @@ class MemorySnapshots:
         self.latest = snapshot
         if (peer := self._replica_node([leaving for leaving, _ in gathered])) is not None:
             self._replication = self._replicator.submit(self._replicate, peer, file.name, file.contents())
-        return Written(part, description, memory)
+        return WrittenPart(part, description, memory)
 
     def record(self, step: int, digest: int | None) -> None:
         """Record a completed step and its weights digest in the latest snapshot's file, to verify a later resume."""

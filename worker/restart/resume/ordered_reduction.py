@@ -1,7 +1,8 @@
-"""A DDP communication hook that adds gradients in rank order.
+"""A DDP communication hook that sums gradients in rank order.
 
-A stock all-reduce adds in an order that depends on an element's position in its bucket, and DDP rebuilds its buckets
-after the first iteration. With three or more ranks, the first step after a restart would differ in the last bit.
+In the default all-reduce, the summation order depends on an element's position in its bucket, and DDP rebuilds its
+buckets after the first iteration. With three or more ranks, the first step after a restart would therefore have
+different rounding errors than in an uninterrupted run.
 """
 
 # No `from __future__ import annotations`: DDP checks the hook's annotations by identity.

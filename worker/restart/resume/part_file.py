@@ -1,7 +1,8 @@
-"""The shared memory file that holds one rank's part of a snapshot.
+"""The shared memory file that holds one rank's data for a state snapshot.
 
-The file has three regions: a header that is written last, a journal of the steps that follow the snapshot, and the
-rank's data. A rank that is killed while it writes leaves a file without a header, and its other file stays valid.
+The file contains a header, a log of the steps completed since the snapshot, and the rank's data. The header is written
+last, so an interrupted write leaves the file marked as invalid. Each rank alternates between two files, so the previous
+snapshot remains available.
 """
 
 from __future__ import annotations

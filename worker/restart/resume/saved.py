@@ -11,7 +11,7 @@ import numpy.typing as npt
 import torch
 import xxhash
 
-from reknit.checkpoint.formats.non_tensor_codec import dtype_named
+from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError
 
@@ -30,10 +30,10 @@ class Source(Protocol):
         """Release the connections and memory that were used to read the snapshot."""
 
 
-class Saved:
+class SavedState:
     """Reads one rank's state from a snapshot or checkpoint, which may have been saved at a different world size.
 
-    A rank that did not exist at that time takes the per-rank values of rank ``rank % saved world size``.
+    If the world size has increased, each additional rank loads the values of rank ``rank % saved_world_size``.
 
     Raises:
         StateError: If the world size differs and the state cannot be redistributed.
@@ -49,8 +49,8 @@ class Saved:
         descriptions = [self._description(old) for old in range(self.world_size)] if self.resized else []
         if len({description.replicated_digest for description in descriptions}) > 1:
             raise StateError(
-                f"the state of {self.world_size} ranks cannot be loaded into {world_size}, because parameters or "
-                "optimizer states differ between ranks and are not DTensors",
+                f"a state saved with {self.world_size} ranks cannot be loaded with world size {world_size}, "
+                "because parameters or optimizer states differ between ranks and are not DTensors",
                 hint=f"run with {self.world_size} ranks, or shard with DTensor (for example, fully_shard)",
             )
         self._shards: dict[str, dict[object, StoredTensor]] = collections.defaultdict(dict)
@@ -64,7 +64,7 @@ class Saved:
         Raises:
             StateError: If the bytes do not have the recorded digest.
         """
-        dtype = dtype_named(stored.dtype)
+        dtype = parse_dtype(stored.dtype)
         if not stored.size:
             return torch.empty(stored.shape, dtype=dtype, device="cpu")
         data = self._source.read(stored.owner, stored.offset, stored.size)

@@ -1,7 +1,8 @@
-"""Pure functions that decide when the ranks communicate, take a snapshot and write a checkpoint.
+"""Decides when the ranks communicate, take a snapshot and write a checkpoint.
 
-The ranks do not communicate after every step. At agreed steps, called coordination points, they reduce their
-measurements to the maximum, and each calls :func:`plan` with the same arguments.
+To limit overhead, the ranks communicate only at certain steps, called coordination points. At these steps they
+all-reduce their timing measurements, so that every rank calls :func:`plan` with the same arguments and gets the same
+result.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import dataclasses
 import math
 
 SNAPSHOT_SHARE = 0.015
-"""The share of training time that snapshots may take. Digests and coordination use the rest of the 3% budget."""
+"""The fraction of training time that snapshots may take. Including hashing and coordination, the budget is 3%."""
 _DIGEST_SHARE = 0.003
 _COORDINATION_SECONDS = 1.0  # Bounds the time until the ranks notice a request to stop.
 _MAX_COORDINATION_INTERVAL = 200

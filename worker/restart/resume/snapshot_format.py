@@ -1,7 +1,7 @@
-"""The contents of a snapshot, and the pure decisions about where its tensors go and which snapshot to resume from.
+"""Defines the format of state snapshots, assigns their tensors to ranks, and selects the snapshot to resume from.
 
-A snapshot has one *part* per rank. A part holds the tensors that the rank stores, followed by the rank's
-:class:`Description`. A large tensor that is identical on several ranks is stored in only one of their parts.
+A snapshot has one part per rank, which contains that rank's tensor data followed by its metadata
+(:class:`Description`). A large tensor that is identical on several ranks is stored by only one of them.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that a rank saves, except for the bytes of its tensors."""
+    """The tensor metadata, non-tensor state and loop position that one rank saves in a snapshot."""
 
     tensors: tuple[StoredTensor, ...]
     items: dict[str, Any]  # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
@@ -116,11 +116,15 @@ def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
 
 
 def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fixed_interval: bool) -> SnapshotId:
-    """Select the snapshot to resume from: normally the latest, but in two cases the one before it.
+    """Select the snapshot to resume from, which is normally the latest one.
 
-    The earlier snapshot is used if the loop had ended, because the code after a loop may use the variables of its last
-    iteration. It is also used if the resume could not be verified otherwise, and repeating its steps is cheap. If the
-    user has set a ``fixed_interval`` to bound the repeated steps, only a single step counts as cheap.
+    The previous snapshot is selected instead in two cases:
+
+    * The latest snapshot was taken after the loop ended. The last iteration must run again, because the code after the
+      loop may use its variables.
+    * No weight hashes were recorded after the latest snapshot, so the resumed run could not be verified, and the steps
+      between the two snapshots are cheap to repeat. With ``fixed_interval``, at most one step is repeated for this
+      purpose.
     """
     latest = complete[max(complete)]
     part = latest[0].part

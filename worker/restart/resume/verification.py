@@ -1,4 +1,4 @@
-"""Compares the steps that are repeated after a restart with their first execution."""
+"""Verifies that the training steps repeated after a restart produce the same weights as before the failure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 
 
 class Comparison(msgspec.Struct):
@@ -42,6 +42,6 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, o
         return "resume not compared: no recorded step was repeated"
     ranks = sum(bool(one.equal) for one in comparisons)
     return (
-        f"resume verified: the weights are bitwise identical after {counted(len(steps), 'repeated step')} "
-        f"(up to step {max(steps)}) on {ranks} of {counted(len(comparisons), 'rank')}"
+        f"resume verified: the weights are bitwise identical after {format_count(len(steps), 'repeated step')} "
+        f"(up to step {max(steps)}) on {ranks} of {format_count(len(comparisons), 'rank')}"
     )

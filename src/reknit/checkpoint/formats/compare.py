@@ -12,8 +12,8 @@ import torch
 
 from reknit.runtime.errors import UsageError
 
-from .state_dicts import ABOUT, MODEL, model_in
-from .weight_names import COMMON_KEYS, plain
+from .state_dicts import ABOUT, MODEL, find_model
+from .weight_names import COMMON_KEYS, unwrap_names
 
 _MISSING = object()
 _BLOCK_SIZE = 2**22  # Elements per comparison, which limits the memory used by the float64 differences.
@@ -32,7 +32,7 @@ class Difference:
     relative: float = 0.0  # `norm(a - b) / norm(a)`.
 
 
-def comparable(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+def select_comparable(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
     """Return the parts of two loaded files that can be compared with each other.
 
     Two reknit checkpoints are compared in full. If either file is a plain weights file, only the model weights are
@@ -45,7 +45,7 @@ def comparable(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Mapping[str,
 
 def _weights(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     if ABOUT in state:
-        group = state[model_in(state, MODEL)]
+        group = state[find_model(state, MODEL)]
     else:
         groups = [path for path in state if path.rpartition(".")[2] in COMMON_KEYS] or list(state)
         if len(groups) > 1:
@@ -54,7 +54,7 @@ def _weights(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
                 hint="use a file that contains only one model",
             )
         group = state[groups[0]]
-    return {name: group[original] for original, name in plain(group).items()}
+    return {name: group[original] for original, name in unwrap_names(group).items()}
 
 
 def compare(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[list[Difference], int]:

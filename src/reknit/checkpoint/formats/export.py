@@ -20,8 +20,8 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.atomic_file import TEMP_SUFFIX, make_directory
 from reknit.runtime.errors import UsageError
 
-from .state_dicts import MODEL, configurations, model_in, of_modules, state_dicts
-from .weight_names import plain
+from .state_dicts import MODEL, configurations, find_model, module_entries, state_dicts
+from .weight_names import unwrap_names
 
 Form = Literal["safetensors", "pt", "hf", "dcp"]
 FORMS: tuple[Form, ...] = get_args(Form)
@@ -49,7 +49,7 @@ class Exported:
     left_out: tuple[str, ...]  # Objects that were not exported, with the reason if the format cannot store them.
 
 
-def form_of(to: Path, form: str | None, what: str) -> Form:
+def infer_format(to: Path, form: str | None, what: str) -> Form:
     """Return the format in which to export a checkpoint to the path `to`.
 
     Unless `form` specifies the format, it is inferred from the file extension. Any other path is treated as a Hugging
@@ -76,7 +76,7 @@ def read(path: Path, what: str) -> Restored:
 
     `what` is the name of a model, or `"all"`. Raises `CheckpointError` if the checkpoint is damaged.
     """
-    return read_checkpoint(path, None if what == ALL else of_modules)
+    return read_checkpoint(path, None if what == ALL else module_entries)
 
 
 def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Exported:
@@ -85,7 +85,7 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
     Args:
         restored: The checkpoint, as returned by `read`.
         to: The output file or directory.
-        form: The output format, as returned by `form_of`.
+        form: The output format, as returned by `infer_format`.
         what: Name of the tracked model to export. `model` also selects the only model, whatever its name. `all` exports
             every tracked object, including optimizers.
 
@@ -94,13 +94,13 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
     """
     state, left_out = state_dicts(restored, modules_only=what != ALL)
     if what != ALL:
-        what = model_in(state, what)
+        what = find_model(state, what)
         left_out = [
             name
             for name in msgpack_codec.unpack(restored.layout.skeleton)["objects"]
             if name != what and not name.startswith("reknit_")
         ]
-        state = {name: state[what][original] for original, name in plain(state[what]).items()}
+        state = {name: state[what][original] for original, name in unwrap_names(state[what]).items()}
     with _atomic_output(to) as temp:
         if form == "dcp":
             _write_dcp(temp, state if what == ALL else {MODEL: state})

@@ -55,7 +55,7 @@ def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-def dtype_named(name: str) -> torch.dtype:
+def parse_dtype(name: str) -> torch.dtype:
     """Return the torch dtype with the given name. Raise `StateError` if the dtype is not supported."""
     dtype = getattr(torch, name, None) if name in ITEM_BYTES else None
     if not isinstance(dtype, torch.dtype):
@@ -230,14 +230,14 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
     "T": lambda rest, tensor: tensor(rest[0]),
     "N": _decode_array,
     "n": _decode_scalar,
-    "dtype": lambda rest, _: dtype_named(rest[0]),
+    "dtype": lambda rest, _: parse_dtype(rest[0]),
     "device": lambda rest, _: torch.device(rest[0]),
     "size": lambda rest, _: torch.Size(rest),
     "datetime": lambda rest, _: datetime.datetime.fromisoformat(rest[0]).replace(fold=rest[1]),
     "date": lambda rest, _: datetime.date.fromisoformat(rest[0]),
     "timedelta": lambda rest, _: datetime.timedelta(*rest),
     "path": lambda rest, _: pathlib.Path(*rest),
-    "enum": lambda rest, _: _member(*rest),
+    "enum": lambda rest, _: _decode_member(*rest),
     "l": lambda rest, tensor: [decode(x, tensor) for x in rest],
     "t": lambda rest, tensor: tuple(decode(x, tensor) for x in rest),
     "s": lambda rest, tensor: {decode(x, tensor) for x in rest},
@@ -283,20 +283,20 @@ def _encode_time(value: Any) -> list[Any] | None:
 def _encode_member(value: enum.Enum) -> list[Any] | None:
     """Encode an enum member, or return None if its class cannot be looked up by name, such as a local class."""
     kind = type(value)
-    if _enumeration(kind.__module__, kind.__qualname__) is not kind or value.name not in kind.__members__:
+    if _find_enum_class(kind.__module__, kind.__qualname__) is not kind or value.name not in kind.__members__:
         return None
     return ["enum", kind.__module__, kind.__qualname__, value.name]
 
 
-def _enumeration(module: str, name: str) -> Any:
+def _find_enum_class(module: str, name: str) -> Any:
     found: Any = sys.modules.get(module)  # Never import, so that loading a state cannot run code.
     for part in name.split("."):
         found = getattr(found, "__dict__", {}).get(part)  # getattr on a lazy module could trigger an import.
     return found
 
 
-def _member(module: str, kind: str, name: str) -> Any:
-    found = _enumeration(module, kind)
+def _decode_member(module: str, kind: str, name: str) -> Any:
+    found = _find_enum_class(module, kind)
     if not (isinstance(found, type) and issubclass(found, enum.Enum)) or name not in found.__members__:
         raise StateError(
             f"the state contains the enum member {module}.{kind}.{name}, which is not defined in this process",

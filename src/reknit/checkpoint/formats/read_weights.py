@@ -17,7 +17,7 @@ from reknit.checkpoint.restore import read_checkpoint
 from reknit.runtime._torch_compat import DCP_METADATA_GLOBALS
 from reknit.runtime.errors import MALFORMED, UsageError
 
-from .state_dicts import of_modules, state_dicts
+from .state_dicts import module_entries, state_dicts
 from .weight_files import WeightFiles
 
 Groups = Mapping[str, Mapping[str, torch.Tensor]]
@@ -46,7 +46,7 @@ def read_weights(found: WeightFiles) -> Groups:
 
 def _read(found: WeightFiles) -> Mapping[Any, Any]:
     if found.form == "reknit":
-        return state_dicts(read_checkpoint(fetch(found.path), of_modules), modules_only=True)[0]
+        return state_dicts(read_checkpoint(fetch(found.path), module_entries), modules_only=True)[0]
     if found.form == "dcp":
         return _read_dcp(found.files[0].parent)
     state: dict[Any, Any] = {}

@@ -15,8 +15,8 @@ from reknit.checkpoint.tensor_layout import Entry, Layout
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError, parsing
 
-from .non_tensor_codec import decode, dtype_named
-from .weight_names import COUNT, without_wrapper
+from .non_tensor_codec import decode, parse_dtype
+from .weight_names import COUNT, strip_wrappers
 
 MODEL = "model"
 ABOUT = "reknit"
@@ -63,7 +63,7 @@ def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict
 
     def tensor(number: int) -> torch.Tensor:
         if number not in views:  # Preserves weight tying.
-            views[number] = _assemble(restored, *_pieces(skeleton, number))
+            views[number] = _assemble(restored, *_find_shards(skeleton, number))
         return views[number]
 
     modules: dict[str, dict[str, Any]] = {}
@@ -72,7 +72,7 @@ def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict
         root, _, rest = name.partition(".")
         own = modules.setdefault(root, {})
         if kind != "transient" and number is not None:
-            own[without_wrapper(rest, parallel=root in parallel)] = tensor(number)
+            own[strip_wrappers(rest, parallel=root in parallel)] = tensor(number)
     state: dict[str, Any] = {}
     left_out = []
     for name, encoded in skeleton["objects"].items():
@@ -85,7 +85,7 @@ def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict
             continue
         if name in modules:
             paths = {path: f"{path}._extra_state".removeprefix(".") for path in value}
-            extra = {without_wrapper(paths[path], parallel=name in parallel): item for path, item in value.items()}
+            extra = {strip_wrappers(paths[path], parallel=name in parallel): item for path, item in value.items()}
             value = modules[name] | extra
         state[name] = value
     manifest = restored.manifest
@@ -99,7 +99,7 @@ def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict
     return {**state, ABOUT: {**metadata, "models": [name for name, own in modules.items() if own]}}, left_out
 
 
-def model_in(state: Mapping[str, Any], what: str) -> str:
+def find_model(state: Mapping[str, Any], what: str) -> str:
     """Return the key of the model named `what` in a loaded checkpoint.
 
     If the checkpoint contains only one model, `"model"` selects it regardless of its name.
@@ -120,13 +120,13 @@ def model_in(state: Mapping[str, Any], what: str) -> str:
 
 
 @parsing("the index of the checkpoint")
-def of_modules(layout: Layout) -> list[Entry]:
+def module_entries(layout: Layout) -> list[Entry]:
     """Return the entries of a checkpoint's index that describe module parameters, buffers and extra state."""
     skeleton = msgpack_codec.unpack(layout.skeleton)
     places = skeleton["places"]
     extra = tuple({f"{name.partition('.')[0]} extra state" for name, *_ in places})
     tensors = [number for _, _, number, *_ in places if number is not None]
-    numbers = {entry for number in tensors for entry, _ in _pieces(skeleton, number)[1]}
+    numbers = {entry for number in tensors for entry, _ in _find_shards(skeleton, number)[1]}
     return [item for n, item in enumerate(layout.entries) if n in numbers or item.path.startswith(extra)]
 
 
@@ -137,7 +137,7 @@ def configurations(layout: Layout) -> Mapping[str, Mapping[str, str]]:
     return found
 
 
-def _pieces(skeleton: Mapping[str, Any], number: int) -> tuple[list[int], list[tuple[int, list[int]]]]:
+def _find_shards(skeleton: Mapping[str, Any], number: int) -> tuple[list[int], list[tuple[int, list[int]]]]:
     """Return the full shape of a sharded checkpoint tensor, and the index entry and offset of each shard.
 
     For an unsharded tensor, the shape is empty and there is one entry.
@@ -159,6 +159,6 @@ def _assemble(restored: Restored, shape: list[int], pieces: list[tuple[int, list
 def _view(memory: memoryview, entry: Entry) -> torch.Tensor:
     """Return a tensor view whose storage covers only its own bytes, so that `torch.save` writes nothing else."""
     if not entry.size:
-        return torch.empty(entry.shape, dtype=dtype_named(entry.dtype))
+        return torch.empty(entry.shape, dtype=parse_dtype(entry.dtype))
     flat = torch.frombuffer(memory, dtype=torch.uint8, count=entry.size, offset=entry.offset)
-    return flat.view(dtype_named(entry.dtype)).view(entry.shape)
+    return flat.view(parse_dtype(entry.dtype)).view(entry.shape)

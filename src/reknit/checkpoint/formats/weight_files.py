@@ -13,7 +13,7 @@ from reknit.checkpoint.lookup import find_listed, latest_job
 from reknit.checkpoint.manifest import MANIFEST, hash_file
 from reknit.checkpoint.storage import StoragePath, is_address
 from reknit.runtime.errors import MALFORMED, UsageError
-from reknit.runtime.formatting import some
+from reknit.runtime.formatting import format_names
 
 Form = Literal["reknit", "safetensors", "torch", "dcp"]
 _HINT = "supported sources are .safetensors and .pt files, Hugging Face and DCP directories, and reknit checkpoints"
@@ -67,7 +67,7 @@ def _parts(directory: Path, found: list[Path]) -> tuple[Path, ...]:
     if len(found) == 1 and not indexes:
         return (found[0],)
     if len(indexes) != 1:
-        listing = some([file.name for file in found], 5)
+        listing = format_names([file.name for file in found], 5)
         raise UsageError(f"{directory} contains several weights files: {listing}", hint="pass the path of one file")
     try:
         names = sorted(set(json.loads(indexes[0].read_bytes())["weight_map"].values()))
@@ -77,5 +77,7 @@ def _parts(directory: Path, found: list[Path]) -> tuple[Path, ...]:
         raise UsageError(f"{indexes[0]} is not a valid weights index ({error})") from error
     missing = [name for name in names if not (directory / name).is_file()]
     if missing:
-        raise UsageError(f"{directory} is incomplete: missing {some(missing, 5)}", hint="copy or download it again")
+        raise UsageError(
+            f"{directory} is incomplete: missing {format_names(missing, 5)}", hint="copy or download it again"
+        )
     return tuple(directory / name for name in names)

@@ -30,26 +30,26 @@ class Match:
         return not (self.missing or self.unexpected)
 
 
-def without_wrapper(name: str, *, parallel: bool = False) -> str:
+def strip_wrappers(name: str, *, parallel: bool = False) -> str:
     """Remove wrapper prefixes from a parameter name. Set `parallel` to also remove DDP's `module.` prefix."""
     for wrapper in WRAPPER_PREFIXES:
         name = name.replace(wrapper, "")
     return name.removeprefix(_MODULE_PREFIX) if parallel else name
 
 
-def plain(names: Collection[str]) -> dict[str, str]:
+def unwrap_names(names: Collection[str]) -> dict[str, str]:
     """Map each state dict key to the corresponding key of the unwrapped model.
 
     Prefixes such as `_orig_mod.` are removed, and the `n_averaged` buffer of an `AveragedModel` is omitted.
     """
-    found = {name: without_wrapper(name) for name in names}
+    found = {name: strip_wrappers(name) for name in names}
     if COUNT in found.values() and all(item == COUNT or item.startswith(_MODULE_PREFIX) for item in found.values()):
         found = {name: item.removeprefix(_MODULE_PREFIX) for name, item in found.items() if item != COUNT}
     return found
 
 
-def _bare(names: Collection[str]) -> dict[str, str]:
-    found = plain(names)
+def _strip_all_prefixes(names: Collection[str]) -> dict[str, str]:
+    found = unwrap_names(names)
     while found and all(item.startswith(_MODULE_PREFIX) for item in found.values()):
         found = {name: item.removeprefix(_MODULE_PREFIX) for name, item in found.items()}
     return found
@@ -64,7 +64,7 @@ def match(theirs: Collection[str], ours: Mapping[str, int]) -> Match:
             names.
     """
     unchanged: Callable[[Collection[str]], dict[str, str]] = lambda names: {name: name for name in names}  # noqa: E731
-    found = [_match(rename(theirs), rename(ours), ours) for rename in (unchanged, _bare)]
+    found = [_match(rename(theirs), rename(ours), ours) for rename in (unchanged, _strip_all_prefixes)]
     return min(found, key=lambda item: len(item.missing) + len(item.unexpected))
 
 

@@ -1,4 +1,4 @@
-"""`reknit checkpoints`: list, inspect, verify, export, compare, pin and remove checkpoints."""
+"""Implements `reknit checkpoints`, which lists, verifies, exports, compares, protects and deletes checkpoints."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ import msgspec
 import typer
 
 from reknit.checkpoint.delete import delete
-from reknit.checkpoint.local_cache import fetch, list_checkpoints, where
-from reknit.checkpoint.lookup import LATEST, Place, find, find_listed
+from reknit.checkpoint.local_cache import describe_location, fetch, list_checkpoints
+from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
 from reknit.checkpoint.manifest import MANIFEST, PIN, Listed, list_manifests, parse_directory
 from reknit.checkpoint.manifest import verify as verify_files
-from reknit.checkpoint.policy import last_of
+from reknit.checkpoint.policy import find_dependent_run
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry
 from reknit.cli import options
@@ -31,13 +31,13 @@ from reknit.launcher import output
 from reknit.launcher.job_reader import local_job_directory, needs_broker_lookup, open_job
 from reknit.runtime.atomic_file import sync_directory
 from reknit.runtime.errors import CheckpointError, UsageError
-from reknit.runtime.formatting import counted, sized, some
+from reknit.runtime.formatting import format_bytes, format_count, format_names
 
 if TYPE_CHECKING:
     from reknit.checkpoint.formats.compare import Difference
 
 T = TypeVar("T")
-Finder = Callable[[], Place]
+Finder = Callable[[], JobLocation]
 """A function that returns the checkpoint directory and the name of the selected job."""
 CheckpointArgument = Annotated[
     str,
@@ -69,7 +69,7 @@ def read_selected(reference: str, read: Callable[[Path], T], place: Finder) -> T
     return found
 
 
-def locate_checkpoints(settings: Settings) -> Place:
+def locate_checkpoints(settings: Settings) -> JobLocation:
     """Return the checkpoint directory or object store URL of the selected job, and the job's name."""
     name, where = settings.job.job, settings.checkpoint.checkpoint_dir
     if not (name and where):  # With both values given, the job does not need to be known on this machine.
@@ -157,7 +157,7 @@ def _row(listed: Listed, *, check: bool) -> dict[str, Any]:
         "measured": dict(manifest.measured) if manifest else {},
         "path": str(listed.path),
         "state": state,
-        "where": where(listed),
+        "where": describe_location(listed),
         "problem": problem,
     }
 
@@ -169,7 +169,7 @@ def _cell(row: dict[str, Any], column: str) -> str:
     if column == "time":
         return time.strftime("%F %T", time.localtime(value))
     if column == "size":
-        return sized(value)
+        return format_bytes(value)
     notes = [f"{name} {found:.4g}" for name, found in row["measured"].items()] + ["pinned"] * row["pinned"]
     return f"{value}" + (f" ({', '.join(notes)})" if column == "state" and notes else "")
 
@@ -209,7 +209,7 @@ def show(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: opt
         + ("" if manifest.finite else "; contains NaN or Inf")
     )
     columns = ("object", "tensors", "elements", "types", "size")
-    cells = [(*list(row.values())[:3], ", ".join(row["types"]), sized(row["bytes"])) for row in rows]
+    cells = [(*list(row.values())[:3], ", ".join(row["types"]), format_bytes(row["bytes"])) for row in rows]
     output.table(columns, cells)
 
 
@@ -227,7 +227,7 @@ def verify(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: o
     if as_json:
         output.document(found)
     else:
-        output.data(f"{found.checkpoint}: {len(found.files)} files, {sized(found.bytes)}, all hashes match")
+        output.data(f"{found.checkpoint}: {len(found.files)} files, {format_bytes(found.bytes)}, all hashes match")
     return 1 if skipped else 0
 
 
@@ -268,7 +268,7 @@ def export(
     """Export a model as safetensors, .pt, Hugging Face or DCP."""
     from reknit.checkpoint.formats import export as formats
 
-    known = formats.form_of(to, form, what)
+    known = formats.infer_format(to, form, what)
     written = formats.export(read_selected(checkpoint, lambda path: formats.read(path, what), place), to, known, what)
     if as_json:
         output.document(written)
@@ -277,7 +277,7 @@ def export(
     if not written.finite:
         output.warn("the exported weights contain NaN or Inf; try an earlier checkpoint")
     if written.left_out:
-        output.note(f"not exported: {some(written.left_out, 10)}")
+        output.note(f"not exported: {format_names(written.left_out, 10)}")
     if written.form == "hf":
         output.note(_TOKENIZER_NOTE.format(str(written.path)))
 
@@ -300,18 +300,20 @@ def diff(
     Exits with code 1 if they differ. Both are loaded into memory. For a weights file, only the model's weights are
     compared.
     """
-    from reknit.checkpoint.formats.compare import comparable, compare
+    from reknit.checkpoint.formats.compare import compare, select_comparable
 
     place = functools.cache(place)  # Each lookup prints the job's name, so look it up only once.
     states = [_state(reference, place) for reference in (a, b)]
-    differences, total = compare(*comparable(*states))
+    differences, total = compare(*select_comparable(*states))
     if as_json:
         output.document({"equal": not differences, "compared": total, "differences": differences})
     elif differences:
         columns = ("name", "a", "b", "changed", "largest", "relative")
         output.table(columns, map(_difference_row, differences))
     if not as_json:
-        output.note(f"{len(differences)} of {counted(total, 'tensor')} and values differ" if differences else "equal")
+        output.note(
+            f"{len(differences)} of {format_count(total, 'tensor')} and values differ" if differences else "equal"
+        )
     return 1 if differences else 0
 
 
@@ -394,7 +396,7 @@ def rm(
             f"cannot delete {name}: the checkpoint is pinned (protected from deletion)",
             hint=f"run `reknit checkpoints unpin {name}` first",
         )
-    run = last_of(list_manifests(found.path.parent.parent, found.path.parent.name), name)
+    run = find_dependent_run(list_manifests(found.path.parent.parent, found.path.parent.name), name)
     if run and not last:
         raise UsageError(
             f"{name} is the only valid checkpoint from which run {run} can resume",

@@ -19,7 +19,7 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import OptionalIndex, PositiveInt
 from reknit.events import ChaosRequested
 from reknit.launcher import output
-from reknit.launcher.trace_files import Span, depth_of, latest_failure_traces, latest_traces, read_spans
+from reknit.launcher.trace_files import Span, compute_depths, latest_failure_traces, latest_traces, read_spans
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import UsageError, WireError
 from reknit.runtime.formatting import did_you_mean
@@ -92,7 +92,7 @@ def trace(
 def _draw(spans: list[Span]) -> None:
     start, end = min(s.start for s in spans), max(s.end for s in spans)
     duration = max(end - start, 1)
-    depths = depth_of(spans)
+    depths = compute_depths(spans)
     output.data(f"trace {spans[0].trace}  {len(spans)} spans  {duration / 1e6:.1f} ms")
     rows = []
     for span in spans:

@@ -16,7 +16,7 @@ from reknit.launcher import output
 from reknit.launcher.job_reader import JobReader, read_job
 from reknit.ledger import exactly_once
 from reknit.ledger.committed_steps import StepHistory
-from reknit.ledger.sample_lookup import Use, uses
+from reknit.ledger.sample_lookup import SampleUse, find_uses
 from reknit.runtime.errors import UsageError
 
 group = typer.Typer(no_args_is_help=True, help="Verify which samples were used in each step.", rich_markup_mode=None)
@@ -72,7 +72,7 @@ def show(
     line = _read_ledger(options.settings(job=job, nats=nats))
     if line is None:
         raise UsageError("the job's event log contains no run", hint="try again after the run has started")
-    found: list[Any] = _steps(line) if sample is None else list(uses(line, sample))
+    found: list[Any] = _steps(line) if sample is None else list(find_uses(line, sample))
     if as_lines:
         for row in found:
             output.line(row)
@@ -114,6 +114,6 @@ def _steps(line: StepHistory) -> list[Steps]:
     ]
 
 
-def _cells(use: Use) -> tuple[object, ...]:
+def _cells(use: SampleUse) -> tuple[object, ...]:
     at = ("-", "-") if use.step is None else (use.step, use.slot)
     return use.epoch + 1, *at, use.worker or use.missing, use.run

@@ -16,7 +16,7 @@ from reknit.launcher.job_reader import open_active_job
 from reknit.runtime.errors import UsageError
 from reknit.status import requests
 from reknit.status.status import GONE
-from reknit.status.worker_counts import headcount, in_words
+from reknit.status.worker_counts import describe_group_size, format_worker_counts
 
 
 @app.command()
@@ -56,8 +56,10 @@ async def _scale(settings: Settings, number: int) -> None:
         slots = found.slots
         await reader.bus.publish(reader.job, requests.scale(found, number))
         if found.world is not None and found.world.members:
-            now = headcount(found.world.members, slots)
+            now = describe_group_size(found.world.members, slots)
         else:  # Training has not started, so count the workers that are starting.
-            now = in_words(sum(w.state not in GONE and w.state != "refused" for w in found.workers.values()))
+            now = format_worker_counts(
+                sum(w.state not in GONE and w.state != "refused" for w in found.workers.values())
+            )
         spares = found.spec.spares if found.spec else 0
-        output.note(f"requested scaling job {reader.job} from {now} to {in_words(number, spares)}")
+        output.note(f"requested scaling job {reader.job} from {now} to {format_worker_counts(number, spares)}")

@@ -18,7 +18,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.runtime.formatting import did_you_mean
 from reknit.security import authority
 from reknit.security.certificates import MAX_DAYS
-from reknit.security.key_file import ALL_JOBS, CONTROL, Role, day_of, key_path
+from reknit.security.key_file import ALL_JOBS, CONTROL, Role, format_date, key_path
 
 _ROLES: dict[str, Role] = {"agent": "agent", "reader": "reader", "service": "service"}
 _RELOAD_TIMEOUT = 15.0  # Seconds to wait for a running broker to load new credentials.
@@ -87,10 +87,11 @@ def node(
                 hint="run `reknit up --host ADDRESS` first, or pass the address with --nats HOST:PORT",
             )
         keys.add(name, role=_ROLES[role], job=job, url=broker.url, days=days)
-    _until_accepted(home, name)
+    _wait_until_accepted(home, name)
     output.data(str(key_path(home.secure, name)))
     output.note(
-        f"valid for {broker.url} until {day_of(keys.holders[name].expires)}; copy the file to the other machine and "
+        f"valid for {broker.url} until {format_date(keys.holders[name].expires)}; "
+        "copy the file to the other machine and "
         f"pass --nats {name}.json"
     )
 
@@ -121,7 +122,7 @@ def rotate(
         )
     with authority.editing(home.secure) as keys:
         keys.finish() if finish else keys.rotate(revoke or ())
-    _until_accepted(home, CONTROL)
+    _wait_until_accepted(home, CONTROL)
     for name in sorted(keys.holders.keys() - {CONTROL}):
         output.data(str(key_path(home.secure, name)))
     output.note(
@@ -139,7 +140,7 @@ def ls(*, as_json: options.JsonFlag = False) -> None:
     """List the issued credentials."""
     keys = authority.read_authority(_home().secure)
     columns = ("name", "role", "job", "expires")
-    rows = [(name, one.role, one.job, day_of(one.expires)) for name, one in keys.holders.items()]
+    rows = [(name, one.role, one.job, format_date(one.expires)) for name, one in keys.holders.items()]
     if as_json:
         output.document([dict(zip(columns, row, strict=True)) for row in rows])
     else:
@@ -152,7 +153,7 @@ def _home() -> Home:
     return Home.at(options.settings().control.home)
 
 
-def _until_accepted(home: Home, name: str) -> None:
+def _wait_until_accepted(home: Home, name: str) -> None:
     """Wait until every broker on this machine accepts the named credentials."""
 
     async def try_connect(url: str) -> None:

@@ -17,7 +17,7 @@ from reknit.leases import ranges
 from reknit.leases.progress import progress_of
 from reknit.leases.state import AREAS, Lease, Leases, apply_event
 from reknit.runtime.errors import UsageError
-from reknit.runtime.formatting import counted, did_you_mean
+from reknit.runtime.formatting import did_you_mean, format_count
 
 group = typer.Typer(
     no_args_is_help=True, help="Inspect and retry the work items of `reknit.lease`.", rich_markup_mode=None
@@ -27,7 +27,7 @@ app.add_typer(group, name="shards")
 NameArgument = Annotated[
     str,
     typer.Argument(
-        metavar="LEASE", help="Name of the lease, which is a set of work items that `reknit.lease` distributes."
+        metavar="LEASE", help="Name of the set of work items that `reknit.lease` distributes to the workers."
     ),
 ]
 
@@ -37,7 +37,8 @@ NameArgument = Annotated[
 def ls(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> None:
     """Show the progress of each `reknit.lease` loop.
 
-    Work items (shards) are counted by state: done, held by a worker, free, or set aside after repeated failures.
+    Work items (shards) are counted by state: done, held (assigned to a worker), free (unassigned), or set aside (failed
+    repeatedly).
     """
     name, known = read_job(options.settings(job=job, nats=nats), _leases)
     _print_rows(progress_of(known), f"job {name} has no leases", as_json=as_json)
@@ -99,7 +100,7 @@ async def _requeue(settings: Settings, lease: str, numbers: tuple[int, ...]) -> 
         count = len(set(numbers)) or ranges.size(one.failed_shards)
         if count:
             await reader.bus.publish(reader.job, ShardsRequeued(lease=lease, shards=numbers))
-        output.note(f"{counted(count, 'shard')} of lease {lease} will be retried")
+        output.note(f"{format_count(count, 'shard')} of lease {lease} will be retried")
 
 
 async def _leases(reader: JobReader) -> tuple[str, Leases]:
@@ -128,7 +129,7 @@ def _rows(lease: Lease) -> list[dict[str, Any]]:
             "shards": str(number),
             "state": "set aside"
             if ranges.contains(lease.failed_shards, number)
-            else f"failed {counted(len(reasons), 'time')}",
+            else f"failed {format_count(len(reasons), 'time')}",
             "worker": "",
             "reason": reasons[-1],
         }

@@ -14,11 +14,11 @@ from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.events import JobSubmitted, RingRecovered, WorkerRegistered, WorldChanged
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, open_job, read_job, status_of, status_report
+from reknit.launcher.job_reader import JobReader, build_status, open_job, read_job, status_report
 from reknit.runtime.errors import UsageError
 from reknit.status.nodes import nodes as rows_of
 from reknit.status.reducer import apply_heartbeat
-from reknit.status.worker_counts import ADD_WORKERS_HINT, spares_of
+from reknit.status.worker_counts import ADD_WORKERS_HINT, count_spares
 
 _HEARTBEAT_TIMEOUT = 3.0  # Seconds to wait for a heartbeat before a node is shown as unresponsive.
 _SERVICE_TIMEOUT = 1.0  # Seconds to wait for the replies of services.
@@ -79,7 +79,7 @@ def status(
     elif services:
         _show_services(settings, as_json=as_json)
     else:
-        found, live = read_job(settings, status_of)
+        found, live = read_job(settings, build_status)
         summary = status_report(found, live=live)
         if as_json:
             output.document(summary)
@@ -138,7 +138,7 @@ def _show_jobs(settings: Settings, *, as_json: bool) -> None:
 
 def _show_membership(settings: Settings, *, history: bool, as_json: bool) -> None:
     if not history and not as_json:
-        found, live = read_job(settings, status_of)
+        found, live = read_job(settings, build_status)
         if found.world is not None:
             _show_members(found.world, status_report(found, live=live))
         else:
@@ -190,8 +190,8 @@ def _show_history(
                 w.generation,
                 time.strftime("%T", time.localtime(at)),
                 w.status + _planned(w),
-                len(w.members) - spares_of(w.members, slots),
-                spares_of(w.members, slots),
+                len(w.members) - count_spares(w.members, slots),
+                count_spares(w.members, slots),
                 f"{seconds * 1000:.0f} ms" if seconds is not None else "",
                 w.reason + (f"; waiting for {w.awaiting}" if w.awaiting else ""),
             )
@@ -214,7 +214,7 @@ def _show_nodes(settings: Settings, *, as_json: bool) -> None:
 
 async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
     async with open_job(settings) as reader:
-        status, live = await status_of(reader)
+        status, live = await build_status(reader)
         if any(node.up and node.last_heartbeat is None for node in status.nodes.values()):
             for heartbeat in await reader.heartbeats(_HEARTBEAT_TIMEOUT):
                 status, live = apply_heartbeat(status, heartbeat, time.monotonic()), True

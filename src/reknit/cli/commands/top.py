@@ -12,7 +12,7 @@ from reknit.cli.app import app, command_handler
 from reknit.cli.top.app import Top
 from reknit.config.settings import Settings
 from reknit.launcher import output
-from reknit.launcher.job_reader import open_job, status_of, status_report
+from reknit.launcher.job_reader import build_status, open_job, status_report
 
 from .status import show
 
@@ -30,8 +30,8 @@ def top(*, job: options.JobFlag = None, nats: options.NatsFlag = None) -> None:
 
 async def _top(settings: Settings) -> None:
     async with open_job(settings) as reader:
-        if reader.live and output.at_terminal(sys.stdout):
+        if reader.live and output.is_terminal(sys.stdout):
             await Top(reader).run(Console())
             return
-        found, live = await status_of(reader)
+        found, live = await build_status(reader)
     show(status_report(found, live=live))

@@ -8,7 +8,7 @@ import typer
 
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
-from reknit.config.settings import doc_of
+from reknit.config.settings import get_help_text
 from reknit.launcher import shared_control_plane
 
 
@@ -27,7 +27,7 @@ def up(
         ),
     ] = None,
     standby: Annotated[
-        bool | None, typer.Option("--standby/--no-standby", help=doc_of("standby"), show_default=False)
+        bool | None, typer.Option("--standby/--no-standby", help=get_help_text("standby"), show_default=False)
     ] = None,
     foreground: Annotated[
         bool, typer.Option("--foreground", help="Run in the foreground until SIGTERM or Ctrl-C.")

@@ -1,1 +1,4 @@
-"""`reknit top`. `screen` has the state and the effect of each key, `drawing` renders it, and `app` does the I/O."""
+"""Implements `reknit top`, a live view of a job in the terminal.
+
+`screen` holds the UI state and handles key presses, `drawing` renders that state, and `app` performs the I/O.
+"""

@@ -46,7 +46,7 @@ _NAMES = {
 _KEY = re.compile(rb"\x1b[\[O][0-9;]*[A-Za-z~]|\x1b|[^\x1b]")
 
 
-def keys_in(data: bytes) -> list[str]:
+def decode_keys(data: bytes) -> list[str]:
     """Decode terminal input into characters and key names such as `up`. Unknown sequences are dropped."""
     found = [_NAMES.get(key) or key.decode("ascii", "ignore") for key in _KEY.findall(data)]
     return [key for key in found if key in _NAMES.values() or (len(key) == 1 and key.isprintable())]
@@ -123,7 +123,7 @@ class Top:
     def _on_keys(self, fd: int) -> None:
         data = os.read(fd, 1024)
         workers = [(str(row[0]), str(row[1])) for row in status_lines.workers(self._report())]
-        for key in keys_in(data) if data else ["q"]:  # End of input means that the terminal was closed.
+        for key in decode_keys(data) if data else ["q"]:  # End of input means that the terminal was closed.
             self._screen, action = press(self._screen, key, workers)
             if action is not None:
                 self._actions.put_nowait(action)

@@ -12,7 +12,7 @@ from rich.text import Text
 
 from reknit.cli import status_lines
 from reknit.launcher import output
-from reknit.runtime.formatting import counted
+from reknit.runtime.formatting import format_count
 
 from .screen import Screen
 
@@ -33,7 +33,9 @@ def draw(report: dict[str, Any], screen: Screen, height: int, *, keys: bool = Tr
     if progress["steps"]:
         parts.append(ProgressBar(total=progress["steps"], completed=min(progress["committed"], progress["steps"])))
     alerts = status_lines.alerts(report)
-    more = f"{counted(len(alerts) - _MAX_ALERTS, 'more alert')}: reknit alerts" if len(alerts) > _MAX_ALERTS else ""
+    more = (
+        f"{format_count(len(alerts) - _MAX_ALERTS, 'more alert')}: reknit alerts" if len(alerts) > _MAX_ALERTS else ""
+    )
     shown = alerts[:_MAX_ALERTS]
     used = len(lines) + len(parts) + (len(shown) + 2 + bool(more) if shown else 0) + 4
     parts += [Text(""), _workers(report, screen.selected, max(height - used, 3))]

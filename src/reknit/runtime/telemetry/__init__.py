@@ -1,11 +1,12 @@
 """Distributed tracing with OpenTelemetry. Each incident, such as a worker failure, is one trace across processes.
 
-A trace starts with a `Root` span, which marks an instant and is exported immediately. A worker's traces are started by
-a process that outlives the worker, so that the root is never lost. Any process that has the `traceparent` can then call
-`add` to record a completed child span. Without `setup`, or with an empty `traceparent`, all calls are cheap no-ops.
+A trace starts with a `Root` span, which has no duration and is exported immediately. A trace about a worker is started
+by a different process, so that the root span is not lost if the worker crashes. Any process that has the trace's W3C
+`traceparent` value can call `add` to record a completed child span. If `setup` has not been called or the `traceparent`
+is empty, these calls do nothing.
 
-The root has no duration, and spans are not nested further, because recovery happens after the failure and on other
-hosts. Jaeger treats a span outside a longer parent on another host as clock skew and would shift it.
+All spans are direct children of the root. Recovery happens after the failure and on other hosts, and Jaeger would
+interpret a child span outside its parent's duration as clock skew and shift its timestamps.
 """
 
 from __future__ import annotations

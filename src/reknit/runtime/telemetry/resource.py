@@ -15,7 +15,7 @@ from opentelemetry.util.types import AnyValue
 _MACHINE = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 
 
-def resource_of(service: str, instance: str, reknit_attributes: Mapping[str, str]) -> Resource:
+def build_resource(service: str, instance: str, reknit_attributes: Mapping[str, str]) -> Resource:
     """Return the OpenTelemetry resource for this process.
 
     `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` can override the service and host attributes. They cannot

@@ -29,7 +29,7 @@ from reknit.runtime import log
 
 from . import environment
 from ._compat import isolate_exporter_randomness
-from .resource import resource_of
+from .resource import build_resource
 
 _log = log.get("telemetry")
 
@@ -39,7 +39,7 @@ def provider(
 ) -> TracerProvider:
     """Create a tracer provider for this process. The global provider is left to the user's script."""
     tracer_provider = TracerProvider(
-        resource=resource_of(service, instance, reknit_attributes), id_generator=TraceIds()
+        resource=build_resource(service, instance, reknit_attributes), id_generator=TraceIds()
     )
     if directory is not None:
         # Set this before creating a tracer, because tracers keep their initial sampler.

@@ -82,18 +82,18 @@ def test_unterminated_line_is_truncated(tmp_path: Path) -> None:
 def test_full_disk_is_reported_once(tmp_path: Path) -> None:
     (tmp_path / "w.log").symlink_to("/dev/full")
     log = Log(str(tmp_path), "w")
-    assert log.trouble() == ""
+    assert log.pop_error() == ""
     log.write(b"x")
     log.write(b"y")
-    assert "No space left on device" in log.trouble()
-    assert log.trouble() == ""
+    assert "No space left on device" in log.pop_error()
+    assert log.pop_error() == ""
 
 
 def test_log_reports_directory_that_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     log = Log(str(tmp_path / "file" / "logs"), "w")
     log.write(b"x")
-    assert log.trouble().startswith("failed to open log file ")
+    assert log.pop_error().startswith("failed to open log file ")
     log.close()
 
 

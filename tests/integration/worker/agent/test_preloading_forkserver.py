@@ -24,7 +24,7 @@ import heavy, sibling
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import packages_to_preload
 Path(f"there-{os.getpid()}").write_text(f"{there} {sibling.__name__ in heavy.seen} {sys.argv == heavy.argv}")
-packages_to_preload.keep(packages_to_preload.beside(from_env(WORKER, WorkerContext).sources))
+packages_to_preload.save_imports(packages_to_preload.imports_path(from_env(WORKER, WorkerContext).sources))
 time.sleep(100)
 """
 HEAVY = """
@@ -144,10 +144,10 @@ def test_package_that_imports_reknit_is_not_preloaded(tmp_path: Path) -> None:
     program = """
         import pathlib, sys
         from reknit.worker.process import packages_to_preload as it
-        it.begin()
+        it.record_baseline()
         import library, builds_on_it, plain
         file = pathlib.Path(sys.argv[1])
-        it.keep(file)
+        it.save_imports(file)
         found = it.read(file)
         assert {"library", "plain", "builds_on_it"} <= set(found.modules)
         assert found.taken == ("builds_on_it",), found.taken

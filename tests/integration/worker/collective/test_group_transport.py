@@ -15,9 +15,9 @@ from reknit.events import Range
 from reknit.worker.collective import flat_layout, group_transport
 from reknit.worker.collective.all_reduce import Reduction, Route
 from reknit.worker.collective.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
-from reknit.worker.collective.group_transport import GroupTransport, LinkWatch, ProcessGroupUnusable
+from reknit.worker.collective.group_transport import GroupTransport, LinkMonitor, ProcessGroupUnusable
 from reknit.worker.collective.step_agreement import Settled, StepRequests
-from reknit.worker.links.connect_neighbors import WorldMoved
+from reknit.worker.links.connect_neighbors import MembershipChangedError
 from reknit.worker.links.link import Link, LinkBroken
 from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
@@ -190,12 +190,12 @@ def test_membership_change_interrupts_waiting_call() -> None:
     a, b = pair()
     moved = threading.Event()
     link = Link(a, "previous", 1, lambda: None)
-    watch = LinkWatch(link, None, moved.is_set)
+    watch = LinkMonitor(link, None, moved.is_set)
     try:
         late: list[int] = []
         go = threading.Event()
         threading.Timer(0.05, moved.set).start()
-        with pytest.raises(WorldMoved):
+        with pytest.raises(MembershipChangedError):
             watch.run_in_thread(lambda: int(go.wait(20)), on_late_result=late.append)
         go.set()
         deadline = threading.Event()

@@ -22,7 +22,7 @@ from reknit.events import Member
 from reknit.runtime.errors import UsageError
 from reknit.worker.data.file_cache.disk_cache import ANY_RUN, DiskCache, name_of
 from reknit.worker.data.file_cache.open_file import Files
-from reknit.worker.data.file_cache.peer_files import FileServer, ranked
+from reknit.worker.data.file_cache.peer_files import FileServer, rank_nodes
 from reknit.worker.links.listener import Listener
 from support.buses import wait_until
 from support.servers.file_source import Source
@@ -141,7 +141,7 @@ def test_read_restores_missing_replica(cluster: Cluster) -> None:
     a, b, c = (cluster.add_node(name, copies=2) for name in "abc")
     address = f"{cluster.source.url}/7"
     name = name_of("r1", address)
-    owners = ranked(address, "abc")[:2]
+    owners = rank_nodes(address, "abc")[:2]
     a.read(address)
     wait_until(
         lambda: all(cluster.nodes[owner].server._disk.find(name) for owner in owners), "both owners have the file"
@@ -337,5 +337,5 @@ def test_partial_file_of_killed_writer_is_never_read(tmp_path: Path) -> None:
 
 def test_removing_node_moves_only_its_own_files() -> None:
     for number in range(200):
-        before = ranked(f"s3://b/{number}", ["a", "b", "c", "d"])
-        assert ranked(f"s3://b/{number}", ["a", "b", "d"]) == [node for node in before if node != "c"]
+        before = rank_nodes(f"s3://b/{number}", ["a", "b", "c", "d"])
+        assert rank_nodes(f"s3://b/{number}", ["a", "b", "d"]) == [node for node in before if node != "c"]

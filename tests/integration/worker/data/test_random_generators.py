@@ -15,7 +15,7 @@ import pytest
 import torch
 
 import reknit
-from reknit.sampling.dataset_content import differing
+from reknit.sampling.dataset_content import find_differences
 from reknit.sampling.sample_order import SampleSchedule
 from reknit.worker.data import content_digest, dataset_fingerprint, random_generators
 from reknit.worker.data.batches import Batches
@@ -84,17 +84,17 @@ def test_fingerprint_detects_swapped_samples_within_time_budget() -> None:
     swapped = [*rows]
     swapped[17], swapped[203] = rows[203], rows[17]
     nothing: Callable[[int], None] = lambda _seed: None  # noqa: E731
-    one, other = (dataset_fingerprint.take(data, 300, nothing, seconds=60.0) for data in (rows, swapped))
-    assert differing(one, dataset_fingerprint.take(rows, 300, nothing, seconds=60.0)) is None
-    assert differing(one, other) == (17, 203)
-    few = dataset_fingerprint.take(rows, 300, nothing, seconds=0.0)
+    one, other = (dataset_fingerprint.compute(data, 300, nothing, seconds=60.0) for data in (rows, swapped))
+    assert find_differences(one, dataset_fingerprint.compute(rows, 300, nothing, seconds=60.0)) is None
+    assert find_differences(one, other) == (17, 203)
+    few = dataset_fingerprint.compute(rows, 300, nothing, seconds=0.0)
     assert len(few.samples) == 1, "at least one sample must be digested"
-    assert differing(few, one) is None
+    assert find_differences(few, one) is None
 
 
 def test_nondeterministic_dataset_has_empty_fingerprint() -> None:
     noisy = Noisy(*KINDS["random.Random"])
-    fingerprint = dataset_fingerprint.take(noisy, 24, lambda _seed: None)
+    fingerprint = dataset_fingerprint.compute(noisy, 24, lambda _seed: None)
     assert (fingerprint.samples, fingerprint.sums, noisy.fetched) == ({}, {}, 2)
 
 
@@ -106,9 +106,9 @@ def test_fingerprint_tolerates_sample_that_raises() -> None:
             return torch.tensor(sample)
 
     make = KINDS["random.Random"]
-    one, other = (dataset_fingerprint.take(Broken(*make), 24, lambda _seed: None, seconds=60.0) for _ in range(2))
+    one, other = (dataset_fingerprint.compute(Broken(*make), 24, lambda _seed: None, seconds=60.0) for _ in range(2))
     assert one.sums
-    assert differing(one, other) is None
+    assert find_differences(one, other) is None
 
 
 VALUES = """

@@ -15,7 +15,7 @@ import pytest
 
 from reknit.runtime import msgpack_codec
 from reknit.worker.links import frames, peer_authentication
-from reknit.worker.links.connect_neighbors import WorldMoved, link_next
+from reknit.worker.links.connect_neighbors import MembershipChangedError, connect_next
 from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import Link, LinkBroken
 from reknit.worker.links.listener import Listener
@@ -203,12 +203,12 @@ def test_connect_fails_on_closed_port_and_waits_on_unresponsive_port():
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     with pytest.raises(LinkBroken, match="REFUSED") as refused:
-        link_next(f"127.0.0.1:{port}", hello(), "secret", lambda: None, lambda: False)
+        connect_next(f"127.0.0.1:{port}", hello(), "secret", lambda: None, lambda: False)
     assert refused.value.unmade
     with socket.create_server(("127.0.0.1", 0)) as server:  # The kernel accepts the connection, but nothing replies.
         looks = iter(range(3))
-        with pytest.raises(WorldMoved):
-            link_next(
+        with pytest.raises(MembershipChangedError):
+            connect_next(
                 f"127.0.0.1:{server.getsockname()[1]}", hello(), "secret", lambda: None,
                 lambda: next(looks, None) is None,
             )  # fmt: skip
@@ -237,7 +237,7 @@ def test_short_payload_with_flipped_bit_is_rejected(pair, size):
     left, right = pair()
     payload = bytearray(range(256)) * 64
     payload = payload[:size]
-    header = frames.Header(Kind.TOKEN, 5, 0, 1, 0, size, check=frames.check_of(memoryview(payload))).pack()
+    header = frames.Header(Kind.TOKEN, 5, 0, 1, 0, size, check=frames.payload_checksum(memoryview(payload))).pack()
     payload[size // 2] ^= 4
     left._sock.sendall(header + payload)
     with pytest.raises(LinkBroken, match="corrupted"):
@@ -253,7 +253,7 @@ def test_link_works_with_descriptors_above_1024(listener):
         files.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
         while files.enter_context(Path(os.devnull).open()).fileno() < 1100:
             pass
-        link = link_next(listener.address, hello(), "secret", lambda: None, lambda: False)
+        link = connect_next(listener.address, hello(), "secret", lambda: None, lambda: False)
         assert link._sock.fileno() > 1024
         link.close()
 

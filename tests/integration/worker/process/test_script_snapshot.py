@@ -16,7 +16,7 @@ from pathlib import Path
 from reknit.worker.process import script_snapshot
 script, kept, first = sys.argv[1:]
 sys.path.insert(0, str(Path(script).parent))
-changed = () if first == "first" else script_snapshot.use(Path(kept))
+changed = () if first == "first" else script_snapshot.activate(Path(kept))
 runpy.run_path(script, run_name="__main__")
 print(sorted(Path(name).name for name in changed))
 """
@@ -25,9 +25,9 @@ import sys, helper, pack.part
 from pathlib import Path
 from reknit.worker.process import script_snapshot
 assert __name__ == "__main__" and __file__ == sys.argv[1]
-texts = script_snapshot.loaded()
+texts = script_snapshot.read_loaded_sources()
 if sys.argv[3] == "first":
-    script_snapshot.keep(Path(sys.argv[2]), texts)
+    script_snapshot.save(Path(sys.argv[2]), texts)
     print(*script_snapshot.digests(texts))
 print("rate", 1, helper.factor, pack.part.value)
 print(script_snapshot.digests(texts))

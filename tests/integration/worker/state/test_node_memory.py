@@ -12,13 +12,13 @@ import pytest
 
 from reknit.runtime.errors import StateError
 from reknit.worker.process.memory import NodeMemory
-from reknit.worker.state.memory_file import MemoryFile, latest, opened, unchanged
+from reknit.worker.state.memory_file import MemoryFile, latest, open_files, read_lock
 
 SIZE = 3_000_001
 WRITER = """
 import sys
-from reknit.worker.state.memory_file import latest, opened
-files, size, step = opened(sys.argv[1:3]), int(sys.argv[3]), int(sys.argv[4])
+from reknit.worker.state.memory_file import latest, open_files
+files, size, step = open_files(sys.argv[1:3]), int(sys.argv[3]), int(sys.argv[4])
 while True:
     step += 1
     file = next(file for file in files if file is not latest(files))
@@ -36,13 +36,13 @@ def put(file: MemoryFile, step: int, generation: int = 1, size: int = SIZE) -> N
 def test_sealed_snapshot_is_readable_by_other_openers() -> None:
     memory = NodeMemory()
     assert memory.heartbeat_fields() == {"copied": -1, "copied_bytes": 0}
-    one, two = opened(memory.paths)
+    one, two = open_files(memory.paths)
     assert latest((one, two)) is None
     put(one, 3)
     put(two, 5)
     assert latest((one, two)) is two
     put(one, 4, generation=2)  # The run resumed from an older state.
-    later = latest(opened(memory.paths))
+    later = latest(open_files(memory.paths))
     assert later is not None
     sealed, state, rest = later.read()
     assert (sealed.run, sealed.step, sealed.chain, sealed.generation, rest) == ("r", 4, 7, 2, b"rest")
@@ -53,14 +53,14 @@ def test_sealed_snapshot_is_readable_by_other_openers() -> None:
 
 
 def test_prepare_preserves_existing_snapshot() -> None:
-    file, _ = opened(NodeMemory().paths)
+    file, _ = open_files(NodeMemory().paths)
     put(file, 9)
     file.prepare(2 * SIZE)
     assert bytes(file.read()[1]) == bytes([9]) * SIZE
 
 
 def test_corrupted_snapshot_is_detected() -> None:
-    file, _ = opened(NodeMemory().paths)
+    file, _ = open_files(NodeMemory().paths)
     put(file, 3)
     sealed = file.sealed()
     file.reserve(SIZE)[77] = 3 ^ 1
@@ -76,18 +76,18 @@ def test_corrupted_snapshot_is_detected() -> None:
 
 def test_write_lock_excludes_readers_and_other_writers() -> None:
     paths = NodeMemory().paths
-    one, other = opened(paths), opened(paths)
-    with unchanged(one) as held:
+    one, other = open_files(paths), open_files(paths)
+    with read_lock(one) as held:
         assert held
         assert not other[0].lock(fcntl.LOCK_EX)
     assert other[0].lock(fcntl.LOCK_EX)
     assert not one[0].lock(fcntl.LOCK_EX)
-    with unchanged(one) as held:
+    with read_lock(one) as held:
         assert not held
 
 
 def test_insufficient_memory_raises_and_keeps_previous_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    one, two = opened(NodeMemory().paths)
+    one, two = open_files(NodeMemory().paths)
     put(one, 3)
     monkeypatch.setattr("reknit.worker.state.memory_file.free_memory", lambda: 8 * SIZE)
     with pytest.raises(StateError, match="MiB are free"):
@@ -96,7 +96,7 @@ def test_insufficient_memory_raises_and_keeps_previous_snapshot(monkeypatch: pyt
 
 
 def test_no_files_are_opened_when_agent_has_exited() -> None:
-    assert opened(("/proc/1/fd/99999", "/proc/1/fd/99998")) == ()
+    assert open_files(("/proc/1/fd/99999", "/proc/1/fd/99998")) == ()
 
 
 def test_killed_writer_leaves_latest_complete_snapshot(tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_killed_writer_leaves_latest_complete_snapshot(tmp_path: Path) -> None:
                 time.sleep(0.001 + turn / 3000)
             writer.kill()
         sealed_steps = [int(line) for line in (tmp_path / f"{turn}").read_text().split()]
-        file = latest(opened(memory.paths))
+        file = latest(open_files(memory.paths))
         assert file is not None
         sealed, state, rest = file.read()
         assert sealed.step in (sealed_steps[-1], sealed_steps[-1] + 1)

@@ -6,7 +6,7 @@ import math
 
 import torch
 
-from reknit.checkpoint.formats.compare import comparable, compare
+from reknit.checkpoint.formats.compare import compare, select_comparable
 
 
 def test_compare_reports_differences_and_their_size() -> None:
@@ -43,5 +43,5 @@ def test_compare_treats_matching_nans_as_equal() -> None:
 def test_checkpoint_and_weights_file_are_compared_by_weights() -> None:
     w = torch.ones(1)
     state = {"net": {"_orig_mod.w": w}, "optimizer": {"lr": 1}, "reknit": {"models": ["net"]}}
-    assert comparable(state, {"": {"w": w}}) == ({"w": w}, {"w": w})
-    assert comparable(state, state) == (state, state)
+    assert select_comparable(state, {"": {"w": w}}) == ({"w": w}, {"w": w})
+    assert select_comparable(state, state) == (state, state)

@@ -19,7 +19,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 import reknit
-from reknit.checkpoint.formats.export import Exported, export, form_of, read
+from reknit.checkpoint.formats.export import Exported, export, infer_format, read
 from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.worker.state.tracked import Tracked
 from support.checkpoints import save
@@ -57,7 +57,7 @@ def trained(steps: int = 3) -> tuple[Net, torch.optim.Optimizer]:
 
 
 def write(path: Path, to: Path, form: str | None = None, what: str = "model") -> Exported:
-    return export(read(path, what), to, form_of(to, form, what), what)
+    return export(read(path, what), to, infer_format(to, form, what), what)
 
 
 def same(a: Any, b: Any) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.checkpoint.formats.weight_names import Match, choose, match, plain
+from reknit.checkpoint.formats.weight_names import Match, choose, match, unwrap_names
 
 OURS = {"0.weight": 1, "0.bias": 2}
 
@@ -48,11 +48,11 @@ def test_missing_and_unexpected_names_are_reported() -> None:
 
 
 def test_plain_strips_only_unambiguous_prefixes() -> None:
-    assert plain(["n_averaged", "module.a"]) == {"module.a": "a"}
-    assert plain(["module.a", "module.b"]) == {"module.a": "module.a", "module.b": "module.b"}, (
+    assert unwrap_names(["n_averaged", "module.a"]) == {"module.a": "a"}
+    assert unwrap_names(["module.a", "module.b"]) == {"module.a": "module.a", "module.b": "module.b"}, (
         "the prefix may be the name of a real submodule"
     )
-    assert plain(["_orig_mod.a"]) == {"_orig_mod.a": "a"}
+    assert unwrap_names(["_orig_mod.a"]) == {"_orig_mod.a": "a"}
 
 
 def test_choose_selects_matching_group() -> None:

@@ -74,9 +74,7 @@ def test_export_writes_model_files(root: Path) -> None:
     assert "exported all at step 1 to one.pt" in result.stderr
     assert torch.load("one.pt", weights_only=True)["reknit"]["step"] == 1
     assert "already exists" in call("export", str(directory), "--to", "one.pt", code=2).stderr
-    assert (
-        "unsupported export format" not in call_for_job("export", "1", "--to", "x", "--format", "onnx", code=2).stderr
-    )
+    assert "unsupported export format" in call_for_job("export", "1", "--to", "x", "--format", "onnx", code=2).stderr
     assert call("diff", str(directory), "out/model.safetensors", code=1)
     assert call_for_job("diff", "run-a-2", "out/model.safetensors").stderr.endswith("equal\n")
 
@@ -90,7 +88,7 @@ def test_diff_reports_changed_tensors(root: Path) -> None:
 
 
 def test_checkpoint_argument_is_resolved_or_rejected(root: Path) -> None:
-    assert "2 checkpoints '2'" in call_for_job("show", "2", code=2).stderr
+    assert "2 checkpoints matching '2'" in call_for_job("show", "2", code=2).stderr
     assert "run-b-2" in call_for_job("show", "2", code=2).stderr
     assert "no checkpoint '9'" in call_for_job("show", "9", code=2).stderr
     assert "no such directory" in call_for_job("show", "else/where", code=2).stderr

@@ -25,8 +25,8 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.launcher.outcome import Ending, Failures, final_summary
-from reknit.launcher.progress import line_of, live_line, progress_bar, progress_key, underway
+from reknit.launcher.outcome import Failures, RunSummary, final_summary
+from reknit.launcher.progress import is_in_progress, line_of, live_line, progress_bar, progress_key
 from reknit.sampling.micro_batch_assignment import split
 from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import Status
@@ -80,7 +80,7 @@ def test_root_cause_is_first_failure_not_resulting_ring_errors() -> None:
     )
     assert found.root is not None
     assert (found.root.worker, found.root.what, found.root.log) == ("w3", "ValueError: boom", "/logs/w3.log")
-    assert [f.worker for f in found.follow_ups] == ["w1", "w2"]
+    assert [f.worker for f in found.secondary_failures] == ["w1", "w2"]
 
 
 def test_root_worker_of_job_finished_overrides_event_order() -> None:
@@ -122,7 +122,9 @@ def test_failure_description(event: Event, what: str) -> None:
 
 def test_failure_summary_starts_with_root_cause() -> None:
     found = failures(submitted(), failed("w3"), exited("w3"), *(exited("w1", -9, incarnation=i) for i in range(3)))
-    printed = [text for text, _ in final_summary(Ending("failed", "restart limit reached", 12.34, Status("j"), found))]
+    printed = [
+        text for text, _ in final_summary(RunSummary("failed", "restart limit reached", 12.34, Status("j"), found))
+    ]
     assert printed == [
         "root cause: worker w3 on n in step 7: ValueError: boom",
         "  Traceback",
@@ -136,7 +138,7 @@ def test_failure_summary_starts_with_root_cause() -> None:
 def test_identical_failures_are_grouped() -> None:
     again = [msgspec.structs.replace(failed(w), incarnation=i) for w, i in (("w3", 2), ("w1", 1), ("w3", 3))]
     found = failures(submitted(), failed("w3"), exited("w3"), *again, exited("w2", -9))
-    printed = [text for text, _ in final_summary(Ending("failed", "repeated failure", 1.0, Status("j"), found))]
+    printed = [text for text, _ in final_summary(RunSummary("failed", "repeated failure", 1.0, Status("j"), found))]
     assert printed[4:6] == [
         "  occurred 4 times: w3 (3), w1 (1)",
         "  then: worker w2 on n: killed by signal 9 (SIGKILL)",
@@ -144,17 +146,19 @@ def test_identical_failures_are_grouped() -> None:
 
 
 def test_failure_summary_omits_root_cause_when_unknown() -> None:
-    printed = [text for text, _ in final_summary(Ending("failed", "the agent exited", 1.0, Status("j"), Failures()))]
+    printed = [
+        text for text, _ in final_summary(RunSummary("failed", "the agent exited", 1.0, Status("j"), Failures()))
+    ]
     assert printed == ["failed: j (1.0 s): the agent exited"]
 
 
 def test_summary_warns_when_no_step_was_trained_in_ring() -> None:
     end = JobFinished(run="r", outcome="completed", reason="all scripts ended")
-    printed = [text for text, _ in final_summary(Ending("completed", end.reason, 1.0, status(end), Failures()))]
+    printed = [text for text, _ in final_summary(RunSummary("completed", end.reason, 1.0, status(end), Failures()))]
     assert printed[0] == "completed: j (1.0 s): the script exited, but no step was trained in the ring"
     assert "each worker ran the whole script independently" in printed[1]
     trained = status(registered("w1"), world("w1"), end)
-    printed = [text for text, _ in final_summary(Ending("completed", end.reason, 1.0, trained, Failures()))]
+    printed = [text for text, _ in final_summary(RunSummary("completed", end.reason, 1.0, trained, Failures()))]
     assert printed[0] == "completed: j (1.0 s)"
 
 
@@ -197,8 +201,8 @@ def test_live_line_shows_job_state() -> None:
     assert live_line(apply_event(running, registered("w3"), 1.0)) == "step 0/20  2 workers, 1 syncing"
     early = WorkerHeartbeat(worker="w1", incarnation=1, generation=3, step=0, committed=0, epoch=0)
     ten = apply_event(apply_heartbeat(running, early, 1.0), steps(14), 1.0)
-    assert live_line(ten) == "the heartbeat of a worker that has not restored yet must be ignored", (
-        "it has yet to restore"
+    assert live_line(ten) == "step 15/20  epoch 2/2  2 workers", (
+        "the heartbeat of a worker that has not restored yet must be ignored"
     )
     left = msgspec.structs.replace(world("w1", removed=("w2",)), generation=4)
     gone = apply_event(dataclasses.replace(running, wanted=2), left, 1.0)
@@ -214,12 +218,12 @@ def test_live_line_shows_job_state() -> None:
 def test_job_is_not_shown_as_running_before_workers_report_progress() -> None:
     """The membership is left over from a launcher that was killed, and the same command was run again."""
     before = status(registered("w1"), registered("w2"), world("w1", "w2"), steps(4))
-    assert not underway(before)
+    assert not is_in_progress(before)
     assert live_line(before, started=False) == "starting; 5 of 20 steps already committed"
     restarted = WorkerStarted(worker="w1", incarnation=2, node="n", pid=7)
     heartbeat = WorkerHeartbeat(worker="w1", incarnation=2, generation=0, step=0, committed=0)
     restarting = apply_heartbeat(apply_event(before, restarted, 1.0), heartbeat, 1.0)
-    assert not underway(restarting), "the heartbeat is from a new incarnation"
+    assert not is_in_progress(restarting), "the heartbeat is from a new incarnation"
     assert live_line(restarting, started=False) == "starting: 1 worker, 0 ready; 5 of 20 steps already committed"
     paused = msgspec.structs.replace(world(status="paused", awaiting="a worker", removed=("w1", "w2")), generation=4)
     expected = "starting: 1 worker, 0 ready; 5 of 20 steps already committed"
@@ -228,10 +232,10 @@ def test_job_is_not_shown_as_running_before_workers_report_progress() -> None:
     assert paused_line == f"step 5/20  0 workers  paused: waiting for a worker ({ADD_WORKERS_HINT})"
     assert progress_key(before, started=False) != progress_key(restarting, started=False) != progress_key(restarting)
     with_heartbeat = apply_heartbeat(before, msgspec.structs.replace(heartbeat, incarnation=1, generation=3), 1.0)
-    assert not underway(with_heartbeat), "the worker may not find a checkpoint to restore"
+    assert not is_in_progress(with_heartbeat), "the worker may not find a checkpoint to restore"
     restored = CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=3)
-    assert underway(apply_event(with_heartbeat, restored, 2.0))
-    assert underway(
+    assert is_in_progress(apply_event(with_heartbeat, restored, 2.0))
+    assert is_in_progress(
         apply_heartbeat(before, msgspec.structs.replace(heartbeat, incarnation=1, generation=3, committed=5), 1.0)
     )
 

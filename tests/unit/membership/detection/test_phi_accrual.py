@@ -51,9 +51,9 @@ def test_anchoring_resets_phi_without_recording_interval() -> None:
     window = steady()
     later = window.last + 100.0
     assert window.phi(later) == MAX_PHI
-    assert window.anchored(later).phi(later) < 1
-    assert window.anchored(later).intervals == window.intervals
-    assert window.anchored(later).last_received == window.last, "anchoring must not count as a heartbeat"
+    assert window.restart_timeout(later).phi(later) < 1
+    assert window.restart_timeout(later).intervals == window.intervals
+    assert window.restart_timeout(later).last_received == window.last, "anchoring must not count as a heartbeat"
 
 
 def test_expected_interval_is_used_without_history() -> None:

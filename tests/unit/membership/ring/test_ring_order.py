@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from reknit.events import Member
 from reknit.services.membership.ring_order import first_order, natural, neighbors, next_order, route_around
 from reknit.services.membership.state import Node, Worker
-from reknit.services.membership.topology import LEVELS, Topology, rounded
+from reknit.services.membership.topology import LEVELS, Topology, round_latency
 
 
 def worker(name: str, node: str = "") -> Worker:
@@ -197,9 +197,7 @@ PLACES = [
 def test_nodes_are_ordered_by_topology(nodes: str, rtt: dict[str, dict[str, float]], order: str) -> None:
     topology = make_topology(nodes, rtt)
     assert " ".join(topology.order(topology.nodes)) == order
-    assert (
-        "the order must not depend on the order of arrival".join(topology.order(reversed(topology.nodes))) == order
-    ), "the order of arrival says nothing"
+    assert " ".join(topology.order(reversed(topology.nodes))) == order, "the arrival order must not matter"
 
 
 def test_initial_order_groups_workers_by_host() -> None:
@@ -210,7 +208,7 @@ def test_initial_order_groups_workers_by_host() -> None:
 
 @pytest.mark.parametrize(("ms", "to"), [(0.0, 0.5), (0.5, 0.5), (0.51, 1.0), (1.0, 1.0), (3.0, 4.0), (100.0, 128.0)])
 def test_round_trips_are_rounded_up(ms: float, to: float) -> None:
-    assert rounded(ms) == to
+    assert round_latency(ms) == to
 
 
 PLACEMENTS = [
@@ -273,7 +271,7 @@ def test_ordering_by_round_trip_time_never_increases_ring_latency(rtt: dict[str,
         for b, ms in row.items():
             if a != b:
                 low, high = sorted((a, b))
-                apart[low, high] = min(rounded(ms), apart.get((low, high), float("inf")))
+                apart[low, high] = min(round_latency(ms), apart.get((low, high), float("inf")))
     usual = sorted(apart.values())
     assume(usual)
 
@@ -298,7 +296,7 @@ def test_joining_worker_does_not_separate_closer_pair(nodes: dict[str, Node], da
     at = after.index(joining)
     assert at > 0, "the owner of slot 0 must stay first"
     node = {w: w.partition("-")[0] for w in after}
-    left = topology.nearness(node[joining], node[after[at - 1]])
-    assert left == max(topology.nearness(node[joining], node[w]) for w in present)
+    left = topology.shared_levels(node[joining], node[after[at - 1]])
+    assert left == max(topology.shared_levels(node[joining], node[w]) for w in present)
     if at + 1 < len(after):
-        assert topology.nearness(node[after[at - 1]], node[after[at + 1]]) < left
+        assert topology.shared_levels(node[after[at - 1]], node[after[at + 1]]) < left

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import AgentJoined, AgentLeft, DrainRequested, HostsListed, ListedHost
-from reknit.services.membership.admission import spread
+from reknit.services.membership.admission import distribute_workers
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -171,7 +171,7 @@ capacities = st.dictionaries(st.sampled_from("abcdef"), st.none() | st.integers(
 
 @given(st.integers(0, 40), capacities)
 def test_spread_invariants(workers: int, capacities: dict[str, int | None]) -> None:
-    counts = spread(workers, capacities)
+    counts = distribute_workers(workers, capacities)
     assert counts.keys() == capacities.keys()
     assert all(most is None or counts[node] <= most for node, most in capacities.items())
     most = sum(m for m in capacities.values() if m is not None)

@@ -8,14 +8,14 @@ from reknit.events import JobSubmitted, NodeQuarantined, WorkerExited, WorkerSta
 from reknit.services.membership import quarantine
 from reknit.services.membership.event_handlers import apply_event
 from reknit.services.membership.quarantine import (
-    Damper,
+    NodeFailureHistory,
     active_quarantine,
     active_quarantines,
     backoff_seconds,
     failed,
     quarantine_seconds,
+    record_worker_rejoin,
     rejoined,
-    returned,
 )
 from reknit.services.membership.state import LogState
 from support.membership.fake_cluster import EPOCH, FakeCluster, FakeService
@@ -39,7 +39,7 @@ def test_quarantine_doubles_up_to_limit(number: int, seconds: float) -> None:
 
 
 def test_fourth_rejoin_triggers_backoff() -> None:
-    damper = Damper()
+    damper = NodeFailureHistory()
     for at in (10.0, 20.0, 30.0):
         damper = rejoined(damper, at)
         assert active_quarantine(damper, at) is None
@@ -53,7 +53,7 @@ def test_fourth_rejoin_triggers_backoff() -> None:
 
 
 def test_flap_count_decays_over_time() -> None:
-    damper = Damper()
+    damper = NodeFailureHistory()
     for at in range(6):
         damper = rejoined(damper, float(at))
     assert damper.flaps == 6
@@ -65,13 +65,13 @@ def test_flap_count_decays_over_time() -> None:
 
 
 def test_workers_rejoining_together_count_as_one_flap() -> None:
-    damper = returned(returned(returned(Damper(), 10.0), 10.1), 11.9)
+    damper = record_worker_rejoin(record_worker_rejoin(record_worker_rejoin(NodeFailureHistory(), 10.0), 10.1), 11.9)
     assert damper.rejoins == 1
-    assert returned(damper, 13.0).rejoins == 2
+    assert record_worker_rejoin(damper, 13.0).rejoins == 2
 
 
 def test_flapping_during_backoff_never_shortens_it() -> None:
-    damper = Damper()
+    damper = NodeFailureHistory()
     ends = []
     for i in range(12):
         damper = rejoined(damper, i * 0.5)
@@ -91,7 +91,9 @@ def test_three_failures_quarantine_node_temporarily() -> None:
 
 
 def test_quarantine_grows_until_node_has_been_stable() -> None:
-    def fail_three_times(dampers: quarantine.Mapping[str, Damper], at: float) -> dict[str, Damper]:
+    def fail_three_times(
+        dampers: quarantine.Mapping[str, NodeFailureHistory], at: float
+    ) -> dict[str, NodeFailureHistory]:
         for i in range(3):
             dampers = failed(dampers, "bad", at + i, BAD)
         return dict(dampers)
@@ -124,18 +126,18 @@ def test_only_exits_that_are_not_external_count_against_the_node(code: int, out_
     ):
         log_state = apply_event(log_state, event, seq=1)
     assert len(log_state.failures) == 1
-    assert log_state.dampers.get("a", Damper()).failed == counts
+    assert log_state.dampers.get("a", NodeFailureHistory()).failed == counts
 
 
 def test_failures_on_all_nodes_quarantine_no_node() -> None:
-    dampers: quarantine.Mapping[str, Damper] = {}
+    dampers: quarantine.Mapping[str, NodeFailureHistory] = {}
     for i in range(20):
         dampers = failed(dampers, ("a", "b")[i % 2], float(i), BAD)
     assert active_quarantines(dampers, 20.0) == {}
 
 
 def test_only_node_is_not_quarantined_until_another_joins() -> None:
-    dampers: quarantine.Mapping[str, Damper] = {}
+    dampers: quarantine.Mapping[str, NodeFailureHistory] = {}
     for i in range(5):
         dampers = failed(dampers, "a", float(i), BAD, alone=True)
     assert active_quarantines(dampers, 5.0) == {}
@@ -145,7 +147,7 @@ def test_only_node_is_not_quarantined_until_another_joins() -> None:
 
 
 def test_old_failures_expire() -> None:
-    dampers: quarantine.Mapping[str, Damper] = {}
+    dampers: quarantine.Mapping[str, NodeFailureHistory] = {}
     for i in range(10):
         dampers = failed(dampers, "a", i * 301.0, BAD)
     assert active_quarantines(dampers, 10 * 301.0) == {}

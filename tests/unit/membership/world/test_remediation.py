@@ -123,7 +123,7 @@ def test_restarted_service_does_not_repeat_remediation() -> None:
 
 @pytest.mark.parametrize("mode", ["undecided", "restart"])
 def test_no_remedy_is_applied_outside_ring_mode(mode: Any) -> None:
-    log_state = remediation.note(job("a-0", "b-0").services[0].view.log_state, memory_alert("a-0"))
+    log_state = remediation.track_alert(job("a-0", "b-0").services[0].view.log_state, memory_alert("a-0"))
     now = log_state.clock + 1000.0
-    assert remediation.due(log_state, now) is not None
-    assert remediation.due(dataclasses.replace(log_state, mode=mode), now) is None
+    assert remediation.next_remediation(log_state, now) is not None
+    assert remediation.next_remediation(dataclasses.replace(log_state, mode=mode), now) is None

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from reknit.runtime.errors import UsageError
 from reknit.worker.data.inputs import batches_of
-from reknit.worker.data.stream import Mark, Opened, Part, Split
+from reknit.worker.data.stream import Opened, Partitioner, PartitionReader, ResumePoint
 
 
 class Numbers:
@@ -42,8 +42,8 @@ class Numbers:
         return read(), lambda: at[0]
 
 
-def part(numbers: Numbers, marked: Callable[[int], bool] = lambda place: place % 5 == 0) -> Part:
-    return Part(numbers.open, random.seed, marked)
+def part(numbers: Numbers, marked: Callable[[int], bool] = lambda place: place % 5 == 0) -> PartitionReader:
+    return PartitionReader(numbers.open, random.seed, marked)
 
 
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 9)), min_size=1, max_size=8), st.booleans())
@@ -67,7 +67,7 @@ def test_partition_resumes_from_saved_state(*, shuffles: bool) -> None:
     successor = part(numbers)
     assert successor.samples(30, 35, mark) == expected[30:35]
     assert numbers.opened == 1 + shuffles, "a stream that resumes incorrectly must be reread from the start"
-    assert successor.samples(36, 40, Mark(35, "nonsense", 5, 1)) == expected[36:40], (
+    assert successor.samples(36, 40, ResumePoint(35, "nonsense", 5, 1)) == expected[36:40], (
         "a sequential read must ignore the mark"
     )
 
@@ -87,7 +87,7 @@ class Files(IterableDataset[Any]):
 
 @pytest.mark.parametrize("splits", [True, False])
 def test_stream_is_partitioned_only_if_it_splits_itself(*, splits: bool) -> None:
-    split = Split(Files(splits=splits), 4, random.seed)
+    split = Partitioner(Files(splits=splits), 4, random.seed)
     assert split.parts == (4 if splits else 1)
     found = [sample for number in range(split.parts) for sample in split.open(number, 0)[0]]
     assert sorted(found) == list(range(23))
@@ -143,15 +143,16 @@ def test_hugging_face_stream_is_partitioned_and_resumed() -> None:
     datasets = pytest.importorskip("datasets")
     rows = datasets.Dataset.from_dict({"n": list(range(40))}).to_iterable_dataset(num_shards=4)
     for stream in (rows, rows.shuffle(seed=1, buffer_size=6), rows.map(lambda row: {"n": row["n"] + 100})):
-        split = Split(stream, 4, random.seed)
+        split = Partitioner(stream, 4, random.seed)
         parts = [
-            Part(lambda state, n=n, s=split: s.open(n, 0, state), random.seed, lambda p: p % 2 == 0) for n in range(4)
+            PartitionReader(lambda state, n=n, s=split: s.open(n, 0, state), random.seed, lambda p: p % 2 == 0)
+            for n in range(4)
         ]  # type: ignore[misc]
         expected = [one.samples(0, 50) for one in parts]
         assert len({row["n"] for one in expected for row in one}) == 40
-        owner = Part(lambda state, s=split: s.open(2, 0, state), random.seed, lambda place: place % 2 == 0)  # type: ignore[misc]
+        owner = PartitionReader(lambda state, s=split: s.open(2, 0, state), random.seed, lambda place: place % 2 == 0)  # type: ignore[misc]
         owner.samples(2, 8)
         mark = owner.mark(4, 2)
         assert mark is not None
-        successor = Part(lambda state, s=split: s.open(2, 0, state), random.seed)  # type: ignore[misc]
+        successor = PartitionReader(lambda state, s=split: s.open(2, 0, state), random.seed)  # type: ignore[misc]
         assert successor.samples(6, 9, mark) == expected[2][6:9]

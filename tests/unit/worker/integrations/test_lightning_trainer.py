@@ -113,10 +113,10 @@ def compare(ours: Any, theirs: Any) -> None:
 def test_csv_logger_keeps_all_rows_when_main_process_changes(tmp_path: Path) -> None:
     older, first, second = (CSVLogger(tmp_path, version=0, flush_logs_every_n_steps=1) for _ in range(3))
     older.log_metrics({"old": 9}, 0)
-    csv_writer.keep_rows([first])
+    csv_writer.enable_append([first])
     csv_writer.begin_run([first])
     first.log_metrics({"b": 1}, 0)
-    csv_writer.keep_rows([second])
+    csv_writer.enable_append([second])
     second.log_metrics({"a": 2}, 1)
     first.log_metrics({"b": 3}, 2)
     assert Path(first.log_dir, "metrics.csv").read_text().split() == ["a,b,step", ",1,0", "2,,1", ",3,2"]

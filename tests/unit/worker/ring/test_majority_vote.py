@@ -6,7 +6,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from reknit.worker.ring.verification import Ballot, Diverged, Mismatch, majority_vote, minority
+from reknit.worker.ring.verification import Ballot, Diverged, Mismatch, find_minority, majority_vote
 
 
 def ballots(text: str) -> list[Ballot]:
@@ -48,7 +48,7 @@ def test_majority_vote_identifies_diverged_workers(votes, right, wrong):
     if wrong is None:
         with pytest.raises(Diverged, match="no majority"):
             majority_vote("weights", "in step 7", ballots(votes))
-        assert minority("weights", "in step 7", ballots(votes)) == ()
+        assert find_minority("weights", "in step 7", ballots(votes)) == ()
         return
     verdict = majority_vote("weights", "in step 7", ballots(votes))
     assert (verdict.right, " ".join(w.worker for w in verdict.wrong), verdict.need_digest) == (right, wrong, ())
@@ -76,7 +76,7 @@ def test_missing_digest_is_not_requested_when_vote_is_decided():
 
 
 def test_error_lists_all_digests_without_majority():
-    with pytest.raises(Diverged, match=r"in step 7 .*a 0000000000000001, b 0000000000000002"):
+    with pytest.raises(Diverged, match=r"in step 7.*a 0000000000000001, b 0000000000000002"):
         majority_vote("weights", "in step 7", ballots("a=1 b=2"))
 
 

@@ -11,7 +11,7 @@ import pytest
 
 import reknit.worker
 from reknit.events import CheckpointRequested, CheckpointRestored, Member, RingBroken, RingRepaired, WorldChanged
-from reknit.run.ring_repair_without_broker import Death
+from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Settled
 from reknit.worker.ring import events as ev
@@ -62,8 +62,8 @@ TRANSITIONS = {
     "break before a change": ([BROKEN, world(3, "ab")], [REPORT, ABORT], op.Connect, tasks.Compute),
     "break after a change": ([world(3, "ab"), BROKEN], [ABORT], op.Connect, tasks.Compute),
     "break during a graceful change": ([world(3, "abcd", planned=True), BROKEN], [], op.Connect, tasks.Compute),
-    "death notice": ([ev.DeathsReported((Death("c", 7, 2),)), BROKEN], [ABORT], op.Connect, tasks.Compute),
-    "stale death notice": ([ev.DeathsReported((Death("c", 7, 1),))], [], op.AllReduce, tasks.Compute),
+    "death notice": ([ev.DeathsReported((ConfirmedExit("c", 7, 2),)), BROKEN], [ABORT], op.Connect, tasks.Compute),
+    "stale death notice": ([ev.DeathsReported((ConfirmedExit("c", 7, 1),))], [], op.AllReduce, tasks.Compute),
     "eviction": ([world(3, "bc"), CANCELLED], [ABORT], None, tasks.Rejoin),
     "pause": ([world(3, "a", "paused"), CANCELLED], [ABORT], None, tasks.Compute),
     "end of the run": ([world(3, "", "finished"), CANCELLED], [ABORT], op.Stop, tasks.Leave),
@@ -192,7 +192,7 @@ def report_death(cluster: Cluster, name: str) -> None:
     cluster.broker_is_up = False
     cluster.kill(name)
     for worker in cluster.members:
-        worker.inbox.append(ev.DeathsReported((Death(name, 0, 1),)))
+        worker.inbox.append(ev.DeathsReported((ConfirmedExit(name, 0, 1),)))
 
 
 def sending_result(name: str, step: int) -> When:

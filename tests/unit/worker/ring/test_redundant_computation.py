@@ -16,11 +16,11 @@ from reknit.worker.collective.redundant_computation import (
     INTERVAL,
     Attempt,
     Verdict,
-    checks,
     describe,
-    due,
     evaluate,
     gradient_digest,
+    is_audit_due,
+    select_checks,
 )
 from reknit.worker.collective.step_agreement import Committed, Settled
 from support.ring.exchange import exchange
@@ -99,7 +99,7 @@ def test_each_worker_checks_another_and_is_checked(workers: int, slots: int, use
     owners = [r for r in split(slots, [f"w{n}" for n in range(workers)]) if r.end > r.first]
     used = min(used, slots)
     busy = {r.worker for r in owners if r.first < min(r.end, used)}
-    found = checks(turn * INTERVAL, owners, used)
+    found = select_checks(turn * INTERVAL, owners, used)
     assert {c.checker for c in found} == {c.owner for c in found} == busy
     assert all((c.checker != c.owner) == (len(busy) > 1) for c in found)
     for check in found:
@@ -133,7 +133,7 @@ def test_workers_agree_on_start_of_initial_checks() -> None:
         assert auditing.last_compared == len(memberships) - 2
     assert start_steps["a"][8:20] == start_steps["c"][3:15] == [9] * 11 + [9]
     assert start_steps["a"][20:] == start_steps["c"][15:] == [20] * 8
-    assert [step for step in range(9, 30) if due(step, 9)] == [9, 10, 11, 13, 17, 25]
+    assert [step for step in range(9, 30) if is_audit_due(step, 9)] == [9, 10, 11, 13, 17, 25]
 
 
 def test_last_verified_step_is_not_before_worker_started() -> None:
@@ -162,10 +162,15 @@ def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
 
 def test_every_pair_of_workers_is_eventually_compared() -> None:
     owners = split(8, ABC)
-    met = {(c.checker, c.owner) for step in range(3 * INTERVAL) if due(step) for c in checks(step, owners, 8)}
+    met = {
+        (c.checker, c.owner)
+        for step in range(3 * INTERVAL)
+        if is_audit_due(step)
+        for c in select_checks(step, owners, 8)
+    }
     assert met == {(a, b) for a in ABC for b in ABC if a != b}
     assert (
-        sum(map(due, range(100 * INTERVAL)))
+        sum(map(is_audit_due, range(100 * INTERVAL)))
         <= 100 + redundant_computation.INITIAL_STEPS + (100 * INTERVAL).bit_length()
     )
     assert ATTEMPTS >= 2

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.checkpoint.formats.non_tensor_codec import dtype_named
+from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.checkpoint.tensor_layout import ITEM_BYTES, Layout
 from reknit.runtime.errors import StateError, WireError
 from reknit.worker.state.serialization import capture, load
@@ -24,7 +24,7 @@ class EveryTensor(nn.Module):
         super().__init__()
         torch.manual_seed(seed)
         for name in ITEM_BYTES:
-            dtype = dtype_named(name)
+            dtype = parse_dtype(name)
             for shape in ((), (0, 3), (5,), (3, 4)):
                 raw = torch.randint(0, 256, (*shape, ITEM_BYTES[name]), dtype=torch.uint8)
                 if dtype is torch.bool:

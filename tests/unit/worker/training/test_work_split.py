@@ -9,7 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.worker.training.evaluation_scores import ScoreTable, WorkSplit, difference, pack, split_evenly, unpack
+from reknit.worker.training.evaluation_scores import (
+    ScoreTable,
+    WorkSplit,
+    describe_difference,
+    pack,
+    split_evenly,
+    unpack,
+)
 
 NAMES = ["a", "b", "c", "d"]
 never = lambda _member: False  # noqa: E731
@@ -95,10 +102,10 @@ def test_first_published_score_wins() -> None:
 
 
 def test_scores_are_compared_bitwise() -> None:
-    assert difference({"a": (math.nan, 1.0)}, {"a": (math.nan, 1.0)}) == ""
-    assert difference({"a": (0.0, 1.0)}, {"a": (-0.0, 1.0)}) != ""
-    assert "only the second" in difference({}, {"a": (0.0, 1.0)})
-    assert "only the first" in difference({"a": (0.0, 1.0)}, {})
+    assert describe_difference({"a": (math.nan, 1.0)}, {"a": (math.nan, 1.0)}) == ""
+    assert describe_difference({"a": (0.0, 1.0)}, {"a": (-0.0, 1.0)}) != ""
+    assert "only the second" in describe_difference({}, {"a": (0.0, 1.0)})
+    assert "only the first" in describe_difference({"a": (0.0, 1.0)}, {})
 
 
 def test_scores_of_older_generation_can_be_invalidated() -> None:

@@ -12,7 +12,7 @@ from reknit.events import (
     WorldChanged,
     kind_of,
 )
-from reknit.worker.agent.decision.broker_outage import EventCache, missing_events, remember
+from reknit.worker.agent.decision.broker_outage import EventCache, cache_event, missing_events
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
 
@@ -32,7 +32,7 @@ LOG: list[Event] = [
 def cache_of(*events: Event) -> EventCache:
     found = EventCache("r1")
     for event in events:
-        found = remember(found, event)
+        found = cache_event(found, event)
     return found
 
 

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.status.exit_status import in_words, signal_name
+from reknit.status.exit_status import describe_exit_code, signal_name
 from reknit.worker.agent.decision.broker_outage import OutageReporter
-from reknit.worker.agent.decision.exits import after_exit, pause_after
-from reknit.worker.agent.decision.frozen_process import ProcessSample, StallState, StuckReport, follow
+from reknit.worker.agent.decision.exits import after_exit, backoff_seconds
+from reknit.worker.agent.decision.frozen_process import ProcessSample, StallState, StuckReport, update_stall
 from reknit.worker.agent.decision.state import next_incarnation
 from reknit.worker.process.environment import choose_threads, foreign_variables
 
@@ -70,7 +70,7 @@ def test_foreign_variables_are_those_of_other_launchers() -> None:
     ],
 )
 def test_exit_status_is_described(code: int, oom: bool, short: bool, words: str) -> None:
-    assert in_words(code, out_of_memory=oom, machine_short=short).startswith(words)
+    assert describe_exit_code(code, out_of_memory=oom, machine_short=short).startswith(words)
 
 
 def test_signal_names() -> None:
@@ -78,8 +78,8 @@ def test_signal_names() -> None:
 
 
 def test_restart_backoff_is_exponential_and_capped() -> None:
-    assert [pause_after(n) for n in range(11)] == [0, 0, 0.5, 1, 2, 4, 8, 16, 30, 30, 30]
-    assert pause_after(10_000) == 30
+    assert [backoff_seconds(n) for n in range(11)] == [0, 0, 0.5, 1, 2, 4, 8, 16, 30, 30, 30]
+    assert backoff_seconds(10_000) == 30
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_restart_policy_after_exit(
 def _notices(samples: list[ProcessSample]) -> list[tuple[int, StuckReport]]:
     stall, found = StallState(), []
     for i, sample in enumerate(samples):
-        stall, notice = follow(stall, sample, i * 0.25)
+        stall, notice = update_stall(stall, sample, i * 0.25)
         if notice:
             found.append((i, notice))
     return found
