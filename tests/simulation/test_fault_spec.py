@@ -95,9 +95,9 @@ def test_all_nodes_join_when_started_within_seconds() -> None:
 def test_invalid_scenario_line_is_rejected() -> None:
     for line, reason in {
         "in 3 crash 1 power": "not a fault",
-        "unknown fault": "no such fault",
-        "crash requires: COUNT power|killed": "crash wants: COUNT power|killed",
-        "part requires: for SECONDS": "part wants: for SECONDS",
+        "at 3 explode 1": "unknown fault",
+        "at 3 crash 1": "crash requires: COUNT power|killed",
+        "at 3 part 10%": "part requires: for SECONDS",
         "nodes 3\ncolor red": "invalid scenario line 'color red'",
     }.items():
         with pytest.raises(ValueError, match=reason.replace("|", r"\|")):

@@ -75,7 +75,7 @@ def requeue(
         list[int] | None,
         typer.Argument(
             metavar="[SHARD]...",
-            help="Numbers of the work items to retry. Default: all items that have failed repeatedly.",
+            help="Indices of the work items to retry. Default: all items that have failed repeatedly.",
         ),
     ] = None,
     *,

@@ -9,9 +9,9 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from reknit.events import Member
-from reknit.services.membership.ring_order import first_order, natural, neighbors, next_order, route_around
+from reknit.services.membership.ring_order import first_order, neighbors, next_order, route_around
 from reknit.services.membership.state import Node, Worker
-from reknit.services.membership.topology import LEVELS, Topology, round_latency
+from reknit.services.membership.topology import LEVELS, Topology, natural_sort_key, round_latency
 
 
 def worker(name: str, node: str = "") -> Worker:
@@ -30,7 +30,7 @@ def text(members: tuple[Member, ...]) -> str:
 
 
 def test_names_are_sorted_in_natural_order() -> None:
-    assert sorted(["n10-1", "n2-0", "n2-10", "n2-9"], key=natural) == ["n2-0", "n2-9", "n2-10", "n10-1"]
+    assert sorted(["n10-1", "n2-0", "n2-10", "n2-9"], key=natural_sort_key) == ["n2-0", "n2-9", "n2-10", "n10-1"]
 
 
 def test_initial_order_groups_workers_by_node() -> None:
