@@ -424,7 +424,8 @@ def _lapse(known: Leases, matches: Callable[[Holder], bool], *, lapsed: bool) ->
 def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int]:
     """Read the results of a lease's completed work items (shards) from the event log.
 
-    A result counts only if the report that follows it comes from the worker to which the shard is assigned.
+    A worker first publishes a result and then reports the shard as completed. The result is ignored if the shard had
+    been reassigned to a different worker by then.
 
     Returns:
         The results by shard number, and the number of shards that were completed or failed permanently.

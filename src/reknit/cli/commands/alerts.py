@@ -82,7 +82,7 @@ def silence(
             "--for",
             metavar="TIME",
             parser=options.value(Duration),
-            help="Duration, such as 30m, 2h or 1d. 0 removes the silence.",
+            help="How long to mute the alert, such as 30m, 2h or 1d. 0 unmutes it.",
         ),
     ] = "1h",  # type: ignore[assignment]  # it is parsed as what is typed
     reason: Annotated[str, typer.Option("--reason", help="Reason to record in the event log.")] = "",
