@@ -52,6 +52,7 @@ def test_crash_of_quarter_of_nodes_causes_one_membership_change(how: str) -> Non
         "at 0 duplicate 10%\nat 0 reorder 20%",
     ],
 )
+@pytest.mark.slow
 def test_nonfatal_fault_evicts_no_worker(line: str) -> None:
     """Packet loss, slow nodes, clock jumps and control plane outages must not be mistaken for worker failures."""
     outcome = run_scenario(f"nodes 30\n{line}\nat 30 loss 1%")
@@ -70,6 +71,7 @@ def test_partition_causes_one_change_and_nodes_rejoin_after_it_heals(share: str)
     "fault", ["crash 3 power", "freeze 2 for 5", "wall 2 in for 8", "part 30% for 8", "restart 2 killed for 1"]
 )
 @pytest.mark.parametrize("outage", [5, 60])
+@pytest.mark.slow
 def test_invariants_hold_when_broker_fails_during_fault(fault: str, outage: int) -> None:
     """After a broker outage, the service evicts the workers that failed during the outage and no others."""
     run_scenario(f"nodes 24\nat 4 {fault}\nat 4.5 outage for {outage}")
@@ -81,6 +83,7 @@ def test_invariants_hold_when_node_reboots_with_different_wall_clock(jump: str, 
     run_scenario(f"nodes 20\nat 3 jump 20 {jump}\nat 4 restart 2 power for {after}")
 
 
+@pytest.mark.slow
 def test_standby_service_takes_over_during_eviction() -> None:
     for moment in (1.0, 1.2, 1.35, 1.45, 1.5):
         outcome = run_scenario(f"nodes 30\nhubs 2\nat 3 crash 5 power\nat {3 + moment} hub-kill 0 for 3")

@@ -109,6 +109,7 @@ def violations(seed: int) -> list[str]:
 
 
 @pytest.mark.timeout(3600)
+@pytest.mark.slow
 def test_run_completes_under_random_signals_kills_and_joins() -> None:
     """A run ID starts only one run, reported checkpoints are never lost, and a graceful exit saves all steps."""
     found = {seed: what for seed in seeds() if (what := violations(seed))}

@@ -44,6 +44,7 @@ def test_simulation_is_determined_by_seed() -> None:
     assert first.digest != other.digest
 
 
+@pytest.mark.slow
 def test_simulation_is_independent_of_python_hash_seed() -> None:
     """The iteration order of string sets differs between processes and must not affect the simulation."""
     program = "from support.simulation.scenario import draw, play; print(play(draw(4, nodes=20), 4).digest)"

@@ -171,6 +171,7 @@ async def test_workers_of_killed_agent_are_evicted_together(endpoint: Endpoint) 
             assert_consecutive_generations(log)
 
 
+@pytest.mark.slow
 async def test_stopped_worker_is_evicted_and_rejoins_after_sigcont(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"):
         async with job(endpoint, max_nodes=2, last_call=60.0) as log:
@@ -188,6 +189,7 @@ async def test_stopped_worker_is_evicted_and_rejoins_after_sigcont(endpoint: End
             assert_consecutive_generations(log)
 
 
+@pytest.mark.slow
 async def test_broker_outage_evicts_only_workers_that_died(broker: Broker, endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
         async with job(endpoint, last_call=60.0) as log:

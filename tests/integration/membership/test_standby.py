@@ -57,6 +57,7 @@ async def job(endpoint: Endpoint) -> AsyncIterator[tuple[Bus, EventRecorder]]:
         yield bus, recorder
 
 
+@pytest.mark.slow
 async def test_standby_takes_over_when_service_and_worker_die_together(
     endpoint: Endpoint, record_property: pytest.RecordProperty
 ) -> None:
@@ -109,6 +110,7 @@ async def test_stopped_service_publishes_nothing_stale_after_sigcont(endpoint: E
             assert recorder.members() == ["a-0", "c-0"]
 
 
+@pytest.mark.slow
 async def test_flapping_node_is_quarantined_once_by_two_services(endpoint: Endpoint) -> None:
     with two_services(endpoint), Agent(endpoint, "a"):
         async with job(endpoint) as (_, recorder):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -101,6 +102,7 @@ def test_notifications_are_not_sent_during_replay() -> None:
 
 @given(seed=st.integers(0, 2**32))
 @settings(max_examples=60, deadline=None)
+@pytest.mark.slow
 def test_random_histories_give_paired_alerts_and_replay_to_same_status(seed: int) -> None:
     rng = random.Random(seed)
     job = MonitoredJob("x-0")

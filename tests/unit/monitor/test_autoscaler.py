@@ -210,6 +210,7 @@ class Cluster(MonitoredJob):
         return WorkerExited(worker=worker, incarnation=incarnation, node=node, pid=1, code=0, expected=True)
 
 
+@pytest.mark.slow
 def test_autoscaler_follows_daily_load() -> None:
     """Fewer workers are efficient while the network is busy. Scaling is infrequent and always has a reason."""
     job = Cluster(2, 1)

@@ -78,6 +78,7 @@ time.time_ns = lambda real=time.time_ns: real() - 3_600_000_000_000
 """
 
 
+@pytest.mark.slow
 def test_node_rejoins_on_new_port_when_its_clock_was_set_back(make_agent: Make, tmp_path: Path) -> None:
     """The event log's order, not the clock, determines a node's latest address."""
     fields = {"job": "back", "gossip": "fast", "secret": "s"}

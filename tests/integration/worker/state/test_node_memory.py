@@ -99,6 +99,7 @@ def test_no_files_are_opened_when_agent_has_exited() -> None:
     assert open_files(("/proc/1/fd/99999", "/proc/1/fd/99998")) == ()
 
 
+@pytest.mark.slow
 def test_killed_writer_leaves_latest_complete_snapshot(tmp_path: Path) -> None:
     memory, step = NodeMemory(), 0
     for turn in range(3):

@@ -182,6 +182,7 @@ def test_unknown_lr_rule_is_rejected() -> None:
 # Failures and joins
 
 
+@pytest.mark.slow
 def test_noise_based_batch_size_is_unaffected_by_deaths_and_joins(endpoint: Endpoint, tmp_path: Path) -> None:
     """Two workers die in the middle of accumulated steps, and one worker syncs in the middle of one."""
     expected = alone(SCRIPT, tmp_path)

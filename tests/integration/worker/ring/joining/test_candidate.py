@@ -331,6 +331,7 @@ def test_client_can_restart_after_stop_during_state_fetch(fake_run, proxies):
 
 
 @pytest.mark.parametrize("several", [16, pytest.param(50, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_successive_joining_workers_leak_no_resources(fake_run, monkeypatch, several):
     monkeypatch.setattr(peer_connection, "ALIVE", 0.02)
     process = psutil.Process()
