@@ -1,4 +1,4 @@
-"""The checkpoint service's process, which runs the reducer and performs its storage operations."""
+"""The checkpoint service's process. It runs the decision logic, and commits and deletes checkpoints in storage."""
 
 from __future__ import annotations
 

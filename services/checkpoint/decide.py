@@ -1,4 +1,4 @@
-"""The checkpoint service's reducer, which decides which events to publish and which storage operations to perform.
+"""The checkpoint service's decision logic, which selects the events to publish and the storage operations.
 
 Every stage of a checkpoint is recorded in the event log. A restarted service therefore replays the log and makes the
 same requests with the same IDs.

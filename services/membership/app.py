@@ -1,4 +1,4 @@
-"""The membership service's process, which runs the reducer and performs its TCP probes."""
+"""The membership service's process, which runs the decision logic and performs its TCP probes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The membership service's reducer, which maps a state and an input to a new state and the resulting actions.
+"""The membership service's decision logic, which maps a state and an input to a new state and the resulting actions.
 
 Events, heartbeats and disconnect notifications only update the state. Decisions are made on ticks: which workers have
 failed, whether the run has ended, the next membership, and which workers to probe. Inputs that arrive together are thus

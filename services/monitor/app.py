@@ -1,4 +1,4 @@
-"""The monitor process, which runs the reducer, sends notifications, and serves status requests and the dashboard."""
+"""The monitor process, which evaluates alerts, sends notifications, and serves status requests and the dashboard."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The monitor's reducer, which updates the state of a job and decides which alerts to raise and clear."""
+"""The monitor's decision logic, which updates the state of a job and decides which alerts to raise and clear."""
 
 from __future__ import annotations
 

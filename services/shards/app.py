@@ -1,4 +1,4 @@
-"""The shards service's process, which runs the reducer."""
+"""The shards service's process, which runs the decision logic."""
 
 from __future__ import annotations
 

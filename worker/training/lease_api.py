@@ -95,7 +95,7 @@ class Lease:
         self.name = valid_name(name, "lease")
         _check_source(name, source)
         if min(size, epochs, tries) < 1:
-            raise UsageError(f"lease {name!r}: size, epochs and tries must be at least 1")
+            raise UsageError(f"reknit.lease({name!r}): the arguments size, epochs and tries must be at least 1")
         self._source, self._size, self._epochs, self._tries = source, size, epochs, tries
         self._count = -(-len(source) // size)
         self._order: Sequence[int] = range(self._count)  # The positions of the shards in the source, by priority.
