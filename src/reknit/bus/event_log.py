@@ -39,7 +39,7 @@ from .jetstream import (
     stream_info,
     unsupported_broker_error,
 )
-from .lost_log import MARK, LostLogState, lift, next_sequence_start, request_advance
+from .lost_log import MARK, LostLogState, advance_sequence, next_sequence_start, request_advance
 from .replay import PendingReads, is_restricted, replay
 
 MSG_ID = "Nats-Msg-Id"
@@ -127,7 +127,9 @@ class EventLog:
             if await self._has_lost_events(found, known):
                 if is_restricted(self._connection):
                     await request_advance(self._connection, LostLogState(known, self._created))
-                found = await lift(self._connection, found, known, older=found["created"] == self._created)
+                found = await advance_sequence(
+                    self._connection, found, known, from_backup=found["created"] == self._created
+                )
             self._served = True
             return self._check(found)
         except BaseException as error:
@@ -149,7 +151,9 @@ class EventLog:
             await self._ensure()
             found = await self._info()
             if await self._has_lost_events(found, lost.newest):
-                await lift(self._connection, found, lost.newest, older=found["created"] == lost.created)
+                await advance_sequence(
+                    self._connection, found, lost.newest, from_backup=found["created"] == lost.created
+                )
         return b""
 
     async def _has_lost_events(self, found: dict[str, Any], known: int) -> bool:

@@ -56,14 +56,16 @@ def next_sequence_start(latest: int) -> int:
     return (latest // STRIDE + 1) * STRIDE if latest else 0
 
 
-async def lift(connection: Connection, found: dict[str, Any], latest: int, *, older: bool) -> dict[str, Any]:
+async def advance_sequence(
+    connection: Connection, stream_info: dict[str, Any], latest: int, *, from_backup: bool
+) -> dict[str, Any]:
     """Advance the event log's sequence number past `latest`, so that the numbers of lost events are not reused.
 
     Args:
         connection: A connection that has permission to modify the event log.
-        found: The current JetStream stream info.
+        stream_info: The current JetStream stream info.
         latest: The highest sequence number that the event log is known to have reached.
-        older: Whether the event log was restored from a backup, so that subscribers have already seen its events.
+        from_backup: Whether the event log was restored from a backup, so that subscribers have already seen its events.
 
     Returns:
         The updated JetStream stream info.
@@ -71,12 +73,12 @@ async def lift(connection: Connection, found: dict[str, Any], latest: int, *, ol
     Raises:
         RequestError: If a request fails. The caller should retry.
     """
-    config, state = found["config"], found["state"]
+    config, state = stream_info["config"], stream_info["state"]
     _log.error("the broker has lost events that it had stored", has=state["last_seq"], had=latest)
     first = next_sequence_start(latest)
     metadata = {**(config.get("metadata") or {}), MARK: str(first)}  # Equal for concurrent callers.
     await call(connection, f"STREAM.UPDATE.{STREAM}", {**config, "metadata": metadata}, timeout=_REPLY_TIMEOUT)
-    if not older and int(state["messages"]) <= MAX_COPIED_EVENTS:
+    if not from_backup and int(state["messages"]) <= MAX_COPIED_EVENTS:
         await _store_above(connection, first)
         return await _info(connection)
     info = await _info(connection)

@@ -148,7 +148,7 @@ class SampleSchedule:
             raise UsageError(
                 f"the global batch size is {self.batch} ({self.slots} slots of {self.micro_batch}), but was "
                 f"{earlier.batch} ({earlier.slots} of {earlier.micro_batch}) in the earlier run, and "
-                f"the {used} samples already used in epoch {epoch + 1} are not a multiple of the new batch size",
+                f"the {used} samples already used in epoch {epoch + 1} do not end at a step boundary with the new size",
                 hint=f"use slots × micro_batch = {earlier.batch}, or another number that divides {used}",
             )
         return epoch * self.steps_per_epoch + used // self.batch

@@ -171,7 +171,7 @@ def test_position_maps_to_different_batch_size_or_is_rejected(schedule: SampleSc
 
 def test_resume_is_rejected_when_last_step_borrows_consumed_sample() -> None:
     schedule = SampleSchedule(samples=49, micro_batch=1, slots=16, epochs=2, seed=1)
-    with pytest.raises(UsageError, match="not a multiple"):
+    with pytest.raises(UsageError, match="step boundary"):
         dataclasses.replace(schedule, micro_batch=2, slots=8).after(schedule, 3)
 
 

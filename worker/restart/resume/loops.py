@@ -154,8 +154,9 @@ class Loops:
             first = False
         if self._saved is not None:
             raise StateError(
-                f"the script did not return to the loop in which step {self._saved.step} was saved",
-                hint="loops must have the same lengths as before, and may depend only on declared state",
+                f"cannot resume at step {self._saved.step}: the script did not return to the loop in which it was saved",
+                hint="after a restart, the script must run the same loops with the same lengths; pass any variable "
+                "that controls a loop to reknit.State",
             )
 
     def _begin_frame(self, iterable: Any, depth: int, ordinal: int) -> Frame:
