@@ -154,7 +154,7 @@ class Loops:
             first = False
         if self._saved is not None:
             raise StateError(
-                f"cannot resume at step {self._saved.step}: the script did not return to the loop in which it was saved",
+                f"cannot resume at step {self._saved.step}: the script did not return to the loop that saved it",
                 hint="after a restart, the script must run the same loops with the same lengths; pass any variable "
                 "that controls a loop to reknit.State",
             )
