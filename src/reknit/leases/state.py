@@ -447,8 +447,8 @@ def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int
             received, accepted = given.pop((event.worker, event.incarnation), []), ranges.subtract(after, before)
             if accepted and len(received) != event.results:
                 raise StateError(
-                    f"results of lease {lease!r} are missing from the event log: {event.worker} reported "
-                    f"{event.results} results"
+                    f"cannot collect the results of reknit.lease({lease!r}): {event.worker} published "
+                    f"{event.results} results, but some are missing from the event log"
                 )
             found |= {result.number: result.value for result in received if ranges.contains(accepted, result.number)}
         elif isinstance(event, JobSubmitted | WorkerLeasing) and ranges.subtract(before, after):

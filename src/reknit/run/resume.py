@@ -1,6 +1,6 @@
 """Decides whether a command resumes the job's previous run. All functions are pure.
 
-The event log is lost with the machine that runs the broker. The launcher therefore stores a record of the latest run
+The event log is lost if the broker's machine fails. The launcher therefore stores a record of the latest run
 next to the job's checkpoints, and the decisions here use that record. They do not depend on the run's mode.
 """
 

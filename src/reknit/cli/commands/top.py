@@ -1,4 +1,4 @@
-"""`reknit top`: a live, full-screen view of a job, with keys to drain and scale."""
+"""`reknit top`: a live, full-screen view of a job, with keyboard shortcuts to drain nodes and resize the job."""
 
 from __future__ import annotations
 
