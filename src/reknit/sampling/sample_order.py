@@ -146,9 +146,9 @@ class SampleSchedule:
         borrowed = steps and not draws and self.span(used // self.batch)[0] != earlier.span(steps)[0]
         if used % self.batch or borrowed:
             raise UsageError(
-                f"the global batch size is {self.batch} ({self.slots} slots of {self.micro_batch}), but was "
-                f"{earlier.batch} ({earlier.slots} of {earlier.micro_batch}) in the earlier run, and "
-                f"the {used} samples already used in epoch {epoch + 1} do not end at a step boundary with the new size",
+                f"the global batch size is {self.batch} ({self.slots} × {self.micro_batch}), but was "
+                f"{earlier.batch} ({earlier.slots} × {earlier.micro_batch}) in the earlier run. The run "
+                f"cannot resume after sample {used} of epoch {epoch + 1}, which is no longer a step boundary",
                 hint=f"use slots × micro_batch = {earlier.batch}, or another number that divides {used}",
             )
         return epoch * self.steps_per_epoch + used // self.batch

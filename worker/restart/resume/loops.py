@@ -139,7 +139,7 @@ class Loops:
             yield item
             if loop not in self._open:
                 raise UsageError(
-                    "two state.loop() iterators are advanced in turn, but they must be nested or consecutive",
+                    "two state.loop() iterators are interleaved, but they must be nested or consecutive",
                     hint="wrap only one of them, or combine them in one dataset",
                 )
             del self._open[depth + 1 :]
