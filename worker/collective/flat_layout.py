@@ -41,7 +41,7 @@ class Section(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Chunk:
-    """A byte range within one dtype section of the flat gradient buffer, which is sent as one message."""
+    """A byte range of the flat gradient buffer that has a single dtype and is sent as one message."""
 
     dtype: Literal["f4", "f8", "raw"]
     start: int

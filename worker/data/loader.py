@@ -110,8 +110,7 @@ class SamplerOrder:
                 batches = rebatch(batches, self._count)
             except ValueError as error:
                 raise UnsupportedInRingMode(
-                    f"{type(self._sampler).__name__} yields an epoch that does not match the length of the first "
-                    f"one: {error}",
+                    f"{type(self._sampler).__name__} yields too few samples in this epoch: {error}",
                     hint="all epochs of a run must have the same number of steps",
                 ) from error
         drawn = _summarize_order(batches)

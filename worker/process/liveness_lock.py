@@ -56,7 +56,7 @@ class LivenessLock:
 
     @classmethod
     def make(cls) -> Self:
-        """Create an unheld lock. Raises `OSError` if resources are exhausted or the C library is not supported."""
+        """Create the lock, unlocked. Raise `OSError` if resources are exhausted or the C library is not supported."""
         fd = os.memfd_create("reknit-lifeline")
         try:
             os.ftruncate(fd, _PAGE)

@@ -445,7 +445,7 @@ def _describe(parameter: torch.Tensor) -> str:
 
 
 def _gradient_cell(dtype: torch.dtype, numel: int) -> Cell:
-    """Return the dtype section of the flat buffer that holds a gradient, and the gradient's length in it."""
+    """Return the name of the dtype in which a gradient is stored in the flat buffer, and the gradient's length."""
     if dtype in (torch.float32, torch.bfloat16, torch.float16):
         return "f4", numel
     if dtype == torch.float64:

@@ -44,7 +44,7 @@ CHANGED_FORM = 4096.0
 """The marker that a micro-batch reports if it changed a buffer's shape or dtype. It exceeds any real count."""
 
 Cell = tuple[str, int]
-"""A slice of the flat buffer, as its dtype section and its length (in elements, or in bytes for ``raw``)."""
+"""A slice of the flat buffer, as the name of its dtype and its length (in elements, or in bytes for ``raw``)."""
 Form = tuple[torch.dtype, tuple[int, ...]]
 _HINT = (
     "if the buffer is a cache, register it with persistent=False; otherwise declare how to combine its values: "
