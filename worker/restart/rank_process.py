@@ -144,7 +144,7 @@ class _Rank:
         # Finalize the interpreter: join threads, run exit handlers, and flush files that the script left open.
         # Returning would reach the `os._exit` with which multiprocessing ends its children.
         ctypes.pythonapi.Py_Exit(code)
-        raise AssertionError("Py_Exit returned")
+        raise AssertionError("Py_Exit should have terminated the process, but it returned")
 
     def _select_ring(self, reason: str) -> None:
         if process_group_exists():

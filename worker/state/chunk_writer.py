@@ -216,7 +216,7 @@ class Writer:
         return check()
 
     def _is_cancelled(self, checkpoint: str, within: float) -> bool:
-        """Return whether the checkpoint is cancelled now or within ``within`` seconds."""
+        """Return whether the checkpoint is cancelled now or before the timeout ``within`` (seconds)."""
         with self._condition:
             return self._condition.wait_for(lambda: checkpoint in self._cancelled, within)
 

@@ -345,7 +345,7 @@ class Bus:
         return await self._advisories.disconnects(self.endpoint, self.source, callback)
 
     async def brokers(self, within: float) -> list[dict[str, Any]]:
-        """Return the NATS statistics (`name`, `mem`, `connections`, ...) of the brokers that reply in `within` seconds.
+        """Return the NATS statistics (`name`, `mem`, `connections`, ...) of the brokers that reply in time.
 
         The list is empty if the endpoint has no system account.
 

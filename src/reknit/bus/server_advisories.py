@@ -60,7 +60,7 @@ class ServerAdvisories:
         return True
 
     async def statistics(self, endpoint: Endpoint, source: str, within: float) -> list[dict[str, Any]]:
-        """Return the NATS server statistics of every broker that replies in `within` seconds."""
+        """Return the NATS server statistics of every broker that replies in time."""
         found: list[dict[str, Any]] = []
 
         def on_message(message: Msg) -> None:

@@ -82,12 +82,12 @@ def run_service(job: str) -> str:
 
 
 async def responding_nodes(bus: Bus, job: str, nodes: Sequence[str], *, within: float = _REPLY_TIMEOUT) -> set[str]:
-    """Return the subset of `nodes` on which `reknit run` responds to a ping in `within` seconds."""
+    """Return the subset of `nodes` on which `reknit run` responds to a ping in time."""
     return await ping_all(bus, {node: (run_service(job), node) for node in nodes}, within)
 
 
 async def ping_all(bus: Bus, requests: Mapping[str, tuple[str, str]], within: float) -> set[str]:
-    """Ping several services concurrently, and return the keys of those that reply in `within` seconds.
+    """Ping several services concurrently, and return the keys of those that reply in time.
 
     Each value of `requests` is a pair of a service name and an endpoint name.
     """

@@ -102,7 +102,7 @@ class Observer:
             self._screen.note(*line)
 
     def _is_routine(self, event: Event, before: Status) -> bool:
-        """Return whether an event occurs in every healthy run, and therefore is not worth printing."""
+        """Return whether an event occurs in every healthy run, and therefore does not need to be printed."""
         if isinstance(event, CheckpointCommitted):
             return not before.saving.failures
         if not isinstance(event, WorldChanged) or event.mode in self._started_modes:

@@ -225,8 +225,8 @@ def _world(world: WorldChanged, slots: int, *, awaited: bool) -> tuple[str, Colo
     if world.status == "finished":
         return None  # The final summary reports this.
     workers = describe_group_size(world.members, slots)
-    if world.status == "running":
-        return f"{world.reason}; training with {workers}", "yellow" if world.removed else "cyan"
+    if world.status == "running":  # The reason already ends with the number of workers.
+        return world.reason, "yellow" if world.removed else "cyan"
     if not world.members and not world.removed:
         return (f"waiting for {world.awaiting or 'workers'}", "") if awaited else None
     state = f"paused with {workers}" if world.members else "paused"

@@ -248,11 +248,7 @@ def steps(last: int) -> StepsCommitted:
 @pytest.mark.parametrize(
     ("event", "line"),
     [
-        (world("w1"), "test reason; training with 1 worker"),
-        (
-            msgspec.structs.replace(world("w1", "w2"), members=(*world("w1", "w2").members, *spares("w3", "w4"))),
-            "test reason; training with 2 workers and 2 spares",
-        ),
+        (world("w1"), "test reason"),
         (world(status="paused", awaiting="2 more"), "waiting for 2 more"),
         (
             world(status="paused", awaiting="2 more", removed=("w1",)),
