@@ -430,7 +430,7 @@ class FlatLayout:
 
 
 def read_summary(shape: Shape, result: Buffer) -> StepSummary:
-    """Return the loss statistics of a flat buffer. This reads 24 bytes and is safe on any thread."""
+    """Return the loss statistics that are stored next to the gradients in a flat buffer. This is thread-safe."""
     end = next(section.end for section in shape.sections if section.dtype == "f8")
     return _summary(result[end - _LOSS_STATS_BYTES : end].view(np.float64).tolist())
 

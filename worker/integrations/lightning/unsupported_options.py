@@ -72,7 +72,8 @@ def check_loader(trainer: Any, loader: Any) -> None:
         )
     if isinstance(loader.dataset, IterableDataset):
         raise UnsupportedInRingMode(
-            "an IterableDataset is not supported in ring mode", hint="use a dataset with __len__ and __getitem__"
+            "the ring mode Lightning Trainer does not support an IterableDataset",
+            hint="use a dataset with __len__ and __getitem__",
         )
     every, slots = trainer.val_check_batch, trainer.accumulate_grad_batches
     if every is not None and every != trainer.num_training_batches and every % slots:
