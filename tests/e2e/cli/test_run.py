@@ -65,12 +65,12 @@ def test_ring_job_reports_the_traceback_last_and_does_not_restart_when_script_fa
     sandbox.assert_no_processes()
 
 
-def test_restart_job_does_not_restart_when_script_rejects_its_arguments(sandbox: Sandbox) -> None:
+def test_restart_job_fails_after_one_restart_when_script_rejects_its_arguments(sandbox: Sandbox) -> None:
     """The script's exit code 2 must not be mistaken for a usage error of the launcher."""
     source = "import argparse\np = argparse.ArgumentParser()\np.add_argument('--rate', required=True)\np.parse_args()"
     run = sandbox.call("run", "--job", "j", str(sandbox.script("s.py", source)), code=1)
     assert "--rate" in "\n".join(run.err[-12:])
-    assert len(events(sandbox, "j", "worker.started")) == 1
+    assert len(events(sandbox, "j", "worker.failed")) == 2
     sandbox.assert_no_processes()
 
 
