@@ -1,6 +1,6 @@
 """An MkDocs hook that generates the reference pages from the code.
 
-A page requests generated content with a marker such as ``<!-- generated: cli -->``. The output uses headings and
+A page requests generated content with a sentence that `on_page_markdown` replaces. The output uses headings and
 definition lists, because wide tables are unreadable on a phone. This module imports neither MkDocs nor torch.
 """
 
@@ -26,7 +26,8 @@ from reknit.status.alerts import AlertType
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
     """Replace the markers in a page with generated Markdown. MkDocs calls this function for every page."""
-    return re.sub(r"<!-- generated: ([\w-]+) -->", lambda match: "\n\n".join(GENERATORS[match[1]]()), markdown)
+    marker = r"\*`make docs` generates the ([\w-]+) reference from the code, and inserts it here\.\*"
+    return re.sub(marker, lambda match: "\n\n".join(GENERATORS[match[1]]()), markdown)
 
 
 def _prose(text: str) -> str:

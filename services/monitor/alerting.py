@@ -91,7 +91,7 @@ def reconcile(
     for key, alert in status.alerts.items():
         active = _TYPES.get((alert.alert, alert.variant))
         if active is None:  # Another version of reknit raised it, and no rule of this version would ever clear it.
-            events.append(_cleared(alert, "over"))
+            events.append(_cleared(alert, "resolved"))
             continue
         if key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[active]:
             events.append(_cleared(alert, "superseded"))
@@ -103,7 +103,7 @@ def reconcile(
             absent_since[key] = pending.absent_since.get(key, now)
             release = max(releases[key], clear_delay(raised_at.get(key, ())))
             if status.finished is not None or now - absent_since[key] >= release:
-                events.append(_cleared(alert, "over"))
+                events.append(_cleared(alert, "resolved"))
     events += [_raised(finding, status.numbers.get(key, 0) + 1) for key, finding in due.items()]
 
     publications = (Publication(event, alert_id(status.job, event)) for event in events)

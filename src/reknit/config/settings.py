@@ -312,12 +312,14 @@ class CheckpointSettings:
     )
     checkpoint_every_steps: NonNegativeInt = _setting(0, "Save a checkpoint every N steps. 0 disables this schedule.")
     checkpoint_every_seconds: NonNegativeFloat = _setting(
-        0.0, "Save a checkpoint at this interval, in seconds. 0 disables this schedule."
+        0.0,
+        "Save a checkpoint at this interval, in seconds. 0 disables this schedule. If no schedule is set, "
+        "reknit.State saves every 300 seconds.",
     )
     checkpoint_overhead: Overhead = _setting(
         0.0,
         "Save checkpoints as often as possible without spending more than this fraction of the training time on "
-        "them, such as 1%. 0 disables this schedule.",
+        "them, such as 1%. 0 disables this schedule. Ring mode only.",
         metavar="SHARE",
     )
     keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.")
@@ -325,7 +327,7 @@ class CheckpointSettings:
         "",
         "Also keep the checkpoint with the best value of METRIC, as reported by ring.evaluate. Saves a "
         "checkpoint at each evaluation. A loss is minimized; prefix other metrics with min: or max:, as in "
-        "max:accuracy.",
+        "max:accuracy. Ring mode only.",
         metavar="METRIC",
     )
     resume: RunToResume = _setting(
@@ -339,7 +341,8 @@ class CheckpointSettings:
     init_from: str = _setting(
         "",
         "Initialize a new run with the weights at PATH, which must be the same on all nodes: a .safetensors or "
-        ".pt file, a Hugging Face or DCP directory, a reknit checkpoint, or another job's checkpoint directory.",
+        ".pt file, a Hugging Face or DCP directory, a reknit checkpoint, or another job's checkpoint directory. "
+        "Ring mode only.",
         metavar="PATH",
     )
 

@@ -81,7 +81,8 @@ def trace(
         return
     if not shown:
         output.note(
-            f"no traces in {directory.traces}: job {directory.name} has not started, or it ran with OTEL_SDK_DISABLED"
+            f"no traces in {directory.traces}: job {directory.name} has not run on this machine, "
+            "or it ran with OTEL_SDK_DISABLED"
         )
     for i, spans in enumerate(shown):
         if i:
