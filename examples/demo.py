@@ -55,7 +55,7 @@ def train(stage: Stage, epochs: int, victim: int | None, show: Callable[[str], N
     """Run a training job, and kill the worker at index `victim`, if given. Returns the kill and the script's result."""
     job, workers = (BASELINE, 1) if victim is None else (stage.job, WORKERS)
     run = stage.start(
-        *("run", "--job", job, "--nproc-per-node", str(workers)),
+        *("run", "--ring", "--job", job, "--nproc-per-node", str(workers)),
         *(str(HERE / "digits.py"), "--epochs", str(epochs)),
     )
     out, err = Lines(run.stdout), Lines(run.stderr, show)
