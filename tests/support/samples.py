@@ -314,7 +314,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         micro_batches=(7, 8),
         worker="n2-0",
         first="n1-0",
-        detail="loss was 0.25 the first time and 0.5 the second time",
+        detail="loss is 0.25 in the first result, but 0.5 in the second",
     ),
     events.TrainerSaveProgress(
         run="r1", save="after/100/00000000000000ff/0", step=100, worker="n2-0", generation=3, finished=True

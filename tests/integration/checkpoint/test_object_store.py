@@ -296,7 +296,7 @@ def test_writer_reports_failed_upload(server: ObjectServer) -> None:
     assert writer.close(60)
     assert [event.waits for event in events[:-1] if isinstance(event, CheckpointWritten)] == [True, True]
     assert isinstance(events[-1], CheckpointFailed)
-    assert events[-1].reason.startswith(f"w0: {ADDRESS}/{JOB}/step-00000005-c/")
+    assert events[-1].reason.startswith(f"w0: failed to access {ADDRESS}/{JOB}/step-00000005-c/")
 
 
 def test_uploads_respect_rate_limit(server: ObjectServer) -> None:

@@ -324,7 +324,7 @@ def test_differing_duplicate_result_is_reported_and_ignored(endpoint: Endpoint, 
         until(lambda: group.of(EvaluationDiffers), group.diagnostics)
         reported = group.of(EvaluationDiffers)[0]
     assert (reported.worker, reported.first) == ("w1", "w0")
-    assert reported.detail == "lie was 0.0 / 4.0 the first time and 4.0 / 4.0 the second time"
+    assert reported.detail == "lie is 0.0 / 4.0 in the first result, but 4.0 / 4.0 in the second"
     assert reported.evaluation.startswith("after/4/middle/0/")
 
 

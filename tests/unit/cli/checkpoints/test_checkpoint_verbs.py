@@ -90,7 +90,7 @@ def test_diff_reports_changed_tensors(root: Path) -> None:
 def test_checkpoint_argument_is_resolved_or_rejected(root: Path) -> None:
     assert "2 checkpoints matching '2'" in call_for_job("show", "2", code=2).stderr
     assert "run-b-2" in call_for_job("show", "2", code=2).stderr
-    assert "no checkpoint '9'" in call_for_job("show", "9", code=2).stderr
+    assert "no checkpoint matching '9'" in call_for_job("show", "9", code=2).stderr
     assert "no such directory" in call_for_job("show", "else/where", code=2).stderr
     assert call_json("show")["checkpoint"] == "run-b-2", "the default must be the last checkpoint committed"
 

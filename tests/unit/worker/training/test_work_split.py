@@ -97,7 +97,7 @@ def test_first_published_score_wins() -> None:
     assert table.add("b", 1, [(1, dict(SUMS))]) == []
     (found,) = table.add("b", 1, [(0, {**SUMS, "loss": (1.25, 2.0)})])
     assert (found.number, found.first) == (0, "a")
-    assert found.detail == "loss was 1.5 / 2.0 the first time and 1.25 / 2.0 the second time"
+    assert found.detail == "loss is 1.5 / 2.0 in the first result, but 1.25 / 2.0 in the second"
     assert table.means(2) == {"acc": 0.5, "loss": 0.75}
 
 
