@@ -163,7 +163,7 @@ def test_resume_fails_when_all_checkpoints_of_the_unfinished_run_are_damaged(tmp
     torn.mkdir(parents=True)
     (torn / "manifest.json").write_text("{")
     spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=str(tmp_path))
-    with pytest.raises(CheckpointError, match="failed to resume run d: .*step-00000050-d-50"):
+    with pytest.raises(CheckpointError, match=r"failed to resume run d: .*step-00000050-d-50"):
         choose_starting_point(spec, "j", RunRecord(run="d", script="s.py"), automatic=True)
 
 
