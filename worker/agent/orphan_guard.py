@@ -16,6 +16,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from reknit.runtime.prctl import adopt_orphans, die_with_parent
+from reknit.runtime.startup import import_nats_without_websockets
 
 from .procfs import descendants, table
 
@@ -65,6 +66,7 @@ def start_guard(agent: int, will: str = "", scratch: str = "") -> None:
 def _start_will_publisher(agent: int, will: str) -> WillPublisher | None:
     # Import after the fork, so that the forkserver does not wait for the broker client to load.
     try:
+        import_nats_without_websockets()
         last_will = import_module(".last_will", __package__)
         if (found := last_will.read_will(agent, will)) is None:
             return None

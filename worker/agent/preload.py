@@ -24,6 +24,7 @@ WARM = (
     "numpy",
     "torch",
     "torch._dynamo",  # The first optimizer imports this, which takes 2 to 8 s per worker.
+    "rich.style",  # Many packages import it. It draws a random number, so it cannot be preloaded after seeding.
     "reknit",
     "reknit.bus.bus_thread",
     "reknit.worker.integrations.substitution",
@@ -48,11 +49,13 @@ def _enter() -> None:
     override = os.environ.get(PRELOAD)
     for name in os.environ.pop(TEMPORARY, "").split(","):
         os.environ.pop(name, None)
+    gc.disable()  # Imports create little garbage, and collecting it repeatedly takes a seventh of their time.
     for name in WARM if override is None else override.replace(",", " ").split():
         _preload_module(name)
     # Freeze the imported objects, so that garbage collection in workers does not trigger copy-on-write.
     gc.collect()
     gc.freeze()
+    gc.enable()
     threads = len(os.listdir("/proc/self/task"))  # noqa: PTH208
     if threads > 1:
         print(f"reknit: {threads - 1} extra threads are running in the forkserver; workers may hang", file=sys.stderr)  # noqa: T201

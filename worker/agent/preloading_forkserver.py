@@ -145,20 +145,27 @@ class _SideEffectDetector:
         self._without = without
         self._threads = _threads()
         self._read: dict[str, tuple[str, ...]] = {}
+        self._looked_up_by: dict[str, tuple[str, ...]] = {}  # Excluded package -> the packages that looked it up.
         self._last = ""
 
     def find_spec(self, name: str, path: Any, target: ModuleType | None = None) -> ModuleSpec | None:  # noqa: ARG002
         """Check each import before the real finders run. Implements `MetaPathFinder`, but never finds a module."""
         package = name.partition(".")[0]
-        if package in self._without or package in self._own:
-            raise NotPreloadable(
-                _packages_being_imported(),
-                f"it imports {package}" + ", one of your own modules" * (package in self._own),
-            )
+        if package in self._own:
+            raise NotPreloadable(_packages_being_imported(), f"it imports {package}, one of your own modules")
+        self._check_excluded_packages()
+        if name in self._without:
+            self._looked_up_by[name] = _packages_being_imported()
         if self._started_threads():
             raise NotPreloadable((*_packages_being_imported(), self._last), "it starts threads")
         self._last = package
         return None
+
+    def _check_excluded_packages(self) -> None:
+        """Raise if an excluded package has been imported. Looking one up is allowed, as torch does for many."""
+        for package, importers in self._looked_up_by.items():
+            if package in sys.modules:
+                raise NotPreloadable(importers, f"it imports {package}")
 
     def _started_threads(self) -> bool:
         """Return whether an import has started threads that would not survive a fork.
@@ -189,6 +196,7 @@ class _SideEffectDetector:
             NotPreloadable: If a worker could observe a side effect of the import.
         """
         package = name.partition(".")[0]
+        self._check_excluded_packages()
         if self._started_threads():
             raise NotPreloadable((package, self._last), "it starts threads")
         if opened := _accelerators():

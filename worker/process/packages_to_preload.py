@@ -33,8 +33,8 @@ from .script_snapshot import is_user_file
 
 _before: dict[str, str] = {}
 _loaded: frozenset[str] = frozenset()
+_loaded_unseeded: frozenset[str] = frozenset()  # Set by `stop_recording`.
 _ENVIRONMENT_EVENTS = frozenset({"os.putenv", "os.unsetenv"})
-_LOG = "reknit.runtime.log"
 _REKNIT_PREFIX = "reknit."
 _NEVER_PRELOADED = ("reknit.transformers", "reknit.lightning")  # Importing them configures the worker.
 
@@ -122,8 +122,10 @@ def record_import_order(rank_variables: Iterable[str], is_distributed: Callable[
 
 
 def stop_recording() -> None:
-    """Stop recording the order of the script's imports."""
-    global _recorder  # noqa: PLW0603 - A process runs one script.
+    """Stop recording the order of the script's imports, and remember which ones preceded the seeding of `random`."""
+    global _recorder, _loaded_unseeded  # noqa: PLW0603 - A process runs one script.
+    if _recorder is not None:
+        _loaded_unseeded = frozenset(_recorder.modules[: _recorder.seeded_at])
     # Another thread may be iterating over the list, so it is replaced rather than changed.
     sys.meta_path = [finder for finder in sys.meta_path if finder is not _recorder]
     _recorder = None
@@ -160,9 +162,6 @@ def save_imports(file: Path) -> None:
     names = tuple(
         name for name, module in list(sys.modules.items()) if name not in _loaded and is_installed(name, module)
     )
-    # `sys.modules` lists rich before the log module that imported it, but only that module undoes rich's random draw.
-    if (log := sys.modules.get(_LOG)) is not None and log.IMPORTED_RICH and _LOG in names:
-        names = tuple(dict.fromkeys((_LOG, *names)))
     names = tuple(name for name in names if name not in _NEVER_PRELOADED)
     own = tuple(dict.fromkeys(name.partition(".")[0] for name in user_modules(dict(sys.modules))))
     new = [(name, sys.modules[name]) for name in names]
@@ -171,7 +170,8 @@ def save_imports(file: Path) -> None:
     changed = {
         name: digest(now.get(name)) for name in _before.keys() | now.keys() if _before.get(name) != now.get(name)
     }
-    imports = Imports(names, own, taken, tuple(sys.argv), changed)
+    unseeded = max((index + 1 for index, name in enumerate(names) if name in _loaded_unseeded), default=0)
+    imports = Imports(names, own, taken, tuple(sys.argv), changed, unseeded=unseeded)
     if _recorder is not None:
         imports = _as_recorded(imports, _recorder)
         stop_recording()

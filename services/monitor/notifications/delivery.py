@@ -26,6 +26,9 @@ from .notification import SEVERITIES, Notification
 MAX_QUEUED = 1000
 _FLUSH_TIMEOUT = 2.0  # Seconds allowed for delivering queued notifications at shutdown.
 _log = log.get("notifications")
+stamina.instrumentation.set_on_retry_hooks(
+    [lambda retry: _log.warning("retrying an alert notification", reason=str(retry.caused_by))]
+)
 
 
 class DeliveryError(Exception):

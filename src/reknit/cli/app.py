@@ -16,6 +16,7 @@ from reknit.launcher import output
 from reknit.launcher.os_errors import explain_os_error
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.non_utf8_text import pass_through_bytes
+from reknit.runtime.startup import import_nats_without_websockets
 
 from .help_layout import COMMAND_SECTIONS, SectionedGroup
 
@@ -92,6 +93,7 @@ def application(requested: str = "") -> typer.Typer:
 
 def main() -> None:
     """Parse the command line and run the selected command."""
+    import_nats_without_websockets()
     cli = application(*sys.argv[1:2])
     pass_through_bytes(sys.stdout, sys.stderr)
     if signal.getsignal(signal.SIGINT) not in (signal.SIG_IGN, signal.SIG_DFL):

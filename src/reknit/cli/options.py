@@ -15,7 +15,6 @@ from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.settings import NAMES, Settings, about, get_help_text
 from reknit.config.value_types import InvalidValueError, convert
-from reknit.runtime import log
 from reknit.runtime.errors import UsageError
 
 JobFlag = Annotated[
@@ -51,7 +50,6 @@ def settings(**flags: Any) -> Settings:
     if found.control.home:  # Child processes must use the same directory, even if it comes from reknit.toml.
         os.environ["REKNIT_HOME"] = str(Home.at(found.control.home).root)
     os.environ.update(found.exported())
-    log.apply_level()
     return found
 
 

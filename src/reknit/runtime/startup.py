@@ -1,0 +1,21 @@
+"""Shortens the startup of reknit's own processes: the CLI, the services and the agent."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+
+
+def import_nats_without_websockets() -> None:
+    """Import nats-py without its optional WebSocket transport, which reknit does not use.
+
+    nats-py imports aiohttp if that is installed, as it is in most training environments. This takes a third of a
+    service's startup time. aiohttp remains available to other packages, such as s3fs.
+    """
+    if "aiohttp" in sys.modules:
+        return
+    sys.modules["aiohttp"] = None  # type: ignore[assignment]  # The import system then raises ModuleNotFoundError.
+    try:
+        importlib.import_module("nats")
+    finally:
+        del sys.modules["aiohttp"]
