@@ -9,8 +9,8 @@ with the median recovery time.
 
 from __future__ import annotations
 
+import argparse
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -84,6 +84,14 @@ def draw(document: dict[str, Any], directory: Path) -> str:
     )
 
 
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("report", type=Path, help="JSON report of the recovery benchmark")
+    parser.add_argument("directory", type=Path, help="directory in which the recovery benchmark kept its logs")
+    parser.add_argument("target", type=Path, help="SVG file to write")
+    args = parser.parse_args()
+    args.target.write_text(draw(json.loads(args.report.read_text()), args.directory))
+
+
 if __name__ == "__main__":
-    document, directory, target = map(Path, sys.argv[1:4])
-    target.write_text(draw(json.loads(document.read_text()), directory))
+    main()

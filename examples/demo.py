@@ -201,6 +201,12 @@ def build_report(log: Log, kill: Kill, spans: list[list[dict[str, Any]]]) -> dic
     }
 
 
+def mean_step_seconds(rows: list[dict[str, Any]]) -> float:
+    """Return the mean duration of a step. The event log omits the first step after each membership change."""
+    commits = [row["event"] for row in rows if row["event"]["kind"] == "shards.committed"]
+    return sum(commit["seconds"] for commit in commits) / sum(sum(commit["times"].values()) for commit in commits)
+
+
 def ended(trace: list[dict[str, Any]], name: str, kill: Kill) -> float:
     """Return when the last span with this name ended, in seconds after the kill, or 0 if there is no such span."""
     return max((span["end"] / 1e9 - kill.at for span in trace if span["name"] == name), default=0.0)
@@ -251,7 +257,7 @@ def ms(seconds: float) -> str:
 def print_report(report: dict[str, Any]) -> None:
     """Print the recovery timeline, the results and the checks."""
     killed, world, ring, again = report["killed"], report["world"], report["ring"], report["committed"]
-    new, noticed, gap = report["replacement"], report["noticed"], report["longest_gap"]
+    new, noticed = report["replacement"], report["noticed"]
     count, decision = again["slots_computed_again"], ring["decision"]
     lines = [
         (0.0, f"SIGKILL to {killed['worker']} (pid {killed['pid']}), in the middle of a step"),
@@ -276,11 +282,10 @@ def print_report(report: dict[str, Any]) -> None:
     print("\nTimeline after the kill:\n")
     for after, text in sorted(lines, key=lambda line: line[0]):
         print(f"  {ms(after):>10}  {text}")
-    step = "at the kill" if gap["step"] == again["step"] else f"at step {gap['step']}"
     trace = report["trace"]
     equal = "equal" if report["weights"] == report["calm_weights"] else "DIFFERENT"
     table = {
-        "longest gap between two steps": f"{ms(gap['seconds'])}, {step} (median {ms(report['median_gap'])})",
+        "mean duration of a step": ms(report["step_seconds"]),
         "accuracy on the test set": f"{report['accuracy']:.2%}",
         "weights, this run": f"{report['weights'][:32]}…",
         "weights, failure-free run": f"{report['calm_weights'][:32]}…  {equal}",
@@ -314,6 +319,7 @@ def run_demo(stage: Stage, epochs: int, victim: int, show: Callable[[str], None]
     report = build_report(Log(rows, kill), kill, spans)
     slots = next(r["event"]["slots"] for r in rows if r["event"]["kind"] == "shards.planned")
     report |= result | {"slots": slots, "calm_weights": baseline["weights"], "ledger": proof["ok"]}
+    report["step_seconds"] = mean_step_seconds(rows)
     report["checks"] = checks(report, rows, slots)
     report["seconds"] = round(time.monotonic() - start_time, 1)
     return report

@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
-import time
 
 import torch
 import torch.nn.functional as F
@@ -82,24 +81,14 @@ def main() -> None:
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=args.epochs)
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer, scheduler=scheduler)
-        gaps, before = {}, 0.0  # Seconds between consecutive steps, by step index.
         for step in ring.steps(train, micro_batch=args.micro_batch, slots=args.slots, epochs=args.epochs, seed=0):
             for images, labels in step:
                 step.backward(F.cross_entropy(model(images), labels))
             optimizer.step()
             if step.ends_epoch:
                 scheduler.step()
-            if before:
-                gaps[step.index] = time.perf_counter() - before
-            before = time.perf_counter()
         if ring.is_main_process:
-            slowest = max(gaps, key=gaps.get)
-            result = {
-                "accuracy": round(accuracy(model, test), 4),
-                "weights": weights_hash(model),
-                "longest_gap": {"seconds": round(gaps[slowest], 4), "step": slowest},
-                "median_gap": round(sorted(gaps.values())[len(gaps) // 2], 4),
-            }
+            result = {"accuracy": round(accuracy(model, test), 4), "weights": weights_hash(model)}
             print(json.dumps(result), flush=True)
 
 

@@ -1,7 +1,7 @@
 """Starts and controls many simulated workers and agents, each with its own broker connection.
 
 Example:
-    crowd = Crowd(offspring, directory, endpoint, {"n0": ["n0-0", "n0-1"]}, processes=2)
+    crowd = SimulatedMembers(offspring, directory, endpoint, {"n0": ["n0-0", "n0-1"]}, processes=2)
     ids = crowd.connected()
     crowd.send({"generation": 1})       # Heartbeats report this generation from now on.
     crowd.send({"end": "n0-1"})         # Close this member's connection.

@@ -37,7 +37,6 @@ from .state import LogState, MembershipState, Worker, links_with_this_break
 
 BOOT = 60.0
 """Seconds that started processes may take to register before the job is published as paused."""
-START = 15.0  # Seconds that the agents may take to start their first process.
 ANNOUNCE_EVERY = 1.0  # Minimum seconds between two updates of what a paused job is waiting for.
 
 
@@ -184,11 +183,11 @@ def _propose_pause(
     if removable_workers(log_state, verdict):
         due = is_removal_due(log_state, local, verdict, now)
         return _make_world_event(state, verdict, members, clauses, paused=True) if due else None
+    if not log_state.started and not present:
+        return None  # The job is still starting. An agent can take minutes to import torch before its first fork.
     grace_period = log_state.spec.last_call if log_state.spec else 0.0
     if has_starting_workers(log_state):
         grace_period += BOOT
-    elif not log_state.started:
-        grace_period += START
     since = local.no_ring_since
     if since is None or now - since < grace_period or now - local.world_at < ANNOUNCE_EVERY:
         return None
@@ -240,8 +239,11 @@ def _make_world_event(
     added = tuple(m.worker for m in members if (m.worker, m.incarnation) not in before)
     dead = [e for about in verdict.dead.values() for e in about]
     slots = log_state.terms.slots if log_state.terms else 0
-    outlook = _describe_job_state(
-        members, status, slots=slots, continues=log_state.has_ring and len(added) < len(members)
+    continues = log_state.has_ring and len(added) < len(members)
+    outlook = (
+        _describe_job_state(members, status, slots=slots, continues=continues)
+        if members or before
+        else "no worker is ready yet"
     )
     return WorldChanged(
         generation=log_state.generation + 1,

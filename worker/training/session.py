@@ -269,9 +269,9 @@ class Session:
         else:
             if isinstance(error, Diverged):  # Only checkpoints are compared in full, so the snapshots may be wrong.
                 loop.replica.checkpointer.memory.clear()
-            incarnation = loop.driver.state.incarnation
+            incarnation, slot = loop.driver.state.incarnation, loop.failed_slot
             event = failure(
-                error, worker=worker, incarnation=incarnation, step=loop.index, slot=loop.slot, samples=loop.samples
+                error, worker=worker, incarnation=incarnation, step=loop.index, slot=slot, samples=loop.samples
             )
         self._sink.post(event)
 

@@ -144,11 +144,17 @@ class StepLoop:
         self.index = self.slot = -1
         self.samples: tuple[int, ...] = ()
         self.left_early = self.ended = False
+        self._abandoned_slot = -1  # The slot in which the script left a further pass over the current step.
         self._has_applied = False
         self._micro_batch = batches.schedule.micro_batch
         self._shape = flat.shape
         self._batch_digest: int | None = None  # None unless the current slot is compared with another worker's.
         self._received: StateCopy | None = None  # A peer's state that arrived before the script started the step.
+
+    @property
+    def failed_slot(self) -> int:
+        """The slot to name in the report of an exception that the script has raised, or -1 if there is none."""
+        return self.slot if self.slot >= 0 else self._abandoned_slot
 
     # The outer loop.
 
@@ -181,6 +187,7 @@ class StepLoop:
                 raise
 
             step.check_finished()
+            self._abandoned_slot, self.samples = -1, ()
             for hook in self.hooks:
                 hook.after_step(step.index)
             self.index = step.index + 1
@@ -499,7 +506,8 @@ class StepLoop:
             flat.set_gradients(previous)
             raise
         finally:
-            self.slot = -1
+            # An exception ends this generator before it is reported, and looks the same as a harmless `break`.
+            self._abandoned_slot, self.slot = self.slot, -1
 
         assert total is not None
         kept = None if contributed else [(p, None if grad is None else grad.clone()) for p, grad in previous]
@@ -509,7 +517,7 @@ class StepLoop:
         else:
             flat.set_gradients(kept)
             step.set_result(None, ordered_means(metrics), step.nonfinite)
-        self.samples = ()
+        self._abandoned_slot, self.samples = -1, ()
         self.driver.enter("user")
         self.replica.tracked.settings.after_micro_batches()
         step.passes += 1
@@ -654,7 +662,7 @@ class StepLoop:
     def report_busy(self, samples: tuple[int, ...] = ()) -> None:
         """Make heartbeats and failure reports show that this worker is evaluating the given samples."""
         self.raise_if_ended()
-        self.samples = samples
+        self._abandoned_slot, self.samples = -1, samples
         self.driver.enter("evaluate")
 
     def report_waiting(self) -> None:

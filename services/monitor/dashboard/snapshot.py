@@ -38,11 +38,12 @@ def snapshot(view: View, now: float | None) -> JsonObject:
     `now` is the current monotonic time, or None if the job is not running and only its event log is available.
     """
     status, details = view.status, report(view.status, now)
-    progress = details["progress"]
+    progress, state = details["progress"], state_of(status, live=now is not None)
     return _without_none(
         {
-            **{name: details[name] for name in ("job", "run", "script", "mode", "reason", "root_worker", "state_hash")},
-            "state": state_of(status, live=now is not None),
+            **{name: details[name] for name in ("job", "run", "script", "mode", "root_worker", "state_hash")},
+            "state": state,
+            "reason": details["reason"] if state == status.state else "",  # It explains the state in the event log.
             "started": view.history.started,
             "training_started": view.history.training_started,
             "latest": view.history.latest,

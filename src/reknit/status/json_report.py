@@ -125,6 +125,8 @@ def _fields(of: object, names: str) -> dict[str, Any]:
 def _reason(status: Status) -> str:
     if status.finished is not None:
         return status.finished.reason
+    if status.interrupted:
+        return "all nodes have left"  # The last membership is paused, but no process remains to wait for a worker.
     awaiting = (
         f"waiting for {status.world.awaiting}" if status.world and status.world.awaiting and not status.ringless else ""
     )

@@ -190,3 +190,11 @@ async def test_charts_and_changes_are_served_as_columns(http: httpx.AsyncClient)
     assert (await http.get("/charts?job=j&since=x")).status_code == 400
     assert (await http.get("/charts?job=k")).status_code == 404
     assert (await http.get("/page/../app.py")).status_code == 404
+
+
+def test_snapshot_awaits_no_worker_when_paused_job_has_no_processes() -> None:
+    paused = world(2, status="paused", removed=("n-0", "n-1"), awaiting="a worker")
+    view = with_event(make_view(), paused, ReducerInput("j", paused, 9.0, wall=109.0))
+    assert snapshot(view, 9.0)["reason"] == "waiting for a worker"
+    stored = snapshot(view, None)
+    assert (stored["state"], stored["reason"]) == ("interrupted", "")

@@ -378,3 +378,11 @@ def test_listed_hosts_show_which_nodes_are_on_them() -> None:
     assert report(status_after(*start_events()))["hosts"] == []
     labels = {n["node"]: n["labels"] for n in nodes(status_after(*events))}
     assert labels == {"a": {}, "b": {"hostname": "h2"}, "c": {}}
+
+
+def test_report_awaits_no_worker_when_all_nodes_have_left() -> None:
+    joined = AgentJoined(node="n", run="r1", host="h", pid=1, nproc=2)
+    paused = (*start_events(), joined, world(2, status="paused", removed=("a", "b"), awaiting="a worker"))
+    assert report(status_after(*paused))["reason"] == "waiting for a worker"
+    found = report(status_after(*paused, AgentLeft(node="n")))
+    assert (found["state"], found["reason"]) == ("interrupted", "all nodes have left")

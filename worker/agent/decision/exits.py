@@ -94,6 +94,9 @@ def on_dying(state: State, trigger: Dying) -> Decision:
         expected=expected,
         others=others,
     )
+    for other in state.records:
+        if other.worker == record.worker or other.worker in others:
+            state = state.with_record(replace(other, dying=True))
     return Decision(state, (Post(dying, f"dying/{record.worker}/{record.incarnation}"),))
 
 
@@ -227,6 +230,7 @@ def _reset_record(record: WorkerRecord) -> WorkerRecord:
         member=False,
         finished=False,
         leaving=False,
+        dying=False,
         evicted_at=None,
         why="",
         again=False,

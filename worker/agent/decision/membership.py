@@ -121,8 +121,8 @@ def _on_evicted(state: State, record: WorkerRecord, world: WorldChanged, now: fl
     if record.phase != "alive" or record.finished or record.leaving:
         return Decision(state.with_record(record))
     state = state.with_record(replace(record, evicted_at=now))
-    if record.error:
-        return Decision(state)  # The script has raised an exception, and has the grace period to exit.
+    if record.error or record.dying:
+        return Decision(state)  # The process cannot rejoin. It has the grace period to exit, and its exit is reported.
     message = Report(
         f"{record.worker} was evicted in generation {world.generation} ({world.reason or 'no reason given'}); if "
         f"it is still running, it has {state.evict_grace:g} s to rejoin"

@@ -55,6 +55,7 @@ class WorkerRecord:
     spare: bool = False  # Whether the process is a member with the role of a spare.
     finished: bool = False  # Whether the process left the training loop after applying the last step.
     leaving: bool = False  # Whether the process is leaving gracefully.
+    dying: bool = False  # Whether the process is terminating, but its exit status is not available yet.
     evicted_at: float | None = None  # Monotonic time at which the running process was evicted.
     stall: StallState = field(default_factory=StallState)  # How long the process has not been running.
     step: int = -1  # Latest reported step; -1 if there is none.

@@ -10,9 +10,10 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+import reknit
 from reknit.config.child_process_env import Endpoint
 from reknit.worker.process import script_misuse
-from support.scripts.passes import X, Y, backward, lbfgs, net
+from support.scripts.passes import ROWS, X, Y, backward, lbfgs, net
 from support.worker.loop_bodies import equal, plain, train
 from support.worker_group import WorkerGroup
 
@@ -91,3 +92,22 @@ def test_pass_without_backward_keeps_gradient() -> None:
         optimizer.step()
 
     assert equal(train(inspect_batches), train(plain))
+
+
+def test_failure_names_slot_when_script_raises_in_further_pass() -> None:
+    def fail_in_third_slot(step: Any) -> None:
+        for slot, _ in enumerate(step):
+            if slot == 2:
+                raise ValueError("bad sample")
+
+    model = net()
+    with reknit.join() as ring:
+        ring.track(model=model)
+        for step in ring.steps(ROWS, micro_batch=24, slots=4, epochs=2):
+            loop = ring._session.loop
+            assert (loop.failed_slot, loop.samples) == (-1, ())
+            for batch in step:
+                backward(step, model, batch)
+            with pytest.raises(ValueError, match="bad sample"):
+                fail_in_third_slot(step)
+            assert (loop.failed_slot, len(loop.samples)) == (2, 24)

@@ -90,6 +90,20 @@ def test_unregistered_processes_cause_no_change() -> None:
     assert not cluster.worlds
 
 
+def test_job_is_not_paused_when_no_worker_has_started() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=1)
+    cluster.node("a")
+    cluster.run(30.0)
+    assert not cluster.worlds
+
+
+def test_pause_reports_no_loss_when_no_worker_has_registered() -> None:
+    cluster = FakeCluster(min_nodes=2, max_nodes=2)
+    cluster.start("a-0")
+    cluster.run(5.0)
+    assert (cluster.world.reason, cluster.world.awaiting) == ("no worker is ready yet", "2 nodes")
+
+
 def test_job_pauses_below_minimum_and_resumes() -> None:
     cluster = FakeCluster(min_nodes=3, max_nodes=3)
     cluster.start_run("a-0", "b-0", "c-0")

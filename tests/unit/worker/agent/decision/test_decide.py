@@ -67,11 +67,10 @@ def test_exit_is_published_before_other_actions() -> None:
 def test_dying_worker_is_published_without_other_actions() -> None:
     node = Node().train()
     record = node.record()
-    before = node.state
     (action,) = node.dying(0)
     assert isinstance(action, Post)
     assert action.event == WorkerDying(worker="w0-0", incarnation=record.incarnation, node="w0", pid=101)
-    assert node.state == before
+    assert node.record().phase == "alive"
     assert isinstance(node.exit(0, -9)[-1], Fork)
     assert not node.last(WorkerExited).expected
     assert node.feed(Dying("w0-0", 101, node.now)) == [], "the process has already exited"
@@ -209,6 +208,15 @@ def test_evicted_worker_is_killed_and_replaced_after_grace_period() -> None:
     node.exit(0)
     assert node.last(Fork).worker == "w0-0"
     assert not node.last(WorkerExited).expected
+
+
+def test_eviction_is_reported_only_when_worker_is_not_dying() -> None:
+    node = Node(3).train()
+    node.dying(0)
+    node.world(2)
+    assert [r.text.split()[0] for r in node.all(Report) if "was evicted" in r.text] == ["w0-1"]
+    node.exit(0, -9)
+    assert not node.record(0).dying
 
 
 def test_evicted_worker_that_registers_again_is_kept() -> None:
