@@ -6,6 +6,7 @@ Each benchmark runs in its own process. The exit status is 1 if any of them miss
 
 from __future__ import annotations
 
+import argparse
 import json
 import subprocess
 import sys
@@ -56,6 +57,7 @@ def run_benchmark(args: tuple[str, ...]) -> tuple[Any, str]:
 
 
 def main() -> int:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     document: dict[str, Any] = {"machine": machine.describe()}
     missed: dict[str, str] = {}
     for name, args in PARTS.items():
