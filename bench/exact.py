@@ -208,8 +208,9 @@ def main() -> int:
     )
     parser.add_argument(
         "--only",
+        action="append",
         metavar="TEXT",
-        help="run only the predefined scenarios whose name contains TEXT; 'none' selects none of them",
+        help="run only the predefined scenarios whose name contains TEXT (repeatable); 'none' selects none of them",
     )
     parser.add_argument("--random", type=int, metavar="N", help=f"number of random fault scenarios (default: {RANDOM})")
     parser.add_argument("--seed", type=int, default=0, help="seed of the first random scenario")
@@ -221,7 +222,7 @@ def main() -> int:
     chosen = QUICK if args.quick else NOISE if args.noise else range(len(HISTORIES))
     written = [HISTORIES[i] for i in chosen]
     if args.only is not None:
-        written = [history for history in HISTORIES if args.only in history.name]
+        written = [history for history in HISTORIES if any(text in history.name for text in args.only)]
     few = args.only is not None or args.noise
     count = args.random if args.random is not None else 1 if args.quick else 0 if few else RANDOM
     found = measured(written, range(args.seed, args.seed + count), ("--noise",) if args.noise else ())

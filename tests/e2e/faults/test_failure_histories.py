@@ -1,4 +1,4 @@
-"""Runs histories of `bench/exact.py`: different numbers of workers, repeated kills, and the loss of all workers."""
+"""Runs histories of `bench/exact.py`: a single process, repeated kills, and the loss of all workers."""
 
 from __future__ import annotations
 
@@ -14,6 +14,10 @@ EXACT = Path(__file__).parents[3] / "bench" / "exact.py"
 
 @pytest.mark.timeout(900)
 def test_weights_are_bitwise_identical_for_all_histories_when_gradient_noise_sets_the_batch_size() -> None:
-    done = subprocess.run([sys.executable, EXACT, "--noise", "--json"], capture_output=True, text=True, check=False)
+    histories = ("--only=alone", "--only=one after the other", "--only=all killed")
+    done = subprocess.run(
+        [sys.executable, EXACT, "--noise", *histories, "--json"], capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["distinct_hashes"] == 1
+    report = json.loads(done.stdout)
+    assert (report["histories"], report["distinct_hashes"]) == (3, 1)

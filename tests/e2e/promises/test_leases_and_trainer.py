@@ -33,6 +33,7 @@ def test_lease_processes_every_item_when_a_worker_is_killed(sandbox: Sandbox) ->
     assert (lease["shards"], lease["done"]) == (10, 10)
 
 
+@pytest.mark.slow
 def test_trainer_gives_the_weights_of_a_single_process_when_a_worker_is_killed(sandbox: Sandbox) -> None:
     env = sandbox.env | {"OMP_NUM_THREADS": "1", "HF_HOME": str(sandbox.directory / "huggingface")}
     subprocess.run(

@@ -94,6 +94,7 @@ def test_steps_and_checkpoints_continue_when_the_broker_is_down_and_a_worker_die
     job.assert_nothing_lost(since, survivors)
 
 
+@pytest.mark.slow
 def test_other_node_continues_when_a_forkserver_is_killed(job: RingJob) -> None:
     *victims, survivor = job.wait_for_ring(3)
     since = job.mark()

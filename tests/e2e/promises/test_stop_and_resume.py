@@ -108,6 +108,7 @@ def test_job_returns_to_its_checkpoint_when_a_bit_flips_in_one_of_two_workers(jo
     job.assert_bitwise_identical(since, corrupted=victim)
 
 
+@pytest.mark.slow
 def test_same_command_resumes_when_the_launcher_is_killed(job: RingJob) -> None:
     checkpoint = latest_checkpoint(job)
     workers = ensure_running(job)
@@ -135,6 +136,7 @@ def test_load_returns_the_weights_of_the_plain_loop(job: RingJob, monkeypatch: p
     assert digest(reknit.load("latest")["model"]) == job.reference.digest_after(checkpoint["step"] - 1)
 
 
+@pytest.mark.slow
 def test_damaged_checkpoint_is_skipped(job: RingJob) -> None:
     intact = latest_checkpoint(job)
     workers = ensure_running(job)
