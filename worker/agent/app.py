@@ -14,7 +14,6 @@ import sys
 import time
 from contextlib import suppress
 from dataclasses import replace
-from multiprocessing import process
 from multiprocessing.context import ForkServerProcess
 from typing import Any
 
@@ -27,7 +26,7 @@ from reknit.config.child_process_env import AGENT, AgentContext, from_env
 from reknit.events import AgentJoined, AnyHeartbeat, ImportsRecorded, JobSubmitted, NodeHeartbeat, WorkerHeartbeat
 from reknit.gossip.config import PRESETS
 from reknit.gossip.dissemination import GossipEvent
-from reknit.runtime import log, telemetry
+from reknit.runtime import _stdlib_compat, log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.formatting import format_names
@@ -554,8 +553,7 @@ def _run_agent(context: AgentContext) -> int:
     display = Console()
     threads = _prepare_environment(context, display)
     adopt_orphans()
-    # Set multiprocessing's temporary directory for this process and all of its descendants.
-    vars(process.current_process())["_config"]["tempdir"] = socket_directory.make()
+    _stdlib_compat.set_temp_dir(socket_directory.make())
     forkserver = Forkserver(
         LastWill.write(context.endpoint, context.job, context.node), preload_torch=context.mode == "ring"
     )

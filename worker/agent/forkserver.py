@@ -11,19 +11,18 @@ from __future__ import annotations
 import functools
 import multiprocessing
 import os
+import secrets
 import shutil
 import signal
 import socket
 from contextlib import suppress
 from dataclasses import dataclass
-from multiprocessing import forkserver, resource_tracker, util
-from multiprocessing import forkserver as stdlib
-from multiprocessing.connection import Connection, arbitrary_address, wait  # type: ignore[attr-defined]
+from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 from time import monotonic, sleep
-from typing import Any
 
+from reknit.runtime import _stdlib_compat
 from reknit.runtime.formatting import format_names
 from reknit.worker.process import packages_to_preload
 from reknit.worker.process.script_runner import WorkerSpec
@@ -68,13 +67,12 @@ class Forkserver:
     @property
     def guard(self) -> int:
         """PID of the orphan guard, which is the forkserver's parent; 0 if it has not been started."""
-        pid: int | None = stdlib._forkserver._forkserver_pid  # type: ignore[attr-defined]  # noqa: SLF001
-        return pid or 0
+        return _stdlib_compat.forkserver_pid() or 0
 
     @property
     def sources(self) -> str:
         """Path of the saved copy of the training script's source code, in the agent's temporary directory."""
-        return str(Path(util.get_temp_dir(), "sources"))
+        return str(Path(_stdlib_compat.temp_dir(), "sources"))
 
     def ensure_running(self) -> None:
         """Start the orphan guard and the forkserver if necessary, without waiting for their imports.
@@ -84,7 +82,7 @@ class Forkserver:
         variables = {
             AGENT_PID: str(os.getpid()),
             AGENT_WILL: self.will.text if self.will is not None else "",
-            AGENT_SCRATCH: util.get_temp_dir(),
+            AGENT_SCRATCH: _stdlib_compat.temp_dir(),
         }
         if not self._preload_torch and PRELOAD not in os.environ:
             # A script may set environment variables before it imports torch, so its first start imports torch itself.
@@ -97,7 +95,7 @@ class Forkserver:
         )
         os.environ.update(variables)
         try:
-            stdlib.ensure_running()
+            _stdlib_compat.start_forkserver()
         finally:
             for name in variables:
                 del os.environ[name]
@@ -143,14 +141,13 @@ class Forkserver:
 
     def take_over(self) -> None:
         """Fork all future workers from the forkserver that has preloaded the script's imports."""
-        server: Any = stdlib._forkserver  # noqa: SLF001
-        self._first, server._forkserver_address = server._forkserver_address, self.preloader.address  # noqa: SLF001
+        self._first = _stdlib_compat.switch_forkserver(self.preloader.address)
 
     def fall_back(self) -> bool:
         """Switch back to the base forkserver if only the preloading one died. Returns whether it switched."""
         if not self._first or not self.preloader.is_base_running():
             return False
-        stdlib._forkserver._forkserver_address = self._first  # type: ignore[attr-defined]  # noqa: SLF001
+        _stdlib_compat.switch_forkserver(self._first)
         self._first, self.lost = "", False
         self.preloader.again()
         return True
@@ -163,7 +160,7 @@ class Forkserver:
         if not wait([handle.process.sentinel], 0):
             return None
         try:
-            code = int(stdlib.read_signed(handle.process.sentinel))
+            code = _stdlib_compat.read_exit_code(handle.process.sentinel)
         except (OSError, EOFError):
             # The forkserver was killed, and the kernel killed its workers with it.
             self.lost = True
@@ -173,7 +170,7 @@ class Forkserver:
 
     def recover(self) -> None:
         """Restart the orphan guard and the forkserver. Call this from the main thread, after `ended`."""
-        tracker: int | None = resource_tracker._resource_tracker._pid  # type: ignore[attr-defined]  # noqa: SLF001
+        tracker = _stdlib_compat.resource_tracker_pid()
         if not self._alive():
             # A guard that was killed did not clean up, and its orphans have been reparented to the agent.
             sweep(frozenset(pid for pid in (tracker, self.guard) if pid), seconds=1.0)
@@ -191,7 +188,7 @@ class Forkserver:
                 os.kill(self.guard, signal.SIGUSR1)
         ended = self.ended(seconds)
         # The agent exits with `os._exit`, which skips multiprocessing's own cleanup of this directory.
-        shutil.rmtree(util.get_temp_dir(), ignore_errors=True)
+        shutil.rmtree(_stdlib_compat.temp_dir(), ignore_errors=True)
         return ended
 
     def ended(self, seconds: float) -> bool:
@@ -263,12 +260,12 @@ class PreloadingForkserver:
         if imports is None or len(imports.modules) < _MIN_MODULES:
             self._attempts = _ATTEMPTS
             return
-        self._path = arbitrary_address("AF_UNIX")
+        self._path = str(Path(_stdlib_compat.temp_dir(), f"sock-{secrets.token_hex(6)}"))
         self._status_pipe, theirs = self._context.Pipe()
         try:
             process = self._context.Process(
                 target=preloading_forkserver.main,
-                args=(self._path, theirs, imports, self._without, _authentication_key()),
+                args=(self._path, theirs, imports, self._without, _stdlib_compat.forkserver_key()),
                 name="imports",
             )
             process.start()
@@ -310,8 +307,3 @@ class PreloadingForkserver:
             self._process.close()
         self._process = self._status_pipe = None
         self.address = ""
-
-
-def _authentication_key() -> bytes:
-    """Return the authentication key that the standard library's forkserver requires since Python 3.14."""
-    return getattr(forkserver._forkserver, "_forkserver_authkey", None) or b""  # noqa: SLF001

@@ -11,7 +11,7 @@ import os
 import sys
 from importlib import import_module
 
-from reknit.runtime import process_title
+from reknit.runtime import _torch_compat, process_title
 from reknit.worker.process import sigterm
 
 from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, start_guard
@@ -23,7 +23,7 @@ TEMPORARY = "REKNIT_FORKSERVER_VARIABLES"
 WARM = (
     "numpy",
     "torch",
-    "torch._dynamo",  # The first optimizer imports this, which takes 2 to 8 s per worker.
+    _torch_compat.DYNAMO_MODULE,  # The first optimizer imports this, which takes 2 to 8 s per worker.
     "rich.style",  # Many packages import it. It draws a random number, so it cannot be preloaded after seeding.
     "reknit",
     "reknit.bus.bus_thread",

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import inspect
 import os
 import random
 import sys
@@ -19,14 +20,13 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec
-from multiprocessing import forkserver
 from multiprocessing.connection import Connection
 from pathlib import Path
 from socket import AF_UNIX, socket
-from types import FrameType, ModuleType
+from types import ModuleType
 from typing import Any, NoReturn
 
-from reknit.runtime import process_title
+from reknit.runtime import _stdlib_compat, process_title
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.process import cpu_priority, packages_to_preload, sigterm
 from reknit.worker.process.packages_to_preload import Imports
@@ -81,12 +81,7 @@ def main(address: str, status_pipe: Connection, imports: Imports, without: froze
     # EOF on this pipe means that the agent has exited. Pass a copy, because each child closes the descriptor.
     alive = os.dup(status_pipe.fileno())
     status_pipe.close()
-    more = {}
-    if key:
-        more["authkey_r"], end = os.pipe()
-        os.write(end, key)
-        os.close(end)
-    forkserver.main(listener.detach(), alive, (), **more)  # type: ignore[arg-type]
+    _stdlib_compat.serve_forks(listener.detach(), alive, key)
     os._exit(0)
 
 
@@ -205,7 +200,8 @@ class _SideEffectDetector:
             raise NotPreloadable((package,), "it draws random numbers")
         if own := packages_to_preload.user_modules(new):
             raise NotPreloadable((package,), f"it imports {own[0]}, one of your own modules")
-        now = {os.fsdecode(key): os.fsdecode(value) for key, value in vars(os.environ)["_data"].items()}
+        # `os.environb` has the same contents as `os.environ`, but its reads are not recorded.
+        now = {os.fsdecode(key): os.fsdecode(value) for key, value in os.environb.items()}
         for variable, packages in self._read.items():
             # If the package set the variable itself, it did the same in the worker, and the digests match.
             if packages_to_preload.digest(now.get(variable)) != self._environment[variable]:
@@ -227,7 +223,7 @@ def _make_recording_environ(watch: _SideEffectDetector) -> type:
 def _packages_being_imported() -> tuple[str, ...]:
     """Return the packages whose imports are in progress on the current call stack."""
     names: list[str] = []
-    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
+    frame = inspect.currentframe()
     while frame is not None:
         if frame.f_code.co_name == _MODULE:
             names.append(str(frame.f_globals.get("__name__", "")).partition(".")[0])

@@ -14,7 +14,6 @@ import itertools
 import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from multiprocessing.reduction import ForkingPickler
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -25,7 +24,7 @@ import xxhash
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from reknit.runtime import _torch_compat, log
+from reknit.runtime import _stdlib_compat, _torch_compat, log
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.process.object_walker import walk
 
@@ -245,7 +244,7 @@ class ProcessInit:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
         info = get_worker_info()
         if info is not None:
-            ForkingPickler.register(torch.UntypedStorage, _reduce_storage)
+            _stdlib_compat.register_reducer(torch.UntypedStorage, _reduce_storage)
             object.__setattr__(info, "dataset", self._dataset)  # WorkerInfo is frozen.
         if self._own is not None:
             self._own(number)

@@ -19,8 +19,9 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from multiprocessing import reduction
 from typing import Any, Self
+
+from reknit.runtime import _stdlib_compat
 
 _PAGE = mmap.PAGESIZE
 _HOLDER = 2048
@@ -83,7 +84,7 @@ class LivenessLock:
             raise OSError(errno.ENOTSUP, "the mutex of this C library is larger than supported")
 
     def __reduce__(self) -> tuple[Callable[[Any], LivenessLock], tuple[Any]]:
-        return _unpickle, (reduction.DupFd(self._fd),)
+        return _unpickle, (_stdlib_compat.picklable_fd(self._fd),)
 
     @property
     def holder(self) -> int:

@@ -7,20 +7,17 @@ import importlib.machinery
 import importlib.util
 import io
 import multiprocessing
-import os
 import pkgutil
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
-from multiprocessing import forkserver, process
 from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any
 
-from .liveness_lock import LivenessLock
+from reknit.runtime import _stdlib_compat
 
-_MAIN_PROCESS: type = type(multiprocessing.current_process())
-"""The private `multiprocessing` class of a main process, captured when the forkserver imports this module."""
+from .liveness_lock import LivenessLock
 
 
 def become_main_process() -> None:
@@ -30,15 +27,9 @@ def become_main_process() -> None:
     agent's forkserver and outlive the script.
     """
     multiprocessing.set_start_method(None, force=True)
-    main = _MAIN_PROCESS()
-    # The agent's temporary directory has a path that is short enough for sockets, and the agent always removes it.
-    main._config["tempdir"] = process.current_process()._config.get("tempdir")  # type: ignore[attr-defined]  # noqa: SLF001
-    vars(process).update(_current_process=main, _parent_process=None)
-    server: Any = vars(forkserver)["_forkserver"]
-    if server._forkserver_alive_fd is not None:  # noqa: SLF001
-        os.close(server._forkserver_alive_fd)  # noqa: SLF001
-    server._forkserver_alive_fd = server._forkserver_address = server._inherited_fds = None  # noqa: SLF001
-    server._preload_modules = ["__main__"]  # noqa: SLF001
+    # The agent's temporary directory is kept, because its path is short enough for sockets and the agent removes it.
+    _stdlib_compat.reset_current_process()
+    _stdlib_compat.forget_forkserver()
 
 
 def reseed() -> None:

@@ -6,13 +6,14 @@ step, reknit therefore reinstalls its handler and chains it to the script's hand
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]
 import os
 import signal
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
 from typing import Any
+
+from reknit.runtime import _stdlib_compat
 
 _leave: Callable[[], None] | None = None
 _script_handler: Any = None
@@ -35,8 +36,7 @@ def reinstall_handler() -> None:
     Has no effect outside the main thread or without `reknit run`.
     """
     global _script_handler  # noqa: PLW0603 - Signal handlers are process-wide.
-    # `signal.getsignal` is slower, because it raises and catches an exception internally.
-    if _leave is None or _signal.getsignal(signal.SIGTERM) is _handle:
+    if _leave is None or _stdlib_compat.is_signal_handler(signal.SIGTERM, _handle):
         return
     now = signal.getsignal(signal.SIGTERM)
     if now is None:  # Native code installed the handler, so it cannot be chained.

@@ -18,7 +18,7 @@ from types import FrameType
 from typing import Any
 
 from reknit.events import Stall
-from reknit.runtime import _torch_compat
+from reknit.runtime import _stdlib_compat, _torch_compat
 from reknit.worker.process.script_runner import is_launcher_frame
 
 from . import channel
@@ -88,7 +88,7 @@ class ProgressReporter:
                     return  # The script has closed the channel's descriptor.
 
     def _report(self, now: float) -> None:
-        frames = _frames(sys._current_frames().get(self._main_thread))  # noqa: SLF001 - Documented despite its name.
+        frames = _frames(_stdlib_compat.thread_frame(self._main_thread))
         initializing = _is_initializing(frames)
         initialized = process_group_exists()
         if (initializing or initialized) and not self._selected:

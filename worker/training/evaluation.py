@@ -30,7 +30,7 @@ from reknit.events import (
     JobSubmitted,
     WorkerFailed,
 )
-from reknit.runtime import log
+from reknit.runtime import _stdlib_compat, log
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.worker.collective.means import Sums, ordered_means
 from reknit.worker.data.batches import Collate, Fetch, length_of
@@ -448,7 +448,7 @@ class HangWatchdog:
 
 def _exit_after_hang(bus: BusThread, driver: RingDriver, step: int, reason: str) -> NoReturn:
     """Print and publish the stack of the training thread, and exit with status 1."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - It is documented.
+    frame = _stdlib_compat.thread_frame(threading.main_thread().ident or 0)
     stack = "".join(traceback.format_stack(frame))
     print(  # noqa: T201
         f"Traceback of the main thread (most recent call last):\n{stack}reknit: {reason}", file=sys.stderr, flush=True

@@ -7,7 +7,6 @@ Otherwise, the process starts as an ordinary ``torch.distributed`` worker, and r
 
 from __future__ import annotations
 
-import atexit
 import ctypes
 import faulthandler
 import gc
@@ -16,7 +15,6 @@ import io
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -24,7 +22,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, from_env
-from reknit.runtime import process_title
+from reknit.runtime import _stdlib_compat, process_title
 from reknit.runtime.errors import ReknitError, UsageError
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
@@ -142,13 +140,13 @@ def _exit_like_interpreter(code: int) -> NoReturn:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The handler would only raise inside an exit function.
     # This shuts down thread pools before it joins non-daemon threads. Joining alone would wait forever for a pool that
     # the script has not shut down.
-    _run_at_exit(threading._shutdown)  # type: ignore[attr-defined]  # noqa: SLF001
+    _run_at_exit(_stdlib_compat.shut_down_threads)
     session = current_session.current()
     if session is not None:
         # The script called `join` without a `with` statement.
         with suppress(ReknitError):
             _flush(session)
-    _run_at_exit(atexit._run_exitfuncs)  # noqa: SLF001
+    _run_at_exit(_stdlib_compat.run_exit_functions)
     _run_at_exit(_flush_open_files)
     _run_at_exit(gc.collect)  # This runs the remaining finalizers.
     for stream in (sys.stdout, sys.stderr):

@@ -7,6 +7,7 @@ and warnings later (see ``script_misuse``).
 
 from __future__ import annotations
 
+import inspect
 import sys
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
@@ -280,7 +281,7 @@ class ExceptionTracer:
     def __enter__(self) -> Self:
         """Install a trace function that records the exceptions raised in the script's code."""
         if sys.gettrace() is None:
-            frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - It is documented.
+            frame = inspect.currentframe()
             while frame is not None:
                 if _is_user_code(frame):
                     frame.f_trace, frame.f_trace_lines = self._trace, False

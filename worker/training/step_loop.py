@@ -29,9 +29,9 @@ Optional features attach at these points:
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import math
 import signal
-import sys
 import time
 from collections.abc import Generator, Iterator, Sequence
 from typing import Any, Literal, assert_never
@@ -709,6 +709,6 @@ def _interrupt_script() -> None:
     if not callable(handler):
         raise Interrupted("the run was stopped")
     try:
-        handler(signal.SIGINT, sys._getframe())  # noqa: SLF001 - A signal handler receives a frame.
+        handler(signal.SIGINT, inspect.currentframe())
     except KeyboardInterrupt as error:
         raise Interrupted("the run was stopped") from error

@@ -11,10 +11,10 @@ import argparse
 import collections
 import contextlib
 import enum
+import inspect
 import re
-import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from types import FrameType, FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -45,7 +45,7 @@ _MAX_HASHED_BYTES = 1 << 16
 
 def _script_variables() -> dict[str, Any]:
     """Return the variables of the script that runs the step loop, or none if one of reknit's Trainers runs it."""
-    frame: FrameType | None = sys._getframe()  # noqa: SLF001 - It is documented.
+    frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith("reknit.worker.training."):
         frame = frame.f_back
     if frame is None or frame.f_globals.get("__name__", "").startswith("reknit."):

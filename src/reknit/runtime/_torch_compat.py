@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 TESTED_VERSIONS = ((2, 13),)
 _DUMP_FUNCTIONS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")  # For gloo and for NCCL.
 
+DYNAMO_MODULE = "torch._dynamo"
+"""The module that torch imports when a script creates its first optimizer."""
+
 WRAPPER_PREFIXES = ("_orig_mod.", "_fsdp_wrapped_module.", "_checkpoint_wrapped_module.")
 """The prefixes that ``torch.compile``, FSDP and activation checkpointing insert into parameter names."""
 

@@ -71,7 +71,7 @@ def test_wheel_declares_command_license_and_python(built: Built) -> None:
     assert "reknit = reknit.cli:main" in wheel.read(f"{info}/entry_points.txt").decode()
     assert f"{info}/licenses/LICENSE" in wheel.namelist()
     metadata = wheel.read(f"{info}/METADATA").decode()
-    assert "Requires-Python: >=3.11" in metadata
+    assert "Requires-Python: <3.15,>=3.11" in metadata
     assert "License-Expression: Apache-2.0" in metadata
 
 

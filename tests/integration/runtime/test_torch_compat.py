@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime
-import importlib
+import importlib.util
 from pathlib import Path
 
 import pytest
@@ -18,6 +18,10 @@ from torch.utils.data import DataLoader, get_worker_info
 from reknit.checkpoint.formats.read_weights import read_weights
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.runtime import _torch_compat
+
+
+def test_dynamo_module_exists() -> None:
+    assert importlib.util.find_spec(_torch_compat.DYNAMO_MODULE) is not None
 
 
 def test_tensor_functions() -> None:

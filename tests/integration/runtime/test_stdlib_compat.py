@@ -1,0 +1,136 @@
+"""The private APIs of the standard library that reknit uses exist in this Python, and do what reknit expects."""
+
+from __future__ import annotations
+
+import inspect
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from multiprocessing import Pipe
+from pathlib import Path
+
+from reknit.runtime import _stdlib_compat
+
+FORKSERVERS = """
+import multiprocessing, os, socket, sys
+from multiprocessing import forkserver
+from reknit.runtime import _stdlib_compat as compat
+
+class Descriptor:
+    def __init__(self, fd):
+        self.fd = fd
+    def __reduce__(self):
+        return Descriptor, (compat.picklable_fd(self.fd),)
+
+def report_parent(pipe):
+    os.write(pipe.fd.detach(), str(os.getppid()).encode())
+    sys.exit(7)
+
+def parent_of_next_fork():
+    read_end, write_end = os.pipe()
+    child = multiprocessing.get_context("forkserver").Process(target=report_parent, args=(Descriptor(write_end),))
+    child.start()
+    assert compat.read_exit_code(child.sentinel) == 7
+    return int(os.read(read_end, 20))
+
+def serve(listener, alive, key):
+    compat.serve_forks(listener.detach(), os.dup(alive.fileno()), key)
+
+def become_main(directory):
+    # An assignment to a private attribute would not fail if Python renamed the attribute.
+    attributes = set(vars(forkserver._forkserver))
+    compat.reset_current_process()
+    compat.forget_forkserver()
+    assert set(vars(forkserver._forkserver)) == attributes
+    assert multiprocessing.current_process().name == "MainProcess"
+    assert multiprocessing.parent_process() is None
+    assert compat.temp_dir() == directory
+    assert parent_of_next_fork() == compat.forkserver_pid() != os.getppid()
+
+if __name__ == "__main__":
+    context, directory = multiprocessing.get_context("forkserver"), sys.argv[1]
+    compat.set_temp_dir(directory)
+    assert compat.forkserver_pid() is compat.resource_tracker_pid() is None
+    compat.start_forkserver()
+    assert compat.resource_tracker_pid()
+    assert bool(compat.forkserver_key()) == (sys.version_info >= (3, 14))
+    assert parent_of_next_fork() == compat.forkserver_pid()
+
+    listener = socket.create_server(f"{directory}/second", family=socket.AF_UNIX)
+    alive, keep_alive = context.Pipe(duplex=False)
+    second = context.Process(target=serve, args=(listener, alive, compat.forkserver_key()), daemon=True)
+    second.start()
+    first = compat.switch_forkserver(listener.getsockname())
+    assert os.path.dirname(first) == directory
+    assert parent_of_next_fork() == second.pid
+    keep_alive.close()
+    second.join()
+
+    compat.switch_forkserver(first)
+    child = context.Process(target=become_main, args=(directory,))
+    child.start()
+    child.join()
+    assert child.exitcode == 0
+"""
+
+SHUTDOWN = """
+import atexit, os, threading
+from concurrent.futures import ThreadPoolExecutor
+from reknit.runtime import _stdlib_compat as compat
+
+pool = ThreadPoolExecutor()
+pool.submit(print, "pool")
+atexit.register(print, "atexit", flush=True)
+compat.shut_down_threads()
+assert not any(thread.is_alive() for thread in threading.enumerate() if thread is not threading.main_thread())
+compat.run_exit_functions()
+os._exit(0)
+"""
+
+
+def run_python(*arguments: str | Path) -> str:
+    """Run Python until it and all of its descendants have closed their output, and return that output."""
+    result = subprocess.run([sys.executable, *arguments], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def test_forkserver_functions(tmp_path: Path) -> None:
+    script = tmp_path / "forkservers.py"
+    script.write_text(FORKSERVERS)
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:  # `tmp_path` can be too long for a socket.
+        run_python(script, directory)
+
+
+def test_shutdown_functions() -> None:
+    assert run_python("-c", SHUTDOWN).split() == ["pool", "atexit"]
+
+
+def test_registered_reducer_applies_to_pipes() -> None:
+    class Local: ...
+
+    _stdlib_compat.register_reducer(Local, lambda _: (str, ("reduced",)))
+    receiver, sender = Pipe(duplex=False)
+    with receiver, sender:
+        sender.send(Local())
+        assert receiver.recv() == "reduced"
+
+
+def test_thread_frame_is_the_innermost_frame_of_the_thread() -> None:
+    frame = _stdlib_compat.thread_frame(threading.get_ident())
+    assert frame is not None
+    assert frame.f_back is inspect.currentframe()
+    assert _stdlib_compat.thread_frame(0) is None
+
+
+def test_is_signal_handler_recognizes_the_installed_handler() -> None:
+    def handler(*_: object) -> None: ...
+
+    assert not _stdlib_compat.is_signal_handler(signal.SIGUSR2, handler)
+    previous = signal.signal(signal.SIGUSR2, handler)
+    try:
+        assert _stdlib_compat.is_signal_handler(signal.SIGUSR2, handler)
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
