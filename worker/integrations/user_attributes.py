@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dis
 import functools
-from collections.abc import Callable, Collection, Mapping
+import itertools
+from collections.abc import Callable, Collection, Iterator, Mapping
 from types import FunctionType, SimpleNamespace
 from typing import Any
 
@@ -101,7 +102,11 @@ def state_keys(state: Any) -> list[str]:
 
 @functools.cache
 def _library_attributes(kind: type) -> frozenset[str]:
-    """Return the names of the attributes that a user-defined class inherits from library base classes."""
+    """Return the names of the attributes that a user-defined class inherits from library base classes.
+
+    The frameworks change many attributes of their own during training, which the user cannot save, and a comparison of
+    values cannot tell who has changed an attribute. This function reads only the libraries' code, never the user's.
+    """
     methods = [
         method
         for base in kind.__mro__
@@ -110,9 +115,13 @@ def _library_attributes(kind: type) -> frozenset[str]:
         if isinstance(method, FunctionType)
     ]
     modules = vars(torch.nn.Module()) if issubclass(kind, torch.nn.Module) else ()  # It bypasses `__setattr__`.
-    return frozenset(modules) | {
-        instruction.argval
-        for method in methods
-        for instruction in dis.get_instructions(method)
-        if instruction.opname == "STORE_ATTR"
-    }
+    return frozenset(modules).union(*map(_assigned_attributes, methods))
+
+
+def _assigned_attributes(method: FunctionType) -> Iterator[str]:
+    """Yield the attributes that a method assigns on ``self``, but not those on other objects such as ``self.state``."""
+    instructions = (one for one in dis.get_instructions(method) if one.opname != "EXTENDED_ARG")
+    for load, store in itertools.pairwise(instructions):
+        # Since Python 3.13, one instruction can load both the value and the object.
+        if store.opname == "STORE_ATTR" and load.argrepr.rpartition(", ")[2] == "self":
+            yield store.argval

@@ -263,9 +263,11 @@ class KeepsHistory(Trainer):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self.history: list[Any] = []
+        self.epoch = 0.0  # The base class assigns an attribute of this name too, but on `self.state`.
 
     def log(self, logs: Any, *args: Any) -> None:
         self.history.append(logs)
+        self.epoch = self.state.epoch
         super().log(logs, *args)
 
 
@@ -275,7 +277,8 @@ def test_callback_state_is_saved_and_other_attributes_are_named(
     monkeypatch.setattr(script_misuse, "_warned", set())
     callback = Exports()
     trainer = trained(KeepsHistory, tmp_path, Plain(), points(), parts=lambda: {"callbacks": [callback]})
-    assert re.findall(r"\b(?:trainer|Exports)\.\w+", capsys.readouterr().err) == ["Exports.lost", "trainer.history"]
+    named = re.findall(r"\b(?:trainer|Exports)\.\w+", capsys.readouterr().err)
+    assert named == ["Exports.lost", "trainer.epoch", "trainer.history"]
 
     tracked = trainer.ring._session.tracked.others
     state = tracked["progress"].state_dict()
