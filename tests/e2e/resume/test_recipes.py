@@ -15,8 +15,7 @@ def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcom
     scripts = {
         "recipe_trainer": {},  # This is first, because an Accelerator keeps its accumulation settings in a singleton.
         "recipe_lightning": {},
-        "recipe_accelerate+": {},
-        "recipe_accelerate+seedable": {"SEEDABLE": "seedable"},
+        "recipe_accelerate": {},
     }
     return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)
 

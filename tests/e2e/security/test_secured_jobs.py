@@ -29,7 +29,7 @@ from support.servers.browser import chromium
 pytestmark = pytest.mark.timeout(600)
 TIMEOUT = 150.0  # Only reached if a test fails.
 
-MARK_MAIN_PROCESS = '        if ring.is_main_process:\n            (folder / f"main-{ring.id}").touch()\n'
+MARK_MAIN_PROCESS = '        if ring.is_main_process:\n            (directory / f"main-{ring.id}").touch()\n'
 STATE_SCRIPT = """
 import pathlib, threading
 import torch, torch.distributed as dist
