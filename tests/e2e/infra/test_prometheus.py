@@ -35,23 +35,23 @@ def installed(name: str) -> str:
 
 
 @contextlib.contextmanager
-def prometheus(folder: Path, monitor: str) -> Iterator[httpx.Client]:
+def prometheus(directory: Path, monitor: str) -> Iterator[httpx.Client]:
     """Run Prometheus with the configuration in infra/, except for the scrape target and the intervals."""
     config = yaml.safe_load((INFRA / "prometheus" / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     config["scrape_configs"][0]["static_configs"][0]["targets"] = [monitor]
     config["rule_files"] = [str(INFRA / "prometheus" / "alerts.yml")]
-    (folder / "prometheus.yml").write_text(json.dumps(config))
+    (directory / "prometheus.yml").write_text(json.dumps(config))
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     command = [
         installed("prometheus"),
-        f"--config.file={folder / 'prometheus.yml'}",
-        f"--storage.tsdb.path={folder / 'tsdb'}",
+        f"--config.file={directory / 'prometheus.yml'}",
+        f"--storage.tsdb.path={directory / 'tsdb'}",
         f"--web.listen-address=127.0.0.1:{port}",
     ]
-    with (folder / "prometheus.log").open("wb") as log:
+    with (directory / "prometheus.log").open("wb") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         with httpx.Client(base_url=f"http://127.0.0.1:{port}") as http:

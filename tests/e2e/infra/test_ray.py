@@ -57,10 +57,10 @@ def start(sandbox: Sandbox) -> Iterator[Start]:
     if importlib.util.find_spec("ray") is None:
         pytest.skip("needs: pip install ray")
     try:
-        with Hosts() as hosts, tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as folder:
+        with Hosts() as hosts, tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as directory:
             head = hosts.add("head")
             hosts.at(head, "ip", "route", "add", "default", "dev", "eth0")  # Ray derives its address from it.
-            env = sandbox.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": folder, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
+            env = sandbox.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": directory, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
             env["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
             env |= {"RAY_health_check_period_ms": "500", "RAY_DEDUP_LOGS": "0"}
 
@@ -77,7 +77,7 @@ def start(sandbox: Sandbox) -> Iterator[Start]:
                 yield command
             finally:
                 sandbox.clean()
-                for log in Path(folder).glob("ray/session_latest/logs/monitor.log"):  # Shown if the test fails.
+                for log in Path(directory).glob("ray/session_latest/logs/monitor.log"):  # Shown if the test fails.
                     print(log.read_text()[-3000:])
     except NoHosts as error:
         pytest.skip(str(error))

@@ -32,20 +32,20 @@ SCRIPT = """
 import ctypes, pathlib, sys, time, torch, reknit
 from torch.utils.data import TensorDataset
 
-folder = pathlib.Path(sys.argv[1])
+directory = pathlib.Path(sys.argv[1])
 
 def requested(what):
     '''Return True if a test has requested this fault for this worker.'''
-    file = folder / f"{what}-{ring.id}"
+    file = directory / f"{what}-{ring.id}"
     return file.exists()
 
 class Saved:
     '''State that holds the GIL for several seconds while it is saved.'''
     def state_dict(self):
         if ring.id and requested("hold"):
-            (folder / f"hold-{ring.id}").rename(folder / f"held-{ring.id}")
+            (directory / f"hold-{ring.id}").rename(directory / f"held-{ring.id}")
             ctypes.PyDLL(None).sleep(5)
-            (folder / f"released-{ring.id}").touch()
+            (directory / f"released-{ring.id}").touch()
         return {}
     def load_state_dict(self, state):
         pass
@@ -60,7 +60,7 @@ with reknit.join() as ring:
         for x, y in step:
             time.sleep(0.05 if requested("slow") else 0.005)
             if requested("block"):
-                open(folder / "empty-pipe").read()
+                open(directory / "empty-pipe").read()
             step.backward(torch.nn.functional.mse_loss(model(x), y))
         optimizer.step()
 """

@@ -25,8 +25,8 @@ WORKERS = {"a-0", "b-0", "c-0"}
 RAISES_ON_REQUEST = SCRIPT.replace(
     "        optimizer.step()\n",
     "        optimizer.step()\n"
-    "        if (folder / f'raise-{ring.id}').exists():\n"
-    "            (folder / f'raise-{ring.id}').unlink()\n"
+    "        if (directory / f'raise-{ring.id}').exists():\n"
+    "            (directory / f'raise-{ring.id}').unlink()\n"
     "            raise ValueError(f'injected into {ring.id}')\n",
 )
 
