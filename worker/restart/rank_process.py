@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import sys
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,6 +34,7 @@ from . import channel
 from .progress_reporter import ProgressReporter, process_group_exists
 
 _MAX_TRACEBACK_CHARACTERS = 16_000
+_THREAD_TIMEOUT = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +143,8 @@ class _Rank:
             error.__traceback__ = None  # It would only show where `State` waited. The script's excepthook still runs.
         code = script_runner.report(error)
         del error  # Its traceback keeps the script's objects alive, and they must be finalized.
+        if code == 0 and "torch.distributed" in sys.modules:
+            _wait_for_running_threads()
         # Finalize the interpreter: join threads, run exit handlers, and flush files that the script left open.
         # Returning would reach the `os._exit` with which multiprocessing ends its children.
         ctypes.pythonapi.Py_Exit(code)
@@ -163,6 +167,24 @@ class _Rank:
             for name in (*self._start.environment, RANK):
                 os.environ.pop(name, None)
             self._ring_mode.enter(self._order, *self._pipes)
+
+
+def _wait_for_running_threads() -> None:
+    """Release the GIL until all other threads are blocked, for at most `_THREAD_TIMEOUT` seconds.
+
+    A thread of gloo releases the tensors of a collective after the script has continued, and needs the GIL to do so. If
+    the interpreter is finalizing by then, the process aborts with "terminate called without an active exception", and a
+    completed job would be restarted.
+    """
+    deadline = time.monotonic() + _THREAD_TIMEOUT
+    while time.monotonic() < deadline:
+        time.sleep(0.001)
+        states = []
+        for task in Path("/proc/self/task").iterdir():
+            with suppress(OSError):  # The thread has exited.
+                states.append((task / "stat").read_bytes().rpartition(b")")[2].split()[0])
+        if states.count(b"R") <= 1:
+            return
 
 
 def describe(error: BaseException) -> RankError:
