@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -38,3 +39,9 @@ def broker(tmp_path: Path) -> Iterator[Broker]:
 @pytest.fixture
 def endpoint(broker: Broker) -> Endpoint:
     return broker.endpoint
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """Use one process more than there are CPUs, because many tests wait for timers of the processes that they start."""
+    return len(os.sched_getaffinity(0)) + 1

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from support.launchers import REKNIT, Command, Sandbox
+from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
 from support.saved_files import saved_files
 
 SCRIPTS = Path(__file__).parent / "torchrun_scripts"
@@ -82,7 +82,7 @@ def run_in_sequence(
 
 def run_with_kill(sandbox: Sandbox, script: str, expected: Outcome, *, kill_at: int, **variables: str) -> Command:
     """Run a script on two ranks with one kill, and require that it saves the tensors of the reference."""
-    actual = run(sandbox, reknit_run(2), script, "actual", KILL_AT=str(kill_at), **variables)
+    actual = run(sandbox, reknit_run(2), script, "actual", KILL_AT=str(kill_at), **WITH_TORCH, **variables)
     files = saved_files(expected.out)
     assert any(files.values())
     assert saved_files(sandbox.directory / "actual") == files, actual.shown

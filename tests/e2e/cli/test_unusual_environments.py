@@ -49,7 +49,7 @@ def test_run_preserves_undecodable_names_and_tolerates_a_long_tmpdir(tmp_path: P
         assert (submitted["args"], submitted["script"]) == (arguments, str(script))
         errors = [e["error"] for e in later if e["kind"] in {"worker.failed", "worker.exited"} and e["error"]]
         assert errors
-        assert all("FileNotFoundError" in error for error in errors)
+        assert all("FileNotFoundError" in str(error) for error in errors)
     finally:
         sandbox.clean()
 

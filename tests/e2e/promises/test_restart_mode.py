@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from support.launchers import Command, Sandbox
+from support.launchers import WITH_TORCH, Command, Sandbox
 from support.promises import workload
 from support.promises.ring_job import TIMEOUT, Json
 
@@ -80,6 +80,7 @@ def test_state_gives_bitwise_identical_weights_when_a_rank_is_killed(
 ) -> None:
     """With three ranks, the order of the additions matters. The kill is in the second of three epochs of 7 steps."""
     expected = run_torchrun(tmp_path_factory.mktemp("torchrun"), STATE_SCRIPT, 3)
+    sandbox.env |= WITH_TORCH
     actual = run_with_kill(sandbox, STATE_SCRIPT, 3, kill_at=11)
     assert [rank["digest"] for rank in actual] == [rank["digest"] for rank in expected]
     assert [rank["restarts"] for rank in actual] == [1, 1, 1]

@@ -22,7 +22,7 @@ from support.launcher_comparison import (
     start,
     torchrun,
 )
-from support.launchers import REKNIT, Sandbox
+from support.launchers import REKNIT, WITH_TORCH, Sandbox
 from support.saved_files import saved_files
 
 pytestmark = pytest.mark.timeout(2 * TIMEOUT)
@@ -67,7 +67,7 @@ def test_script_resumes_from_own_checkpoint_when_rank_is_killed(sandbox: Sandbox
     # With a shared store, torchrun's restarted ranks can read the gloo addresses of the previous attempt and hang.
     reference = torchrun(3, "--max-restarts=1")
     expected = run(sandbox, reference, script, "expected", KILL_AT="60", TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
-    actual = run(sandbox, reknit_run(3), script, "actual", KILL_AT="60")
+    actual = run(sandbox, reknit_run(3), script, "actual", KILL_AT="60", **WITH_TORCH)
     assert actual.shown.count("RESUMED from actual/epoch-0") == 3, actual.shown
     assert result_line(actual.out) == result_line(expected.out)
     assert saved_files(sandbox.directory / "actual") == saved_files(sandbox.directory / "expected")

@@ -19,7 +19,7 @@ from support.launcher_comparison import (
     run_with_kill,
     torchrun,
 )
-from support.launchers import Sandbox
+from support.launchers import WITH_TORCH, Sandbox
 
 pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 
@@ -61,7 +61,7 @@ def test_collectives_return_documented_results(under_reknit: dict[str, Outcome])
 
 def test_elastic_mnist_example_trains_and_is_reported_as_differing_when_rank_is_killed(sandbox: Sandbox) -> None:
     """The example resumes an epoch at its first batch, so the warning is correct."""
-    shown = run(sandbox, reknit_run(2), "horovod_mnist_elastic", "actual", KILL_AT="18").shown
+    shown = run(sandbox, reknit_run(2), "horovod_mnist_elastic", "actual", KILL_AT="18", **WITH_TORCH).shown
     assert_trained(sandbox.directory / "actual", shown)
     assert "differs" in shown, shown
 
@@ -87,7 +87,7 @@ def test_elastic_script_matches_torchrun_when_rank_is_killed(
 def test_elastic_script_calls_reset_callbacks_when_world_size_changes(sandbox: Sandbox) -> None:
     """Two ranks fail, and one rank resumes from their checkpoint. It needs two steps for each of their steps."""
     flags = ["--job", "digits", "--checkpoint-dir", "checkpoints", "--checkpoint-every-steps=1", "--max-restarts=0"]
-    run(sandbox, reknit_run(2, *flags), "horovod_elastic", "actual", code=1, KILL_AT="10")
+    run(sandbox, reknit_run(2, *flags), "horovod_elastic", "actual", code=1, KILL_AT="10", **WITH_TORCH)
     manifests = (sandbox.directory / "checkpoints" / "digits").glob("step-*/manifest.json")
     step = max(int(manifest.parent.name.split("-")[1]) for manifest in manifests)
     resumed = run(sandbox, reknit_run(1, *flags), "horovod_elastic", "actual")

@@ -15,7 +15,7 @@ import reknit
 from support.agents import until
 from support.job_events import JobEvents
 from support.launcher_comparison import SCRIPTS, TIMEOUT, Outcome, result_line, run, run_in_sequence, torchrun
-from support.launchers import REKNIT, Command, Sandbox
+from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
 from support.restart_jobs import wait_for_worker_process
 
 pytestmark = pytest.mark.timeout(900)
@@ -36,7 +36,7 @@ def fsdp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
 
 
 def start(sandbox: Sandbox, *flags: str, **options: str) -> Command:
-    env = sandbox.env | {"OMP_NUM_THREADS": "1"} | options
+    env = sandbox.env | WITH_TORCH | {"OMP_NUM_THREADS": "1"} | options
     return sandbox.start("run", "--job", JOB, *flags, str(SCRIPTS / "state_training.py"), env=env)
 
 
@@ -90,14 +90,14 @@ def test_ordered_reduction_matches_stock_ddp_and_rejects_second_hook(ddp_under_t
 
 def test_each_kind_of_loader_resumes_exactly(sandbox: Sandbox) -> None:
     expected = run(sandbox, [sys.executable], "state_loaders", "")
-    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_loaders", "", KILL="1")
+    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_loaders", "", KILL="1", **WITH_TORCH)
     assert actual.out == expected.out != []
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 2 * len(expected.out)
     assert "warning" not in actual.shown
 
 
 def test_undeclared_counter_and_inexact_loader_are_reported(sandbox: Sandbox) -> None:
-    shown = run(sandbox, [*REKNIT, "run"], "state_undeclared", "").shown
+    shown = run(sandbox, [*REKNIT, "run"], "state_undeclared", "", **WITH_TORCH).shown
     assert "persistent_workers=True" in shown
     assert "differs" in shown
     assert "verified" not in shown
@@ -105,7 +105,7 @@ def test_undeclared_counter_and_inexact_loader_are_reported(sandbox: Sandbox) ->
 
 def test_code_between_loops_computes_same_values_after_restart(sandbox: Sandbox) -> None:
     expected = run(sandbox, [sys.executable], "state_phases", "")
-    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_phases", "", KILL_AT="16,22,29")
+    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_phases", "", KILL_AT="16,22,29", **WITH_TORCH)
     assert result_line(actual.out) == result_line(expected.out)
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 3
 

@@ -22,7 +22,7 @@ from reknit.worker.links.peer_authentication import Hello, Refused
 from reknit.worker.restart import snapshot_transfer
 from support.agents import until
 from support.keys import permission_violations
-from support.launchers import WITHOUT_TORCH, Command, Sandbox
+from support.launchers import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 from support.servers.browser import chromium
 
@@ -164,7 +164,7 @@ def assert_requires_tls(sandbox: Sandbox, agent: int) -> None:
 def state_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
     """A completed job with `reknit.State` on two nodes, of which one was lost after step 13 and replaced."""
     sandbox = Sandbox(tmp_path_factory.mktemp("state"))
-    sandbox.env["OMP_NUM_THREADS"] = "1"
+    sandbox.env |= WITH_TORCH | {"OMP_NUM_THREADS": "1"}
     sandbox.script("train.py", STATE_SCRIPT)
     pause = sandbox.script("pause", "")
 

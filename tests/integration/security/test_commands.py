@@ -36,7 +36,7 @@ def test_invalid_keys_and_key_names_are_rejected(sandbox: Sandbox) -> None:
         ("secure rotate --finish", 2, "rotation"),
         ("secure rotate --revoke control", 2, "control"),
         ("run --nats a.json s.py", 77, "--job j"),
-        ("run --nats r.json s.py", 77, "reader"),
+        ("run --nats r.json s.py", 77, "read-only"),
         ("service shards --nats a.json", 77, "service"),
         ("status --nats public.json", 2, "chmod 600"),
         ("status --nats truncated.json", 2, "truncated.json"),
