@@ -385,7 +385,8 @@ def test_agent_leaks_nothing_after_fifty_worker_deaths(make_agent: Make) -> None
     until(lambda: watchers(agent) == 0, "no watcher thread remains")
     held = psutil.Process(agent.pid)
     # Each running worker costs one mapped page and no file descriptor.
-    maps = Path(f"/proc/{agent.pid}/maps").read_text()
-    assert maps.count("reknit-lifeline") == 50
+    # A watcher thread that is no longer blocked may not have unmapped its page yet.
+    maps = Path(f"/proc/{agent.pid}/maps")
+    until(lambda: maps.read_text().count("reknit-lifeline") == 50, "only the running workers' pages remain")
     assert not [f for f in Path(f"/proc/{agent.pid}/fd").iterdir() if "lifeline" in str(f.readlink())]
     assert held.num_threads() < 30
