@@ -51,7 +51,7 @@ def setup(service: str, **fields: str) -> None:
     _process.update({"service": service, **fields})
 
 
-def _write(level: str, part: str, event: str, /, *, exc_info: BaseException | bool = False, **fields: object) -> None:
+def _write(level: str, part: str, event: str, /, *, exc_info: object = None, **fields: object) -> None:
     if _SEVERITY[level] < _SEVERITY.get(os.environ.get(LEVEL, "").lower(), _SEVERITY["info"]):
         return
     as_json = os.environ.get(FORMAT, "").lower() == "json"
