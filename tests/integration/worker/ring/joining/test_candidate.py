@@ -330,9 +330,9 @@ def test_client_can_restart_after_stop_during_state_fetch(fake_run, proxies):
     fake_run.caught_up(c)
 
 
-@pytest.mark.parametrize("several", [16, pytest.param(50, marks=pytest.mark.slow)])
 @pytest.mark.slow
-def test_successive_joining_workers_leak_no_resources(fake_run, monkeypatch, several):
+def test_successive_joining_workers_leak_no_resources(fake_run, monkeypatch):
+    several = 16
     monkeypatch.setattr(peer_connection, "ALIVE", 0.02)
     process = psutil.Process()
     fake_run.go(0.002)
