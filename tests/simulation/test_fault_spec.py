@@ -60,6 +60,7 @@ def test_nonfatal_fault_evicts_no_worker(line: str) -> None:
 
 
 @pytest.mark.parametrize("share", ["10%", "30%", "50%"])
+@pytest.mark.slow
 def test_partition_causes_one_change_and_nodes_rejoin_after_it_heals(share: str) -> None:
     outcome = run_scenario(f"nodes 40\nat 3 part {share} for 12")
     gone = round(40 * float(share[:-1]) / 100)
@@ -137,6 +138,7 @@ def suspicions(preset: Preset) -> int:
     return len(suspected)
 
 
+@pytest.mark.slow
 def test_ack_grace_period_reduces_suspicions_of_slow_nodes() -> None:
     """A late probe reply still counts. Otherwise, slow nodes would cause an endless stream of suspicion updates."""
     assert 4 * suspicions(TRAIN) < suspicions(dataclasses.replace(TRAIN, ack_grace=0.0))

@@ -120,6 +120,7 @@ def test_checker_detects_readmitted_dead_worker() -> None:
     assert [v.rule for v in invariants.violations] == ["dead workers stay out"]
 
 
+@pytest.mark.slow
 def test_checker_detects_stale_gossip_update_overwriting_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """If any gossip update can overwrite any other, a node is declared dead even after refuting the suspicion."""
     monkeypatch.setattr(members, "newer", lambda update, than: than is None or update.rank != than.rank)

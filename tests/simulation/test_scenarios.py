@@ -38,6 +38,7 @@ def test_invariants_hold_in_long_scenarios(seed: int) -> None:
     assert not outcome.violations, failure_message(scenario, seed, outcome)
 
 
+@pytest.mark.slow
 def test_simulation_is_determined_by_seed() -> None:
     scenario = draw(4, nodes=20)
     first, again, other = play(scenario, 4), play(scenario, 4), play(scenario, 5)

@@ -154,6 +154,7 @@ def test_damaged_checkpoint_is_skipped(job: RingJob) -> None:
     job.assert_bitwise_identical(since)
 
 
+@pytest.mark.slow
 def test_job_fails_when_the_script_keeps_raising_at_the_same_step(job: RingJob) -> None:
     ensure_running(job)
     since = job.mark()

@@ -129,6 +129,7 @@ async def test_empty_event_log_has_no_last_event(endpoint: Endpoint) -> None:
         assert await bus.backlog(job="j") == []
 
 
+@pytest.mark.slow
 async def test_oversized_event_is_rejected_without_blocking_outbox(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
         noise = random.Random(0)  # Random hex digits compress to no less than half their size.

@@ -229,6 +229,7 @@ async def test_subscription_continues_after_callback_raises(broker: Broker) -> N
         await until(lambda: len(received) == 3, "all three")
 
 
+@pytest.mark.slow
 async def test_no_event_is_lost_while_server_is_stopped(broker: Broker) -> None:
     """Events sent during a three-second SIGSTOP of the server are neither lost nor duplicated."""
     assert broker.pid

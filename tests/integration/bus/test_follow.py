@@ -115,6 +115,7 @@ async def test_multiple_followers_receive_same_events(endpoint: Endpoint) -> Non
         assert lists[0] == lists[1] == lists[2]
 
 
+@pytest.mark.slow
 async def test_follower_started_during_publishing_misses_nothing(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus, joined(endpoint) as other:
         for n in range(250):
@@ -169,6 +170,7 @@ async def test_events_are_read_from_event_log_after_buffer_overflow(
         assert other.dropped["live.reknit.*.>"] > 0
 
 
+@pytest.mark.slow
 async def test_follower_catches_up_after_blocked_event_loop(endpoint: Endpoint) -> None:
     """The event loop blocks past the broker's ping timeout. The client reconnects and misses no events."""
     async with joined(endpoint, "frozen") as bus, joined(endpoint) as other:
@@ -199,6 +201,7 @@ def no_fsync_broker(tmp_path: Path) -> Iterator[Broker]:
     broker.stop()
 
 
+@pytest.mark.slow
 async def test_large_backlog_is_read_without_blocking_event_loop(no_fsync_broker: Broker) -> None:
     async with joined(no_fsync_broker.endpoint) as bus:
         await fill(bus, 20_000)

@@ -44,6 +44,7 @@ async def test_sequence_keeps_increasing_when_store_is_lost(broker: Broker) -> N
         assert len({r.seq for r in received}) == 12
 
 
+@pytest.mark.slow
 async def test_sequence_keeps_increasing_when_store_is_restored_from_backup(broker: Broker, tmp_path: Path) -> None:
     async with joined(broker.endpoint) as bus:
         received: list[Received] = []

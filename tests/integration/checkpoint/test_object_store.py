@@ -108,6 +108,7 @@ def test_old_number_claims_are_deleted(server: ObjectServer) -> None:
     assert [path.name for path in (job / "numbers").iterdir()] == [f"{1 + KEPT_CLAIMS:08d}"]
 
 
+@pytest.mark.slow
 def test_latest_checkpoint_is_cached_and_refetched_when_corrupt(server: ObjectServer, tmp_path: Path) -> None:
     for number, step in enumerate((10, 20), 1):
         upload(save(tmp_path / "elsewhere", step), number)
@@ -138,6 +139,7 @@ def test_corrupt_remote_checkpoint_is_skipped_and_reported(server: ObjectServer,
     assert "is missing from" in read_latest(ADDRESS, JOB, verify)[1][0]
 
 
+@pytest.mark.slow
 def test_intermittent_errors_are_retried(server: ObjectServer, tmp_path: Path) -> None:
     server.fail_every = 10
     for number, step in enumerate((10, 20), 1):
@@ -227,6 +229,7 @@ def draft(step: int) -> Manifest:
     return msgspec.structs.replace(manifest_of(Path("/nonexistent"), uploaded), number=0)
 
 
+@pytest.mark.slow
 def test_commit_is_idempotent_and_retention_follows_commit_order(server: ObjectServer) -> None:
     root = storage_path(ADDRESS)
     assert cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2) == cleanup.CleanupResult()
@@ -255,6 +258,7 @@ def test_commit_fails_when_chunk_is_missing_from_store(server: ObjectServer) -> 
         commit(storage_path(ADDRESS), one)
 
 
+@pytest.mark.slow
 def test_local_only_checkpoint_is_used_until_later_generation_commits(server: ObjectServer) -> None:
     first = commit(storage_path(ADDRESS), draft(10))
     for file in local_directory(ADDRESS).rglob("chunk-*"):

@@ -109,6 +109,7 @@ async def test_checkpoints_are_requested_committed_and_deleted(endpoint: Endpoin
         assert committed.bytes == manifest.bytes
 
 
+@pytest.mark.slow
 async def test_commit_completes_when_service_is_killed_during_write(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     async with joined(endpoint) as bus:

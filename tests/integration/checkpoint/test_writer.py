@@ -343,6 +343,7 @@ print("DONE")
 
 
 # https://github.com/sml2h3/dddd_trainer/issues/36: the latest checkpoint was a truncated file.
+@pytest.mark.slow
 def test_full_disk_is_reported_and_previous_checkpoint_survives(tmp_path: Path) -> None:
     root = tmp_path / "disk"
     root.mkdir()

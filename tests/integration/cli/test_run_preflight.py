@@ -51,6 +51,7 @@ def rejected(sandbox: Sandbox, *flags: str, code: int = 2) -> str:
         ("--preempt-url", "ibm", "azure"),
     ],
 )
+@pytest.mark.slow
 def test_run_rejects_an_unusable_flag_value(sandbox: Sandbox, flag: str, value: str, token: str) -> None:
     assert token in rejected(sandbox, flag, value)
 
@@ -61,6 +62,7 @@ def test_run_reports_the_error_of_a_discovery_script(sandbox: Sandbox) -> None:
     assert "no API key" in rejected(sandbox, "--discover", f"script:{script}")
 
 
+@pytest.mark.slow
 def test_run_rejects_nccl_without_a_gpu(sandbox: Sandbox) -> None:
     sandbox.env["CUDA_VISIBLE_DEVICES"] = ""
     assert "--transport tcp" in rejected(sandbox, "--transport", "nccl")
@@ -74,6 +76,7 @@ def test_run_names_a_port_in_use(sandbox: Sandbox) -> None:
     assert "--port" in output
 
 
+@pytest.mark.slow
 def test_run_names_an_unreachable_broker_without_its_password(sandbox: Sandbox) -> None:
     output = rejected(sandbox, "--nats", "nats://user:hunter2@127.0.0.1:1", code=75)
     assert "127.0.0.1:1" in output

@@ -14,6 +14,7 @@ from support.agents import until
 from support.launchers import Sandbox
 
 
+@pytest.mark.slow
 def test_services_receive_the_settings_of_the_file(sandbox: Sandbox) -> None:
     """`reknit up` runs the services in another directory, so they cannot read the file themselves."""
     with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -75,6 +75,7 @@ def subsample(keys: Sequence[T], every: int, plot: str) -> Sequence[T]:
 
 
 @pytest.mark.parametrize("plot", FAULTS)
+@pytest.mark.slow
 def test_ring_recovers_from_fault_at_sampled_messages(plot: str) -> None:
     everything = [(w, key) for w in SETUPS for key in messages(w)]
     for way, key in subsample(everything, 149, plot):

@@ -50,6 +50,7 @@ def abort(node: GossipTransport) -> None:
 
 
 @pytest.mark.parametrize("size", [40, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_nodes_discover_each_other_and_remove_failed_nodes(size: int) -> None:
     async def scenario() -> None:
         nodes = await start_nodes(size, FAST)

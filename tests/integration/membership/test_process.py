@@ -118,6 +118,7 @@ async def start_fake_ring(log: EventRecorder, *names: str) -> None:
     await log.bus.publish("j", StepsCommitted(run="r1", first=0, last=3, generation=1, ranges=(), slots=8))
 
 
+@pytest.mark.slow
 async def test_worker_exit_triggers_membership_change_without_waiting_for_tick(
     endpoint: Endpoint, record_property: pytest.RecordProperty
 ) -> None:
@@ -143,6 +144,7 @@ async def test_worker_exit_triggers_membership_change_without_waiting_for_tick(
     assert median < 50
 
 
+@pytest.mark.slow
 async def test_killed_worker_is_detected_without_agent_report(endpoint: Endpoint) -> None:
     """The agent is stopped, so detection relies on the broker's disconnect advisory and a refused TCP probe."""
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a") as a, Agent(endpoint, "b"):
@@ -158,6 +160,7 @@ async def test_killed_worker_is_detected_without_agent_report(endpoint: Endpoint
             assert_consecutive_generations(log)
 
 
+@pytest.mark.slow
 async def test_workers_of_killed_agent_are_evicted_together(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b", 3) as b:
         async with job(endpoint, max_nodes=2, nproc_per_node=2, last_call=60.0) as log:
@@ -231,6 +234,7 @@ async def test_stopped_broker_causes_no_evictions(broker: Broker, endpoint: Endp
             assert len(log.worlds) == 1
 
 
+@pytest.mark.slow
 async def test_restarted_service_resumes_from_event_log(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint) as service:
         async with job(endpoint) as log:
@@ -254,6 +258,7 @@ async def test_restarted_service_resumes_from_event_log(endpoint: Endpoint) -> N
             assert len(log.worlds) == 8
 
 
+@pytest.mark.slow
 async def test_joining_workers_are_admitted_after_catching_up_across_service_restarts(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint) as service:
         async with job(endpoint) as log:
@@ -301,6 +306,7 @@ async def test_scaling_publishes_node_targets_without_membership_change(endpoint
             assert published_targets() in ([{"a": 2, "b": 2}, {"a": 2, "b": 1}], [{"a": 2, "b": 1}])
 
 
+@pytest.mark.slow
 async def test_two_services_produce_single_generation_sequence(endpoint: Endpoint) -> None:
     names = [f"{n}-{i}" for n in "abc" for i in range(2)]
     with ServiceProcess("membership", endpoint) as one, ServiceProcess("membership", endpoint):

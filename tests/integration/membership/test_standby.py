@@ -88,6 +88,7 @@ async def test_standby_takes_over_when_service_and_worker_die_together(
             await until(lambda: recorder.members() == ["a-0"], "the restarted service's membership change")
 
 
+@pytest.mark.slow
 async def test_stopped_service_publishes_nothing_stale_after_sigcont(endpoint: Endpoint) -> None:
     with two_services(endpoint) as services, Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
         async with job(endpoint) as (bus, recorder):

@@ -287,6 +287,7 @@ def is_ready(url: str) -> bool:
         return False
 
 
+@pytest.mark.slow
 async def test_alertmanager_accepts_alerts_and_webhook_format_matches_its_own(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:

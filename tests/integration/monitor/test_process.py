@@ -44,6 +44,7 @@ async def server_sent_events(stream: httpx.Response) -> AsyncIterator[tuple[str,
             yield kind, json.loads(line.removeprefix("data: "))
 
 
+@pytest.mark.slow
 async def test_alert_is_raised_and_cleared_once_across_monitor_kills(endpoint: Endpoint) -> None:
     received: list[Received] = []
     async with joined(endpoint) as bus:
@@ -95,6 +96,7 @@ async def test_two_monitors_publish_each_alert_once(endpoint: Endpoint) -> None:
         ]
 
 
+@pytest.mark.slow
 async def test_monitor_serves_status_dashboard_metrics_and_health(endpoint: Endpoint, tmp_path: Path) -> None:
     port_file = tmp_path / "port"
     with ServiceProcess("monitor", endpoint, REKNIT_MONITOR_PORT_FILE=str(port_file)) as monitor:

@@ -82,6 +82,7 @@ def test_index_has_a_wheel_of_every_pin_for_every_python() -> None:
     assert not missing
 
 
+@pytest.mark.slow
 def test_torch_pin_accepts_the_default_build_and_prefers_the_cpu_build(tmp_path: Path) -> None:
     (pinned,) = (pin.specifier for pin in PINS if pin.name == "torch")
     ordinary = str(pinned).removeprefix("==")

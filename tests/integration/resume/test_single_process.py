@@ -46,6 +46,7 @@ def test_invalid_arguments_are_rejected(arguments: dict) -> None:
         reknit.State(**arguments)
 
 
+@pytest.mark.slow
 def test_importing_reknit_draws_no_random_number() -> None:
     code = (
         "import random, torch; before = random.getstate(); import reknit.worker.restart.resume.loops;"

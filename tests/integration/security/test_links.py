@@ -100,6 +100,7 @@ def record(sender: socket.socket, receiver: socket.socket, plaintext: bytes) -> 
 RECORD_BITS = 8 * (5 + len(b"two") + 1 + 16)  # The header, the plaintext, the content type and the tag.
 
 
+@pytest.mark.slow
 def test_modified_replayed_dropped_or_reflected_record_is_rejected(keys: Keys) -> None:
     with tls_pair(keys) as other:
         foreign = [record(*other, text) for text in (b"one", b"two")][1]

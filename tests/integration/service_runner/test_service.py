@@ -105,6 +105,7 @@ def generations(received: list[Received]) -> list[int]:
     return [r.event.generation for r in received if isinstance(r.event, WorldChanged)]
 
 
+@pytest.mark.slow
 async def test_decisions_are_published_once_across_service_and_broker_restarts(broker: Broker) -> None:
     """Each decision is published exactly once, no matter when a service is killed."""
     services = [start_service(broker.endpoint) for _ in range(2)]

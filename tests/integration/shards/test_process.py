@@ -7,6 +7,8 @@ import statistics
 import time
 from pathlib import Path
 
+import pytest
+
 from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import JobSubmitted, Range, ShardsPlanned, StepsCommitted, Terms, WorkerCaughtUp, WorkerLeaving
@@ -23,6 +25,7 @@ def record(first: int, last: int, generation: int) -> StepsCommitted:
     return StepsCommitted(run="r1", first=first, last=last, generation=generation, ranges=ranges, slots=4)
 
 
+@pytest.mark.slow
 async def test_restarted_service_resumes_without_duplicate_plans(endpoint: Endpoint) -> None:
     received: list[Received] = []
     async with joined(endpoint) as bus:

@@ -79,6 +79,7 @@ def play(services: int, actions: list[Action], min_nodes: int, max_nodes: int, s
     spares=st.integers(0, 2),
     lag=st.sampled_from(LAGS),
 )
+@pytest.mark.slow
 def test_invariants_hold_under_random_faults(
     services: int, actions: list[Action], min_nodes: int, max_nodes: int, spares: int, lag: float
 ) -> None:

@@ -31,6 +31,7 @@ def test_alert_number_increments_per_incident() -> None:
     assert alert_id("j", alerts[0]) == "alert/j/worker-stuck/w2-0/1/raised"
 
 
+@pytest.mark.slow
 def test_persistent_condition_is_raised_and_cleared_once() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)

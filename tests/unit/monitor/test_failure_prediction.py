@@ -133,6 +133,7 @@ def break_link(job: MonitoredJob, worker: str, observer: str) -> None:
     job.advance(5)
 
 
+@pytest.mark.slow
 def test_node_with_repeated_link_errors_is_drained() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     break_link(job, "w1-0", "w2-0")
@@ -162,6 +163,7 @@ def test_flapping_node_is_drained() -> None:
     assert (alert.subject, alert.remedy, alert.target) == ("w2", "drain", "w2")
 
 
+@pytest.mark.slow
 def test_no_predictive_alerts_under_normal_noise() -> None:
     """Four workers share their CPUs with other processes, so compute time, memory and disk usage fluctuate."""
     rng = random.Random(1)

@@ -267,6 +267,7 @@ def test_checkpoint_overdue_is_not_raised_while_checkpoints_are_committed() -> N
     assert job.alert_log() == []
 
 
+@pytest.mark.slow
 def test_missed_heartbeats_of_a_worker_raise_one_alert() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)

@@ -84,6 +84,7 @@ def test_agent_replaces_worker_during_broker_outage(broker: Broker, tmp_path: Pa
         assert node.events(AgentLeft)
 
 
+@pytest.mark.slow
 def test_agent_reports_unpublished_events_when_exiting_during_outage(broker: Broker, tmp_path: Path) -> None:
     with agent(broker.endpoint, tmp_path, FOREVER) as node:
         node.submit().start()

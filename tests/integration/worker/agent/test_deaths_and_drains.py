@@ -99,6 +99,7 @@ def test_script_without_session_exits_on_first_sigterm(make_agent: Make) -> None
     assert (exited.code, exited.expected) == (143, True)
 
 
+@pytest.mark.slow
 def test_second_signal_terminates_agent_immediately(make_agent: Make) -> None:
     agent = make_agent(DRAINS.format(save=600), grace=600.0, nproc=2).submit().start()
     until(lambda: agent.output().count("runs") == 2, "both run")
@@ -123,6 +124,7 @@ def test_agent_and_worker_ignore_sighup(make_agent: Make) -> None:
     assert agent.event(WorkerExited).code == 143
 
 
+@pytest.mark.slow
 def test_stopped_worker_is_reported_as_stuck(make_agent: Make) -> None:
     agent = make_agent(FOREVER).submit().start()
     agent.wait_for_output("runs")
@@ -177,6 +179,7 @@ def test_script_keeps_running_after_last_step(make_agent: Make, tmp_path: Path) 
     assert (exited.code, exited.expected, exited.last_step) == (0, True, 9)
 
 
+@pytest.mark.slow
 def test_output_ends_with_root_cause(make_agent: Make) -> None:
     agent = make_agent(
         """
@@ -214,6 +217,7 @@ def test_agent_scales_worker_count_up_and_down(make_agent: Make) -> None:
     assert all(e.expected for e in agent.events(WorkerExited))
 
 
+@pytest.mark.slow
 def test_nodes_leave_one_at_a_time(make_agent: Make) -> None:
     nodes = [make_agent(DRAINS.format(save=0), directory=f"n{i}", node=f"n{i}", job="leaving-job") for i in range(3)]
     nodes[0].submit()

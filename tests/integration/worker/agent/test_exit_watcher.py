@@ -154,6 +154,7 @@ def test_process_without_lock_is_not_watched() -> None:
     assert not ExitWatcher(None, 1).start(pytest.fail)
 
 
+@pytest.mark.slow
 def test_watchers_leak_no_threads_descriptors_or_mappings() -> None:
     liveness_lock.unsupported_reason()
     before = descriptors(), pages()
@@ -270,6 +271,7 @@ def test_first_dying_event_lists_other_killed_workers(make_agent: Make) -> None:
     assert reported == {s.worker: s.pid for s in started[:2]}
 
 
+@pytest.mark.slow
 def test_stopped_worker_is_not_dying_until_killed(make_agent: Make) -> None:
     agent = make_agent(FOREVER.format(megabytes=1), evict_grace=0.5).submit().start()
     started = registered(agent)
@@ -314,6 +316,7 @@ def test_worker_failed_is_published_first_when_script_raises(make_agent: Make, t
     assert kinds in ([WorkerFailed, WorkerExited], [WorkerFailed, WorkerDying, WorkerExited])
 
 
+@pytest.mark.slow
 def test_finished_worker_is_not_reported_as_dying(make_agent: Make, tmp_path: Path) -> None:
     agent = make_agent(EXITS_ON_REQUEST).submit().start()
     started = registered(agent)

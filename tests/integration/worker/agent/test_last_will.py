@@ -109,6 +109,7 @@ def test_graceful_exit_does_not_trigger_last_will(make_agent: Make) -> None:
     assert (left.arrival, left.swept) == (0, False)
 
 
+@pytest.mark.slow
 def test_replacement_guard_inherits_last_will(make_agent: Make) -> None:
     agent = running(make_agent, nproc=1)
     guard_of(agent).kill()

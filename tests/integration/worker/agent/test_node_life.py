@@ -25,6 +25,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_restarted_agent_starts_workers_with_higher_incarnations(make_agent: Make) -> None:
     """An agent that restarts immediately starts new workers and ignores the earlier drain request."""
     agent = make_agent(FOREVER).submit()
@@ -57,6 +58,7 @@ def test_duplicate_node_name_is_rejected_without_affecting_first_agent(make_agen
     assert len(agent.events(AgentJoined)) == len(agent.events(WorkerStarted)) == 1
 
 
+@pytest.mark.slow
 def test_new_agent_takes_over_name_of_unresponsive_agent(make_agent: Make) -> None:
     """A suspended agent loses its node name, and exits when it resumes."""
     agent = make_agent(FOREVER).submit().start()
@@ -94,6 +96,7 @@ def test_node_heartbeat_reports_worker_state_and_memory(make_agent: Make) -> Non
     os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_blocked_stdout_does_not_block_agent_or_workers(make_agent: Make) -> None:
     """The launcher does not read the agent's output, like a terminal after Ctrl-S."""
     out, into = os.pipe()

@@ -55,6 +55,7 @@ def ready(agent: AgentUnderTest, families: int) -> set[int]:
 
 
 @pytest.mark.parametrize("victim", ["agent", "agent's group", "guard", "forkserver"])
+@pytest.mark.slow
 def test_no_process_survives_sigkill(make_agent: Make, victim: str) -> None:
     agent = make_agent(LASTING, nproc=2).submit().start()
     pids = ready(agent, 2)
@@ -91,6 +92,7 @@ def test_no_process_survives_sigkill(make_agent: Make, victim: str) -> None:
     assert agent.wait() == 0
 
 
+@pytest.mark.slow
 def test_children_of_killed_worker_exit_before_replacement_starts(make_agent: Make) -> None:
     agent = make_agent(LASTING, nproc=2).submit().start()
     ready(agent, 2)
@@ -110,6 +112,7 @@ def test_children_of_killed_worker_exit_before_replacement_starts(make_agent: Ma
 
 
 @pytest.mark.parametrize("end", ["sigterm", "script exits"])
+@pytest.mark.slow
 def test_no_process_survives_graceful_exit(make_agent: Make, end: str) -> None:
     agent = make_agent(LASTING if end == "sigterm" else FAMILY.replace("{lives}", "0.5")).submit().start()
     pids = ready(agent, 1)

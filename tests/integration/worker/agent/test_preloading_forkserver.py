@@ -49,6 +49,7 @@ def package(directory: Path, name: str, source: str, parts: int = 0) -> Path:
     return place
 
 
+@pytest.mark.slow
 def test_replacement_worker_has_script_imports_preloaded(make_agent: Make, tmp_path: Path) -> None:
     path = package(tmp_path, "heavy", HEAVY, 60)
     (tmp_path / "sibling.py").write_text("")

@@ -192,6 +192,7 @@ def test_rejection_by_job_is_not_reported_as_script_failure(make_agent: Make) ->
     assert agent.events(WorkerFailed) == []
 
 
+@pytest.mark.slow
 def test_torch_is_preloaded_without_background_threads(make_agent: Make) -> None:
     agent = make_agent(
         """

@@ -47,6 +47,7 @@ def check(results: dict[str, Any], expected: dict[str, Any], whole: tuple[str, .
 
 
 @pytest.mark.parametrize("count", [3, *(pytest.param(count, marks=pytest.mark.slow) for count in (2, 4))])
+@pytest.mark.slow
 def test_result_is_identical_for_any_number_of_workers(
     baseline: dict[str, Any], group: WorkerGroup, count: int
 ) -> None:

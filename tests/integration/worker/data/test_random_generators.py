@@ -131,6 +131,7 @@ print([content_digest.digest(v) for v in values])
 """
 
 
+@pytest.mark.slow
 def test_digests_do_not_depend_on_the_process() -> None:
     def digests(seed: str) -> list[int]:
         env = {"PYTHONHASHSEED": seed, "OMP_NUM_THREADS": "1"}

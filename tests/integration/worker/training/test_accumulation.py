@@ -214,6 +214,7 @@ def test_noise_based_batch_size_is_unaffected_by_deaths_and_joins(endpoint: Endp
     assert sorted(set(inner)) == [step for step in range(75) if str(step) not in expected]
 
 
+@pytest.mark.slow
 def test_checkpoint_is_not_taken_mid_accumulation(endpoint: Endpoint, tmp_path: Path) -> None:
     expected = alone(SCRIPT, tmp_path, accumulate={"0": 5}, epochs=1)
     with WorkerGroup(endpoint, tmp_path, SCRIPT, accumulate={"0": 5}, epochs=1, checkpoints=True) as group:

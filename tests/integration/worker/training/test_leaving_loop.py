@@ -51,6 +51,7 @@ def test_all_workers_break_at_same_step(endpoint: Endpoint, tmp_path: Path, size
     assert step == 7
 
 
+@pytest.mark.slow
 def test_joining_worker_stops_when_other_workers_break(endpoint: Endpoint, tmp_path: Path) -> None:
     leaves = {"w0": JOINED, "w1": JOINED}
     with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=200) as group:
@@ -65,6 +66,7 @@ def test_joining_worker_stops_when_other_workers_break(endpoint: Endpoint, tmp_p
         assert results == {"w0": [JOINED, baseline, True], "w1": [JOINED, baseline, False]}
 
 
+@pytest.mark.slow
 def test_joining_worker_that_breaks_alone_does_not_stop_others(endpoint: Endpoint, tmp_path: Path) -> None:
     leaves = {"w2": JOINED}
     with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=60) as group:

@@ -23,6 +23,7 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
+@pytest.mark.slow
 def test_contract_records_the_instruction_set() -> None:
     code = (
         "import json, torch; torch.set_num_threads(1)\n"

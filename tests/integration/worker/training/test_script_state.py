@@ -105,6 +105,7 @@ def test_result_matches_single_worker_after_membership_changes(
     assert len(results["w0"]["trail"]) == len(expected["trail"])
 
 
+@pytest.mark.slow
 def test_joining_worker_replays_metrics_averages_and_scales(endpoint: Endpoint, tmp_path: Path) -> None:
     """The worker catches up outside the ring by running the user's loop for each result, and is then admitted."""
     expected = alone(SCRIPT, tmp_path, case="many", epochs=8)

@@ -122,6 +122,7 @@ def test_dcp_export_loads_with_dcp(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("compiled", [False, True])
+@pytest.mark.slow
 def test_hf_export_loads_with_from_pretrained(tmp_path: Path, compiled: bool) -> None:
     transformers = pytest.importorskip("transformers")
     torch.manual_seed(0)

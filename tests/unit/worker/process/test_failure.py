@@ -19,7 +19,7 @@ class FakeLoop:
 
     def __init__(self, calls: list[Any]) -> None:
         self.driver = types.SimpleNamespace(state=types.SimpleNamespace(incarnation=77, stopping=False))
-        self.index, self.slot, self.samples = 4, 1, (8, 9)
+        self.index, self.failed_slot, self.samples = 4, 1, (8, 9)
         self._calls = calls
 
     def leave_loop(self, _reason: str) -> None:

@@ -269,6 +269,7 @@ def test_slow_joining_worker_restarts_with_backoff_and_warns(fake_run, capfd):
         assert len(c.driver.state.results) <= 302
 
 
+@pytest.mark.slow
 def test_state_is_requested_again_when_backlog_overflows(fake_run, proxies):
     size = fake_run.reference.shape.nbytes
     c = fake_run.add_joining(limit=BacklogLimit(10 * size))

@@ -55,6 +55,7 @@ def throttle(worker: FakeWorker, until: Callable[[], bool]) -> None:
     worker.hold = hold
 
 
+@pytest.mark.slow
 def test_worker_is_admitted_after_catching_up(rings, baseline):
     members = add(rings, "abc")
     throttle(members[0], lambda: rings.generation == 2)

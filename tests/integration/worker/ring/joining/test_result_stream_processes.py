@@ -109,6 +109,7 @@ class PausedRead:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_catch_up_survives_source_killed_or_stopped_mid_result(processes, joining_worker, monkeypatch, number):
     monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
     follow(joining_worker, processes)

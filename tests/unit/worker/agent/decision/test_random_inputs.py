@@ -2,6 +2,7 @@
 
 import signal
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -115,6 +116,7 @@ INPUTS = [name for name in vars(RandomNode) if not name.startswith("_") and name
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(INPUTS), st.integers(0, 2)), max_size=60))
+@pytest.mark.slow
 def test_reducer_invariants_hold_for_any_input_sequence(history: list[tuple[str, int]]) -> None:
     """Incarnations are unique, a draining node never forks, each exit is published once, and shutdown is final."""
     node = RandomNode()
