@@ -16,7 +16,7 @@ PROGRAM = Path(checkpoints.__file__).with_name("crash_writer.py")
 
 
 # https://github.com/Lightning-AI/pytorch-lightning/issues/688: a partial file was left under the final name.
-@pytest.mark.parametrize("kills", [25, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kills", [100])
 @pytest.mark.slow
 def test_latest_complete_checkpoint_is_found_after_each_kill(tmp_path: Path, kills: int) -> None:
     seed = random.randrange(1 << 30)

@@ -83,7 +83,7 @@ def check_disk_state(seen: set[object], promised: int, tree: Tree, directory: Pa
 
 
 # https://github.com/KempnerInstitute/KempnerForge/issues/102: the previous checkpoint was deleted too early.
-@pytest.mark.parametrize("every", [5, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("every", [1])
 @pytest.mark.slow
 def test_announced_checkpoint_survives_power_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, every: int

@@ -49,7 +49,7 @@ def abort(node: GossipTransport) -> None:
         node._alarm.cancel()
 
 
-@pytest.mark.parametrize("size", [40, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", [100])
 @pytest.mark.slow
 def test_nodes_discover_each_other_and_remove_failed_nodes(size: int) -> None:
     async def scenario() -> None:

@@ -46,7 +46,7 @@ def check(results: dict[str, Any], expected: dict[str, Any], whole: tuple[str, .
         assert sorted(results[worker]["trail"]) == sorted(expected["trail"]), worker
 
 
-@pytest.mark.parametrize("count", [3, *(pytest.param(count, marks=pytest.mark.slow) for count in (2, 4))])
+@pytest.mark.parametrize("count", [3, 2, 4])
 @pytest.mark.slow
 def test_result_is_identical_for_any_number_of_workers(
     baseline: dict[str, Any], group: WorkerGroup, count: int

@@ -151,7 +151,7 @@ def test_drained_worker_leaves_at_step_boundary(rings, baseline):
     assert set(rings.finish(["a", "c"])) == {baseline}
 
 
-@pytest.mark.parametrize("changes", [60, pytest.param(200, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("changes", [200])
 @pytest.mark.slow
 def test_membership_changes_leak_no_threads_or_descriptors(rings, changes):
     """The numbers of descriptors and threads do not grow after the warm-up."""

@@ -42,7 +42,7 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize("case", [*CASES, *(pytest.param(case, marks=pytest.mark.slow) for case in MORE_CASES)])
+@pytest.mark.parametrize("case", [*CASES, *MORE_CASES])
 @pytest.mark.slow
 def test_result_matches_single_worker_after_death_and_join(case: str, endpoint: Endpoint, tmp_path: Path) -> None:
     expected = alone(SCRIPT, tmp_path, case=case)

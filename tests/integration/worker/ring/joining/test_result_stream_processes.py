@@ -108,7 +108,7 @@ class PausedRead:
         monkeypatch.setattr(peer_connection, "receive_into", receive_into)
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.slow
 def test_catch_up_survives_source_killed_or_stopped_mid_result(processes, joining_worker, monkeypatch, number):
     monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
