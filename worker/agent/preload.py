@@ -24,7 +24,7 @@ WARM = (
     "numpy",
     "torch",
     _torch_compat.DYNAMO_MODULE,  # The first optimizer imports this, which takes 2 to 8 s per worker.
-    "rich.style",  # Many packages import it. It draws a random number, so it cannot be preloaded after seeding.
+    "rich.style",  # It draws a random number on import, so it cannot be preloaded after seeding.
     "reknit",
     "reknit.bus.bus_thread",
     "reknit.worker.integrations.substitution",

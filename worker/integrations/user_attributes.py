@@ -105,7 +105,7 @@ def _library_attributes(kind: type) -> frozenset[str]:
     """Return the names of the attributes that a user-defined class inherits from library base classes.
 
     The frameworks change many attributes of their own during training, which the user cannot save, and a comparison of
-    values cannot tell who has changed an attribute. This function reads only the libraries' code, never the user's.
+    values cannot tell which code changed an attribute. This function reads only the libraries' code, never the user's.
     """
     methods = [
         method

@@ -65,6 +65,7 @@ class _ImportRecorder:
         self.startup_packages: set[str] = set()
         self.first_change: tuple[int, str] | None = None  # Number of modules at that time, and the variable.
         self.seeded_at: int | None = None  # Number of modules when `random` was first found seeded.
+        self.loaded_unseeded: frozenset[str] = frozenset()  # Unlike `modules`, it omits those only looked up by then.
         self._is_distributed = is_distributed
         random.random()  # The first draw after a seeding changes the key.
         self._random_key = random_key()
@@ -73,7 +74,7 @@ class _ImportRecorder:
         if not _importing_library():
             self.roots.add(len(self.modules))
             if self.seeded_at is None and random_key() != self._random_key:
-                self.seeded_at = len(self.modules)
+                self.seeded_at, self.loaded_unseeded = len(self.modules), frozenset(sys.modules)
         self.modules.append(name)
         if "." not in name and not self._is_distributed():
             self.startup_packages.add(name)
@@ -125,7 +126,7 @@ def stop_recording() -> None:
     """Stop recording the order of the script's imports, and remember which ones preceded the seeding of `random`."""
     global _recorder, _loaded_unseeded  # noqa: PLW0603 - A process runs one script.
     if _recorder is not None:
-        _loaded_unseeded = frozenset(_recorder.modules[: _recorder.seeded_at])
+        _loaded_unseeded = _recorder.loaded_unseeded or frozenset(sys.modules)
     # Another thread may be iterating over the list, so it is replaced rather than changed.
     sys.meta_path = [finder for finder in sys.meta_path if finder is not _recorder]
     _recorder = None

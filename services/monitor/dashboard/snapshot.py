@@ -43,7 +43,7 @@ def snapshot(view: View, now: float | None) -> JsonObject:
         {
             **{name: details[name] for name in ("job", "run", "script", "mode", "root_worker", "state_hash")},
             "state": state,
-            "reason": details["reason"] if state == status.state else "",  # It explains the state in the event log.
+            "reason": details["reason"] if state == status.state else "",  # It applies only to the logged state.
             "started": view.history.started,
             "training_started": view.history.training_started,
             "latest": view.history.latest,

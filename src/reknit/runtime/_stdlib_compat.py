@@ -100,7 +100,7 @@ def serve_forks(listener: int, alive: int, key: bytes) -> None:
 
     Args:
         listener: The descriptor of a listening Unix socket.
-        alive: A descriptor on which the end of the file makes the forkserver exit.
+        alive: The forkserver exits when this descriptor reaches EOF.
         key: The result of :func:`forkserver_key` in the process that sends the fork requests.
     """
     options: dict[str, Any] = {}

@@ -211,6 +211,7 @@ def _on_forked(state: State, trigger: Forked) -> Decision:
     stop_reason = record.why
     record = replace(
         record,
+        dying=False,
         phase="alive",
         incarnation=trigger.incarnation,
         pid=trigger.pid,

@@ -166,7 +166,8 @@ def test_imports_before_seeding_may_draw_random_numbers_when_ring_mode_is_select
         from reknit.worker.process import packages_to_preload as it
         it.record_baseline()
         it.record_import_order((), lambda: False)
-        import early
+        import early, importlib.util
+        importlib.util.find_spec("late")
         random.seed(0)
         import late
         it.stop_recording()
