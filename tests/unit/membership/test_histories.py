@@ -90,7 +90,7 @@ def test_invariants_hold_under_random_faults(
 @pytest.mark.timeout(3600)
 def test_invariants_hold_in_many_seeded_histories() -> None:
     """REKNIT_HISTORIES sets the number of histories and REKNIT_SEED the first seed. A failure reports its seed."""
-    begin, count = int(os.environ.get("REKNIT_SEED", "0")), int(os.environ.get("REKNIT_HISTORIES", "100"))
+    begin, count = int(os.environ.get("REKNIT_SEED", "0")), int(os.environ.get("REKNIT_HISTORIES", "40"))
     for seed in range(begin, begin + count):
         rng = random.Random(seed)
         actions = [

@@ -387,9 +387,9 @@ def test_agent_leaks_nothing_after_fifty_worker_deaths(make_agent: Make) -> None
     agent.started(100)
     until(lambda: watchers(agent) == 0, "no watcher thread remains")
     held = psutil.Process(agent.pid)
-    # Each running worker costs one mapped page and no file descriptor.
-    # A watcher thread that is no longer blocked may not have unmapped its page yet.
+    # Each running worker costs one mapped page and no file descriptor. The agent's own lock, on which its guard waits,
+    # costs one of each. A watcher thread that is no longer blocked may not have unmapped its page yet.
     maps = Path(f"/proc/{agent.pid}/maps")
-    until(lambda: maps.read_text().count("reknit-lifeline") == 50, "only the running workers' pages remain")
-    assert not [f for f in Path(f"/proc/{agent.pid}/fd").iterdir() if "lifeline" in str(f.readlink())]
+    until(lambda: maps.read_text().count("reknit-lifeline") == 50 + 1, "only the running processes' pages remain")
+    assert sum("lifeline" in str(f.readlink()) for f in Path(f"/proc/{agent.pid}/fd").iterdir()) == 1
     assert held.num_threads() < 30
