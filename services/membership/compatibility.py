@@ -16,7 +16,7 @@ from .state import LocalObservations, LogState, Worker, WorkerIncarnation
 
 _PLAIN = (
     *("slots", "micro_batch", "samples", "epochs", "seed", "transport", "order", "left_out", "batches", "most"),
-    "accumulate",
+    *("accumulate", "block_size"),
 )
 
 

@@ -1,4 +1,4 @@
-"""One worker's side of the ring all-reduce, which sums gradients in micro-batch order.
+"""One worker's side of the ring all-reduce, which sums gradients in the canonical order (see `block_sum`).
 
 Ring positions (``place`` in the code) are numbered from the worker that computes the first micro-batch. Let L be the
 position of the worker that computes the last micro-batch. The workers at positions 0 to L each add their gradients to a
@@ -22,9 +22,8 @@ import dataclasses
 import select
 import sys
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
-import msgspec
 import numpy as np
 import xxhash
 from msgspec.structs import replace
@@ -36,9 +35,13 @@ from reknit.worker.links.frames import Header, Kind
 from reknit.worker.links.link import Link, LinkBroken
 
 from . import flat_layout, step_agreement
+from .block_sum import Blocks, SlotSum, Target
 from .flat_layout import Chunk, SchemaMismatch, Shape
 from .recovery_collectives import all_gather
-from .step_agreement import Settled, SlotNote, StepRequests
+from .step_agreement import Settled, StepRequests
+
+if TYPE_CHECKING:
+    import torch
 
 C = TypeVar("C", StepRequests, Settled)
 
@@ -90,8 +93,8 @@ class GradientChunkSource(Protocol):
     def partial(self) -> bool:
         """Whether the backward pass may finish some gradient chunks before the whole micro-batch is done."""
 
-    def ready(self, chunk: int) -> Sequence[Buffer] | None:
-        """Return the gradient buffers of this worker's micro-batches, or None if this chunk is not ready yet.
+    def ready(self, chunk: int) -> Sequence[SlotSum] | None:
+        """Return the sums of this worker's micro-batches, or None if this chunk is not ready yet.
 
         Raises:
             ReknitError: The membership has changed, or chunks that were returned earlier were wrong.
@@ -116,11 +119,11 @@ class Reduction:
     following: Link | None
     result: Buffer  # Receives the result. It is replaced by a buffer from `take` if the shape changes.
     chain: int  # The rolling hash of all earlier results.
-    # Blocks until this worker's nonempty slots are computed, and returns their buffers in order.
-    own: Callable[[], Sequence[Buffer]]
+    # Blocks until this worker's nonempty slots are computed, and returns their sums in order.
+    own: Callable[[], Sequence[SlotSum]]
     requests: Callable[[], StepRequests]  # Blocks until this worker can contribute to the control message.
     settle: Callable[[StepRequests], Settled]  # Called only on the owner of the last slot.
-    samples: Callable[[int], tuple[int, ...]] = lambda _slot: ()  # Returns the sample IDs of a nonfinite slot.
+    blocks: Blocks = dataclasses.field(default_factory=Blocks)
     # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has no weights). This is
     # only called if a single worker owns all slots, because no other worker would check its weights.
     witness: Callable[[], int] = lambda: 0
@@ -128,7 +131,10 @@ class Reduction:
     own_shape: Callable[[], Shape] | None = None  # Returns the shape of this worker's slots. By default it is `shape`.
     take: Callable[[Shape], Buffer] = Shape.empty  # Allocates a buffer.
     announce_shape: bool = False  # Place 0 sends the shape even if it has not changed.
-    maybe_nonfinite: bool = False  # The partial sum at this worker may contain NaN or Inf.
+    on_device: torch.Tensor | None = None  # The gradients of the result, if the transport leaves them on the device.
+    open_block: Buffer | None = (
+        None  # A buffer from `take` for a block that is divided among workers, if it was needed.
+    )
     chunks: tuple[Chunk, ...] = ()
     _in_shared_memory: bool = dataclasses.field(default=False, init=False)
     _sent: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
@@ -137,14 +143,14 @@ class Reduction:
     _reduced: int = dataclasses.field(default=0, init=False)
     _incoming_requests: bytes = dataclasses.field(default=b"", init=False)
     _checked: bool = dataclasses.field(default=False, init=False)
-    _complete_slots: Sequence[Buffer] | None = dataclasses.field(default=None, init=False)
+    _complete_slots: Sequence[SlotSum] | None = dataclasses.field(default=None, init=False)
     _settled: Settled | None = dataclasses.field(default=None, init=False)
 
     def __post_init__(self) -> None:
         """Split the gradient buffer into the chunks that are sent around the ring."""
         self.chunks = self.shape.chunks()
 
-    @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others, and reported.
+    @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def run(self) -> tuple[Settled, int]:
         """Run the all-reduce, and return the workers' decision for the step and the new rolling hash."""
         if self.route.place == 0:
@@ -190,41 +196,55 @@ class Reduction:
             raise SchemaMismatch(self.step, own.schema, self.shape.schema)
         self._checked = True
 
-    def assemble(self) -> Sequence[Buffer]:
-        """Wait until all workers have computed their micro-batches, and return this worker's gradient buffers.
+    def assemble(self) -> None:
+        """Wait until all workers have the first chunk of their gradients, and agree on the buffer layout.
 
         Transports other than TCP call this before they reduce the gradients.
 
         Raises:
             SchemaMismatch: If this worker's buffers contain different tensors than those of the first worker.
         """
-        self._complete_slots = self.own()
+        own = self.local_sums(0)
         announced = self._shape_announcement() if self.route.place == 0 else b""
         announced, *_ = all_gather(self.route.place, self.route.size, self.previous, self.following, announced)
         if announced and self.route.place > 0:
             self._take_shape(announced)
-        if self._complete_slots:
+        if own:
             self._check_shape()
-        return self._complete_slots
+
+    def local_sums(self, chunk: int) -> Sequence[SlotSum]:
+        """Wait until this worker's gradients are complete up to and including a chunk, and return their sums."""
+        own = self._local_buffers(chunk, blocking=True)
+        assert own is not None
+        return own
 
     @np.errstate(invalid="ignore", over="ignore")
-    def conclude(
-        self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes, maybe_nonfinite: bool
-    ) -> tuple[Settled, int]:
-        """Exchange only the step's control message, after another transport has reduced the gradients.
+    def conclude(self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes) -> tuple[Settled, int]:
+        """Reduce the trailer and exchange the control message, after another transport has reduced the gradients.
 
         `sent` and `received` are checksums of the partial sums that have left and reached this worker.
         """
-        self.maybe_nonfinite = maybe_nonfinite
         self._sent.update(sent)
         self._received.update(received)
-        return self._exchange(digest, len(self.chunks))
+        return self._exchange(digest, sum(chunk.end <= self.shape.gradient_bytes for chunk in self.chunks))
+
+    @property
+    def receives_open_block(self) -> bool:
+        """Whether this worker continues a block whose first slots belong to another worker."""
+        return self.route.place <= self.route.last and self.blocks.is_open(self.route.before)
+
+    @property
+    def sends_open_block(self) -> bool:
+        """Whether the next worker continues a block whose first slots belong to this worker or an earlier one."""
+        return self.route.place < self.route.last and self.blocks.is_open(self.route.before + self.route.own)
 
     def _exchange(self, digest: xxhash.xxh3_64, first: int) -> tuple[Settled, int]:
         """Reduce and receive gradient chunks from index `first` on, and then exchange the control message."""
         self._reduced = first
         # Place 0 receives no partial sums, and place L no final chunks. Kinds that are missing here are rejected.
         self._frames = {Kind.REDUCE: first} if self.route.place > 0 else {}
+        if self.receives_open_block:
+            self._frames[Kind.OPEN_BLOCK] = first
         if self.route.place != self.route.last:
             self._frames[Kind.FINAL] = first
         while not self._done(len(self.chunks)):
@@ -242,7 +262,7 @@ class Reduction:
         adds_last = self.route.place == self.route.last
         return (self._reduced if adds_last else self._frames[Kind.FINAL]) > end
 
-    def _next_local_buffers(self, end: int) -> Sequence[Buffer] | None:
+    def _next_local_buffers(self, end: int) -> Sequence[SlotSum] | None:
         """Return this worker's gradient buffers for the next chunk, or None if a frame must be received first."""
         route, frames = self.route, self._frames
         summed = frames.get(Kind.REDUCE, end + 1)
@@ -255,7 +275,7 @@ class Reduction:
                 return own
         return None
 
-    def _local_buffers(self, chunk: int, *, blocking: bool) -> Sequence[Buffer] | None:
+    def _local_buffers(self, chunk: int, *, blocking: bool) -> Sequence[SlotSum] | None:
         """Return this worker's gradient buffers once a chunk is ready. Without `blocking`, this may return None."""
         arrivals = self.arrivals
         if arrivals is None and self._complete_slots is None:
@@ -293,7 +313,9 @@ class Reduction:
         self._check(header)
         self._frames[header.kind] += 1
         is_control = header.piece == len(self.chunks)
-        if header.kind is Kind.FINAL:
+        if header.kind is Kind.OPEN_BLOCK:
+            self.previous.receive_into(self._open_block(self.chunks[header.piece]).data)
+        elif header.kind is Kind.FINAL:
             if is_control:
                 self._settled = self._take_settled(self.previous.receive_payload(header), digest.intdigest())
             else:
@@ -307,7 +329,7 @@ class Reduction:
             else:
                 self._add(self.previous, own, digest)
 
-    def _add(self, link: Link | None, own: Sequence[Buffer], digest: xxhash.xxh3_64) -> None:
+    def _add(self, link: Link | None, own: Sequence[SlotSum], digest: xxhash.xxh3_64) -> None:
         """Add this worker's gradients to the next chunk's partial sum (read from `link`, if given) and send it."""
         number, route = self._reduced, self.route
         if own and not self._checked:  # A worker whose slots are all empty has nothing to compare.
@@ -315,32 +337,46 @@ class Reduction:
         chunk = self.chunks[number]
         mine = self.result[chunk.start : chunk.end]
         final = route.place == route.last
-        out = mine if final or (route.place == 0 and len(own) == 1) else self._reserve_buffer(mine)
-        if route.place == 0:
-            start, own = own[0][chunk.start : chunk.end], own[1:]
-            if not own and not final:
-                out = start  # It is sent without a copy.
-        else:
-            start = mine if link is None else link.payload(mine)
-            self._received.update(start.data)
-        flat_layout.add_in_order(start, own, chunk, out)
+        # A reservation must be followed by its own frame, and the only sum of the first worker is sent without a copy.
+        reserves = not (final or self.sends_open_block or (route.place == 0 and len(own) == 1))
+        out = self._reserve_buffer(mine) if reserves else mine
+        total = None if route.place == 0 else mine if link is None else link.payload(mine)
+        open_block = self._open_block(chunk) if self.receives_open_block else None
+        for received in (open_block, total):
+            if received is not None:
+                self._received.update(received.data)
+
+        def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
+            return flat_layout.add(chunk.dtype, left, right, out if target == "total" else self._open_block(chunk))
+
+        terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in own]
+        total, open_block = self.blocks.add(total, open_block, terms, add)
+        assert total is not None
+        if total is not out and (final or reserves or route.place > 0):
+            out[:] = total
+            total = out
         if link is not None:
             link.release()
-        self.maybe_nonfinite = self.maybe_nonfinite or flat_layout.may_be_nonfinite(out, chunk)
-        (digest if final else self._sent).update(out.data)
-        self._forward(
-            Kind.FINAL if final else Kind.REDUCE, number, self.slots if final else route.before + route.own, out
-        )
+        coverage = self.slots if final else route.before + route.own
+        if open_block is not None:
+            self._sent.update(open_block.data)
+            self._forward(Kind.OPEN_BLOCK, number, coverage, open_block)
+        (digest if final else self._sent).update(total.data)
+        self._forward(Kind.FINAL if final else Kind.REDUCE, number, coverage, total)
         self._reduced += 1
+
+    def _open_block(self, chunk: Chunk) -> Buffer:
+        """Return the memory for a chunk of the sum of the open block."""
+        if not (self.receives_open_block or self.sends_open_block):
+            return np.empty(chunk.nbytes, np.uint8)  # The block is added to the total before the next chunk.
+        if self.open_block is None:
+            self.open_block = self.take(self.shape)
+        return self.open_block[chunk.start : chunk.end]
 
     def _conclude(self, after: int) -> None:
         """Add this worker's requests to the control message, which the last active worker turns into a decision."""
         route, number = self.route, len(self.chunks)
         requests = self.requests()
-        if self.maybe_nonfinite:
-            requests = _with_nonfinite_slots(
-                requests, self._complete_slots or (), route.before, self.chunks, self.samples
-            )
         if route.place > 0:
             incoming = _decode_control(self._incoming_requests, StepRequests)
             _compare_digests(incoming, self.step, chain=self.chain, weights=requests.weights, state=requests.state)
@@ -422,6 +458,8 @@ class Reduction:
             or header.piece != want
             or header.coverage != covered
             or (size is not None and header.length != size)
+            or (size is None and header.kind is Kind.OPEN_BLOCK)
+            or (size is not None and header.kind is Kind.REDUCE and self._frames.get(Kind.OPEN_BLOCK, _ALL) <= want)
         ):
             raise LinkBroken(
                 "previous",
@@ -462,19 +500,3 @@ def _compare_digests(other: StepRequests | Settled, step: int, *, chain: int, we
     else:
         return
     raise LinkBroken("previous", f"diverged: {why}", diverged=True)
-
-
-def _with_nonfinite_slots(
-    requests: StepRequests,
-    slots: Sequence[Buffer],
-    first: int,
-    chunks: Sequence[Chunk],
-    samples: Callable[[int], tuple[int, ...]],
-) -> StepRequests:
-    """Return `requests` with the sample IDs of each micro-batch whose gradient contains NaN or Inf."""
-    notes = {note.slot: note for note in requests.notes}
-    for slot, buffer in enumerate(slots, first):
-        if not flat_layout.is_finite(buffer, chunks):
-            note = notes.get(slot) or SlotNote(slot)
-            notes[slot] = dataclasses.replace(note, nonfinite=samples(slot))
-    return msgspec.structs.replace(requests, notes=tuple(notes[slot] for slot in sorted(notes)))

@@ -1,15 +1,14 @@
 """The layout of the flat gradient buffer that is all-reduced in each step, and operations on such buffers.
 
-A buffer has one section per dtype and is sent in chunks. Its schema lists the tensors that it contains. Every element
-is summed as ``((g0 + g1) + g2) + ...`` in micro-batch order, regardless of how the micro-batches are assigned to
-workers.
+A buffer has one section per dtype for the gradients, followed by the *trailer*: the sections for module buffers, counts
+and the loss. It is sent in chunks, and its schema lists the tensors that it contains. `block_sum` defines the order in
+which buffers are added.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import functools
-import math
 import zlib
 from collections.abc import Sequence
 from typing import Literal
@@ -34,9 +33,7 @@ class Section(msgspec.Struct, frozen=True):
     dtype: Literal["f4", "f8", "raw"]
     start: int
     end: int
-    # The number of leading bytes that contain gradients. The rest (module buffers and counters) may legitimately
-    # contain NaN or Inf.
-    gradients: int = 0
+    gradients: bool = False  # Whether it contains gradients. Such sections precede all others.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -46,7 +43,6 @@ class Chunk:
     dtype: Literal["f4", "f8", "raw"]
     start: int
     end: int
-    gradients: int = 0
 
     @property
     def nbytes(self) -> int:
@@ -66,6 +62,11 @@ class Shape:
         """The size in bytes of a flat gradient buffer with this layout."""
         return self.sections[-1].end if self.sections else 0
 
+    @functools.cached_property
+    def gradient_bytes(self) -> int:
+        """The size in bytes of the gradient sections, which is also the offset of the trailer."""
+        return max((section.end for section in self.sections if section.gradients), default=0)
+
     def chunks(self, size: int = 0) -> tuple[Chunk, ...]:
         """Split the buffer into chunks of at most `size` bytes (a multiple of 8, chosen automatically if 0)."""
         return _split(self.sections, size or (PIECE if self.nbytes < LARGE else LARGE_PIECE))
@@ -83,7 +84,7 @@ class Shape:
         """Deserialize a gradient buffer layout. Raises `WireError` if the data is invalid."""
         try:
             sections, schema = msgpack_codec.unpack(data)
-            shape = Shape(tuple(Section(_DTYPES[d], int(a), int(b), int(g)) for d, a, b, g in sections), b"" + schema)
+            shape = Shape(tuple(Section(_DTYPES[d], int(a), int(b), bool(g)) for d, a, b, g in sections), b"" + schema)
         except MALFORMED as error:
             raise WireError(f"invalid gradient buffer layout: {error}") from error
         ends = [0, *(s.end for s in shape.sections)]
@@ -105,44 +106,26 @@ class Shape:
 
 @functools.lru_cache(maxsize=4)
 def _split(sections: tuple[Section, ...], size: int) -> tuple[Chunk, ...]:
-    return tuple(
-        Chunk(s.dtype, at, min(at + size, s.end), max(0, min(size, s.start + s.gradients - at)))
-        for s in sections
-        for at in range(s.start, s.end, size)
-    )
+    return tuple(Chunk(s.dtype, at, min(at + size, s.end)) for s in sections for at in range(s.start, s.end, size))
 
 
-def add_in_order(start: Buffer, slots: Sequence[Buffer], chunk: Chunk, out: Buffer) -> None:
-    """Add a chunk of each micro-batch's gradient, in order, to the partial sum `start`, and write it to `out`."""
-    if chunk.dtype == "raw" or not slots:
-        if out is not start:
-            out[:] = start
-        return
-    before, total = start.view(chunk.dtype), out.view(chunk.dtype)
-    for slot in slots:
-        np.add(before, slot[chunk.start : chunk.end].view(chunk.dtype), out=total)
-        before = total
+def add(dtype: str, left: Buffer, right: Buffer, out: Buffer) -> Buffer:
+    """Write the elementwise sum of two byte ranges to `out` and return it. For ``raw`` bytes, the sum is `left`."""
+    if dtype != "raw":
+        np.add(left.view(dtype), right.view(dtype), out=out.view(dtype))
+    elif out is not left:
+        out[:] = left
+    return out
 
 
-def may_be_nonfinite(values: Buffer, chunk: Chunk) -> bool:
-    """Return whether the gradients in a chunk may contain NaN or Inf, using a fast approximate check.
-
-    The check tests their sum of squares, which can also overflow. False is therefore conclusive, but True is not.
-    """
-    if not chunk.gradients:
-        return False
-    gradients = values[: chunk.gradients].view(chunk.dtype)
-    return not math.isfinite(np.dot(gradients, gradients))
-
-
-def is_finite(slot: Buffer, chunks: Sequence[Chunk]) -> bool:
-    """Return whether the flat buffer of a micro-batch contains no NaN or Inf gradients."""
-    return not any(
-        chunk.gradients
-        and may_be_nonfinite(slot[chunk.start : chunk.end], chunk)
-        and not np.isfinite(slot[chunk.start : chunk.start + chunk.gradients].view(chunk.dtype)).all()
-        for chunk in chunks
-    )
+@np.errstate(invalid="ignore", over="ignore")
+def add_trailers(shape: Shape, left: Buffer, right: Buffer) -> Buffer:
+    """Add the trailer `right` to the trailer `left` in place, and return `left`."""
+    for section in shape.sections:
+        if not section.gradients:
+            part = slice(section.start - shape.gradient_bytes, section.end - shape.gradient_bytes)
+            add(section.dtype, left[part], right[part], left[part])
+    return left
 
 
 GRADIENT = "gradient"
@@ -207,7 +190,7 @@ class SchemaMismatch(ReknitError):
         )
 
 
-def rolling_hash(chain: int, buffer: Buffer) -> int:
+def rolling_hash(chain: int, _shape: Shape, buffer: Buffer) -> int:
     """Extend `chain`, the hash of all earlier all-reduce results, with the result in `buffer`."""
     digest = xxhash.xxh3_64(chain.to_bytes(8, "little"))
     digest.update(buffer.data)

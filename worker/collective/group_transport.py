@@ -1,8 +1,8 @@
-"""An all-reduce transport that uses a torch process group, such as NCCL, for direct transfers between GPUs.
+"""An all-reduce transport that reduces the gradients on their device, over a torch process group such as NCCL.
 
-In each step, the workers first confirm over their ring connections that all micro-batches are computed. `OrderedReduce`
-then reduces the gradients over the process group. Finally, the control message is sent over the ring connections, as in
-the TCP transport.
+In each step, the workers first confirm over their ring connections that they have gradients. `OrderedReduce` then
+reduces them over the process group, bucket by bucket. With ``--overlap``, it starts while the backward pass is running.
+Finally, the trailer and the control message are sent over the ring connections, as in the TCP transport.
 
 Blocking process group calls run on a helper thread, so that the ring thread can monitor the connections. If a
 connection fails, the process group and the helper thread are abandoned, and new ones are created when the ring is
@@ -12,19 +12,18 @@ script's own groups.
 
 from __future__ import annotations
 
+import bisect
 import contextlib
-import dataclasses
 import functools
 import os
 import select
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any, NoReturn, Protocol, TypeVar
 
-import numpy as np
 import torch
 import torch.distributed as dist
 import xxhash
@@ -35,17 +34,30 @@ from reknit.runtime.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.links.connect_neighbors import MembershipChangedError
 from reknit.worker.links.link import Link, LinkBroken
+from reknit.worker.process import accelerator
 
 from .all_reduce import Reduction, Route
-from .flat_layout import Shape
+from .block_sum import SlotSum, Target
+from .flat_layout import Chunk, Shape
 from .recovery_collectives import all_gather
 from .step_agreement import Settled
 
-BackendFactory = Callable[[Store, int, int], Any]
-"""Creates a torch backend, such as ``ProcessGroupNCCL``, from a store, a rank and a size. It may block."""
 
-_ABORT_TIMEOUT = timedelta(seconds=30)
-"""The time after which torch reports that an abort has not finished."""
+class Group(Protocol):
+    """One worker's handle on a process group, for exchanging tensors with its two ring neighbors."""
+
+    def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
+        """Send tensors to the next worker and receive tensors from the previous one, on the current stream."""
+
+    def abort(self) -> None:
+        """Cancel all pending operations and release the group's resources. This may block."""
+
+
+GroupFactory = Callable[[Store, int, int, torch.device], Group]
+"""Creates a process group from a store, a rank, a size and this worker's device. It may block."""
+
+EXCHANGE_TIMEOUT = 60.0
+"""Seconds after which the transfer of one bucket times out. The all-reduce as a whole has no time limit."""
 _SETTINGS = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",  # The watchdog thread would terminate the process when a peer dies.
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -89,177 +101,169 @@ class RendezvousStore(Store):
             self.get(key)
 
 
-class Group:
-    """One worker's handle on a process group, for exchanging tensors with its two ring neighbors."""
-
-    def __init__(self, backend: Any, rank: int, size: int) -> None:
-        self._backend = backend
-        self._previous, self._next = (rank - 1) % size, (rank + 1) % size
-
-    def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> Callable[[], None]:
-        """Start sending tensors to the next worker in the ring and receiving tensors from the previous one.
-
-        The returned function makes the device's current stream wait for the transfers. On a CPU it blocks the caller.
-        """
-        return _torch_compat.batch_send_recv(self._backend, out, self._next, into, self._previous)
-
-
-def abort_backend(backend: Any) -> threading.Thread:
-    """Abort a process group backend on a new thread, because releasing its resources can take a long time."""
-    thread = threading.Thread(target=backend.abort, name="group-abort", daemon=True)
-    thread.start()
-    return thread
-
-
-def nccl_backend(device: torch.device) -> BackendFactory:
-    """Return a factory for NCCL backends with one GPU for each member.
+class NcclGroup:
+    """A process group with one GPU for each worker.
 
     The membership service decides which workers have failed, so torch must not terminate the process when a group
     breaks. Environment variables that the user has set take precedence.
     """
-    for name, value in _SETTINGS.items():
-        os.environ.setdefault(name, value)
 
-    def make(store: Store, rank: int, size: int) -> Any:
+    def __init__(self, store: Store, rank: int, size: int, device: torch.device) -> None:
+        for name, value in _SETTINGS.items():
+            os.environ.setdefault(name, value)
         kind: Any = dist.ProcessGroupNCCL  # A build without NCCL does not have this class.
         options = kind.Options()
-        _torch_compat.set_backend_timeout(options, _ABORT_TIMEOUT)
-        backend = kind(store, rank, size, options)
-        with torch.cuda.device(device):
-            backend.eager_connect_single_device(device)
-        return backend
+        _torch_compat.set_backend_timeout(options, timedelta(seconds=EXCHANGE_TIMEOUT))
+        self._backend = kind(store, rank, size, options)
+        self._previous, self._next = (rank - 1) % size, (rank + 1) % size
+        with torch.accelerator.device_index(device.index):
+            self._backend.eager_connect_single_device(device)
 
-    return make
+    def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
+        """Send tensors to the next worker and receive tensors from the previous one, on the current stream."""
+        _torch_compat.batch_send_recv(self._backend, out, self._next, into, self._previous)()
 
-
-CHUNK_BYTES = 4 << 20
-"""The size of one transfer. It saturates the links between GPUs, and is small compared with a model."""
-_DTYPES = {"f4": torch.float32, "f8": torch.float64, "raw": torch.uint8}
-
-
-class PeerExchange(Protocol):
-    """The interface for exchanging gradient chunks with the two ring neighbors. `Group` implements it."""
-
-    def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> Callable[[], None]:
-        """Start sending to the next worker and receiving from the previous one. Return a function that waits."""
+    def abort(self) -> None:
+        """Cancel all pending operations and release the group's resources. This may block."""
+        self._backend.abort()
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class ReduceSummary:
-    """The checksums and the NaN/Inf check that a worker computes during a process group all-reduce."""
+class GlooGroup:
+    """A process group for CPU tensors. It runs the code that NCCL uses on machines without GPUs."""
 
-    sent: bytes  # The checksums of the partial sums that this worker has sent.
-    received: bytes  # The checksums of those that it has received. They must equal the previous worker's `sent`.
-    finite: bool  # The partial sum at this worker contains no NaN or Inf.
+    def __init__(self, store: Store, rank: int, size: int, _device: torch.device) -> None:
+        kind: Any = dist.ProcessGroupGloo
+        self._backend = kind(store, rank, size, timedelta(seconds=EXCHANGE_TIMEOUT))
+        self._previous, self._next = (rank - 1) % size, (rank + 1) % size
+
+    def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
+        """Send tensors to the next worker and receive tensors from the previous one."""
+        receiving = [self._backend.recv([tensor], self._previous, tag) for tag, tensor in enumerate(into)]
+        sending = [self._backend.send([tensor], self._next, tag) for tag, tensor in enumerate(out)]
+        for work in (*receiving, *sending):
+            work.wait()
+
+    def abort(self) -> None:
+        """Do nothing, because gloo cannot cancel operations. They fail when the peer exits, or they time out."""
 
 
-def outgoing_chunks(tick: int, place: int, route: Route, count: int) -> list[int]:
-    """Return the chunks that the worker at ring position `place` sends in iteration `tick` of the all-reduce."""
+def abort_group(group: Group) -> threading.Thread:
+    """Abort a process group on a new thread, because releasing its resources can take a long time."""
+    thread = threading.Thread(target=group.abort, name="group-abort", daemon=True)
+    thread.start()
+    return thread
+
+
+BUCKET_BYTES = 32 << 20
+"""The size of one transfer. It is close to DDP's default, and a multiple of the chunk size of the flat buffer."""
+_DTYPES = {"f4": torch.float32, "f8": torch.float64}
+Exchange = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
+
+
+def outgoing_buckets(tick: int, place: int, route: Route, count: int) -> list[int]:
+    """Return the buckets that the worker at ring position `place` sends in iteration `tick` of the all-reduce."""
     ends = route.last + route.size - 1
     return [tick - at for at in (place, place + route.size) if 0 <= at < ends and 0 <= tick - at < count]
 
 
 class OrderedReduce:
-    """An all-reduce over a process group that adds gradients in the same order as the TCP `Reduction`.
+    """An all-reduce of tensors on a device that adds gradients in the same order as the TCP `Reduction`.
 
-    The algorithm is pipelined in iterations called ticks. A chunk passes through ``last + size`` positions: it starts
+    The algorithm is pipelined in iterations called ticks. A bucket passes through ``last + size`` positions: it starts
     at position 0, is fully reduced at position ``last``, and is then forwarded to every worker. Position p belongs to
-    the worker at ``p % size`` in the ring, and chunk n leaves it in tick ``n + p``. In each tick, a worker thus sends
-    and receives at most one partial sum and one fully reduced chunk, so no headers are needed.
+    the worker at ``p % size`` in the ring, and bucket n leaves it in tick ``n + p``. In each tick, a worker thus sends
+    and receives the partial sums of at most one bucket and one fully reduced bucket, so no headers are needed.
+
+    Attributes:
+        total: The bytes of the gradient sections of the result.
+        sent, received: The checksums of the partial sums that have left and reached this worker.
     """
 
-    def __init__(
-        self,
-        route: Route,
-        shape: Shape,
-        own: Sequence[Buffer],  # This worker's slots, in order.
-        result: Buffer,  # Receives the result, in host memory.
-        *,
-        device: torch.device,
-    ) -> None:
-        self._route = route
-        self._own = own
-        self._chunks = shape.chunks(CHUNK_BYTES)
-        self._device = device
-        self._result = torch.from_numpy(result)
-        self._total = torch.empty(result.nbytes, dtype=torch.uint8, device=device)
-        zero = torch.zeros((), dtype=torch.int64, device=device)
-        self._sent, self._received = [zero], [zero]
-        self._finite = torch.ones((), dtype=torch.bool, device=device)
+    def __init__(self, work: Reduction, device: torch.device) -> None:
+        self._work = work
+        size = work.shape.gradient_bytes
+        self._buckets = [bucket for bucket in work.shape.chunks(BUCKET_BYTES) if bucket.end <= size]
+        self._chunk_ends = [chunk.end for chunk in work.chunks]
+        self.total = torch.empty(size, dtype=torch.uint8, device=device)
+        is_divided = work.receives_open_block or work.sends_open_block
+        self._open_block = torch.empty(size if is_divided else 0, dtype=torch.uint8, device=device)
+        self.sent: list[torch.Tensor] = []
+        self.received: list[torch.Tensor] = []
 
-    def run(self, group: PeerExchange | None) -> ReduceSummary:
-        """Run the all-reduce, and block until the result is complete. `group` is None for a single worker."""
-        route, count = self._route, len(self._chunks)
-        mine = self._upload(-route.place)
+    def run(self, exchange: Exchange, await_backward: Callable[[], None]) -> None:
+        """Enqueue the all-reduce on the current stream.
+
+        Args:
+            exchange: See `Group.exchange`. It is not called if this is the only worker.
+            await_backward: Makes the current stream wait for the kernels that the training thread has launched.
+        """
+        work, route, count = self._work, self._work.route, len(self._buckets)
         for tick in range(count + route.last + route.size - 1):
             number = tick - route.place
             if route.place <= route.last and 0 <= number < count:
-                self._add(number, mine)
-            out = outgoing_chunks(tick, route.place, route, count)
-            into = outgoing_chunks(tick, (route.place - 1) % route.size, route, count)
-            finish = _noop
-            if group is not None and (out or into):
-                finish = group.exchange([self._view(n) for n in out], [self._view(n) for n in into])
-            mine = self._upload(number + 1)  # The upload overlaps with the transfers.
-            finish()
-            for arrived in into:
-                if tick - arrived >= route.last:
-                    self._download(arrived)
-        # Reading these values synchronizes the stream.
-        return ReduceSummary(_bytes(self._sent), _bytes(self._received), bool(self._finite))
+                own = work.local_sums(bisect.bisect_left(self._chunk_ends, self._buckets[number].end))
+                await_backward()
+                self._add(self._buckets[number], own)
+            out = self._transfers(tick, route.place, open_block=work.sends_open_block)
+            into = self._transfers(tick, (route.place - 1) % route.size, open_block=work.receives_open_block)
+            if route.size > 1 and (out or into):
+                exchange(out, into)
 
-    def _upload(self, number: int) -> list[torch.Tensor]:
-        """Start copying one chunk of this worker's micro-batch gradients to the device."""
-        if self._route.place > self._route.last or not 0 <= number < len(self._chunks):
-            return []
-        chunk = self._chunks[number]
-        parts = [torch.from_numpy(slot[chunk.start : chunk.end]).view(_DTYPES[chunk.dtype]) for slot in self._own]
-        return [part.to(self._device, non_blocking=True) for part in parts]
+    def _transfers(self, tick: int, sender: int, *, open_block: bool) -> list[torch.Tensor]:
+        """Return this worker's memory for the tensors that the worker at position `sender` sends in a tick."""
+        route, tensors = self._work.route, []
+        for number in outgoing_buckets(tick, sender, route, len(self._buckets)):
+            if open_block and tick - number < route.last:
+                tensors.append(_view(self._open_block, self._buckets[number]))
+            tensors.append(_view(self.total, self._buckets[number]))
+        return tensors
 
-    def _add(self, number: int, slots: Sequence[torch.Tensor]) -> None:
-        """Add this worker's micro-batch gradients, in order, to the partial sum of one chunk."""
-        route, chunk, total = self._route, self._chunks[number], self._view(number)
-        values = total.view(_DTYPES[chunk.dtype])
-        if route.place == 0:
-            values.copy_(slots[0])
-            slots = slots[1:]
-        else:
-            self._received.append(_checksum(total))
-        for slot in slots if chunk.dtype != "raw" else ():
-            values += slot
-        self._finite &= torch.isfinite(values[: chunk.gradients // values.element_size()]).all()
-        if route.place == route.last:
-            self._download(number)
-        else:
-            self._sent.append(_checksum(total))
+    def _add(self, bucket: Chunk, own: Sequence[SlotSum]) -> None:
+        """Add this worker's gradients to the partial sums of one bucket."""
+        work, out = self._work, _view(self.total, bucket)
+        scratch = _view(self._open_block, bucket) if len(self._open_block) else None
+        total = out if work.route.place > 0 else None
+        open_block = scratch if work.receives_open_block else None
+        self.received += [_sum_of_words(part) for part in (open_block, total) if part is not None]
 
-    def _view(self, number: int) -> torch.Tensor:
-        return self._total[self._chunks[number].start : self._chunks[number].end]
+        def add(left: torch.Tensor, right: torch.Tensor, target: Target) -> torch.Tensor:
+            return torch.add(left, right, out=out if target == "total" else scratch)
 
-    def _download(self, number: int) -> None:
-        """Start copying a fully reduced chunk from the device to the result buffer in host memory."""
-        chunk = self._chunks[number]
-        self._result[chunk.start : chunk.end].copy_(self._view(number), non_blocking=True)
+        terms = [(item.slots, _view(item.on_device, bucket)) for item in own if item.on_device is not None]
+        total, open_block = work.blocks.add(total, open_block, terms, add)
+        for value, memory in ((open_block, scratch), (total, out)):
+            if value is not None and memory is not None:
+                if value is not memory:
+                    memory.copy_(value)
+                if work.route.place < work.route.last:
+                    self.sent.append(_sum_of_words(memory))
 
 
-def _noop() -> None:
-    """Do nothing. This is the wait function for an iteration in which no transfer was started."""
+def _view(data: torch.Tensor, bucket: Chunk) -> torch.Tensor:
+    return data[bucket.start : bucket.end].view(_DTYPES[bucket.dtype])
 
 
-def _checksum(chunk: torch.Tensor) -> torch.Tensor:
-    """Return a checksum that changes if any single bit of the chunk changes."""
-    return chunk.view(torch.int32).sum(dtype=torch.int64)
+def _sum_of_words(bucket: torch.Tensor) -> torch.Tensor:
+    """Return a checksum that changes if any single bit of the bucket changes."""
+    return bucket.view(torch.int32).sum(dtype=torch.int32)
 
 
-def _bytes(sums: Sequence[torch.Tensor]) -> bytes:
-    return torch.stack(list(sums)).cpu().numpy().tobytes()
+def rolling_hash(chain: int, shape: Shape, buffer: Buffer) -> int:
+    """Extend the hash of all earlier results with a result in host memory, as `GroupTransport` does on the device."""
+    digest = _start_hash(chain, accelerator.checksum(torch.from_numpy(buffer[: shape.gradient_bytes])))
+    digest.update(buffer[shape.gradient_bytes :].data)
+    return digest.intdigest()
+
+
+def _start_hash(chain: int, checksum: torch.Tensor) -> xxhash.xxh3_64:
+    digest = xxhash.xxh3_64(chain.to_bytes(8, "little"))
+    digest.update(checksum.numpy().data)
+    return digest
 
 
 T = TypeVar("T")
 _POLL_INTERVAL = 0.05
 """Seconds between checks for a membership change."""
-REDUCE_TIMEOUT = 30.0
-"""Seconds after which an all-reduce over the process group times out. This does not include computing gradients."""
 DIAGNOSIS_TIMEOUT = 1.0
 """Seconds to wait after a process group failure for its cause, a closed connection or a membership change."""
 MAX_FAILURES = 3
@@ -280,25 +284,26 @@ class GroupTransport:
         interrupted: Returns whether the membership has changed.
     """
 
-    def __init__(self, device: torch.device, make: BackendFactory, interrupted: Callable[[], bool]) -> None:
+    def __init__(self, device: torch.device, make: GroupFactory, interrupted: Callable[[], bool]) -> None:
         self._device = device
         self._make = make
         self._interrupted = interrupted
         self._previous: Link | None = None
         self._watch: LinkMonitor | None = None
-        self._backend: Any = None
-        # A separate stream does not wait for the script's computations.
-        self._stream: torch.cuda.Stream | None = None
+        self._group: Group | None = None
+        self._training_stream = None if device == accelerator.HOST else torch.accelerator.current_stream(device)
+        # On a separate stream, a transfer that waits for a peer does not block the script's kernels.
+        self._stream = torch.Stream(device)
         self._aborting: list[threading.Thread] = []
         self._failures = 0
 
     def reduce(self, work: Reduction) -> tuple[Settled, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
         try:
-            own = work.assemble()
-            if work.previous is not self._previous or (work.previous is not None and self._backend is None):
+            work.assemble()
+            if work.previous is not self._previous or (work.previous is not None and self._group is None):
                 self._create_group(work.route, work.previous, work.following)
-            summary = self._reduce_chunks(work, own)
+            checksum, sent, received = self._reduce_gradients(work)
         except (LinkBroken, MembershipChangedError):
             self._destroy_group()
             raise
@@ -307,50 +312,69 @@ class GroupTransport:
         except Exception as failed:  # noqa: BLE001 - Backends raise arbitrary exception types.
             self._diagnose(failed)
         self._failures = 0
-        digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
-        digest.update(work.result.data)
-        return work.conclude(digest, sent=summary.sent, received=summary.received, maybe_nonfinite=not summary.finite)
+        return work.conclude(_start_hash(work.chain, checksum), sent=sent, received=received)
 
-    def _reduce_chunks(self, work: Reduction, own: Sequence[Buffer]) -> ReduceSummary:
-        route, stream = work.route, self._stream
-        group = Group(self._backend, route.place, route.size) if self._backend is not None else None
+    def _reduce_gradients(self, work: Reduction) -> tuple[torch.Tensor, bytes, bytes]:
+        """Set `work.on_device`, and return the checksums of the result and of the partial sums sent and received."""
+        # The training thread uses and frees the result, so it is allocated for that thread's stream.
+        with _current_stream(self._training_stream):
+            reduction = OrderedReduce(work, self._device)
+        work.on_device, group, downloads = reduction.total, self._group, accelerator.Downloads()
 
-        def run() -> ReduceSummary:
-            with torch.cuda.stream(stream):
-                reduction = OrderedReduce(route, work.shape, own, work.result, device=self._device)
-                return reduction.run(group)
+        def exchange(out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
+            assert group is not None
+            self._wait_for(lambda: group.exchange(out, into))
+
+        with _current_stream(self._stream):
+            self._await_training_stream()
+            reduction.run(exchange, self._await_training_stream)
+            checksum = downloads.start(accelerator.checksum(reduction.total))
+            sent, received = (
+                downloads.start(torch.stack(sums)) if sums else torch.empty(0, device=accelerator.HOST)
+                for sums in (reduction.sent, reduction.received)
+            )
+        self._wait_for(downloads.wait)
+        return checksum, sent.numpy().tobytes(), received.numpy().tobytes()
+
+    def _await_training_stream(self) -> None:
+        if self._training_stream is not None:
+            self._stream.wait_stream(self._training_stream)
+
+    def _wait_for(self, call: Callable[[], None]) -> None:
+        """Run a call that waits for peers on the transport's stream, and abandon it if the ring breaks."""
+        stream = self._stream
+
+        def run() -> None:
+            with _current_stream(stream):
+                call()
 
         if self._watch is None:
-            return run()
-        try:
-            return self._watch.run_in_thread(run, REDUCE_TIMEOUT)
-        except BaseException:
-            work.result = np.empty(0, np.uint8)  # The abandoned thread may still write to the old buffer.
-            raise
+            run()
+        else:
+            self._watch.run_in_thread(run, EXCHANGE_TIMEOUT)
 
     # ------------------------------------------------------------------------------------------------ Process groups
 
     def _create_group(self, route: Route, previous: Link | None, following: Link | None) -> None:
         """Create a process group for the workers of the current ring, replacing any previous group."""
         self._destroy_group()
-        if self._device.type == "cuda":
-            self._stream = torch.cuda.Stream(self._device)
+        self._stream = torch.Stream(self._device)  # Transfers of the previous group may still block the old stream.
         if previous is None or following is None:
             return
         self._previous = previous
         self._watch = LinkMonitor(previous, following, self._interrupted)
         store = RendezvousStore(functools.partial(all_gather, route.place, route.size, previous, following))
-        make = functools.partial(self._make, store, route.place, route.size)
-        self._backend = self._watch.run_in_thread(make, on_late_result=abort_backend)
+        make = functools.partial(self._make, store, route.place, route.size, self._device)
+        self._group = self._watch.run_in_thread(make, EXCHANGE_TIMEOUT, on_late_result=abort_group)
 
     def _destroy_group(self) -> None:
         """Abort the process group in the background."""
-        if self._backend is not None:
+        if self._group is not None:
             self._aborting = [thread for thread in self._aborting if thread.is_alive()]
-            self._aborting.append(abort_backend(self._backend))
+            self._aborting.append(abort_group(self._group))
         if self._watch is not None:
             self._watch.close()
-        self._backend = self._watch = self._previous = self._stream = None
+        self._group = self._watch = self._previous = None
 
     def _diagnose(self, failed: Exception) -> NoReturn:
         """Determine why a process group operation failed, and raise the corresponding error.
@@ -381,6 +405,20 @@ class GroupTransport:
         deadline = time.monotonic() + _CLOSE_TIMEOUT
         for thread in self._aborting:
             thread.join(max(0.0, deadline - time.monotonic()))
+
+
+@contextlib.contextmanager
+def _current_stream(stream: torch.Stream | None) -> Iterator[None]:
+    """Make a stream the current one of the calling thread. Unlike ``with stream``, this is safe on several threads."""
+    if stream is None or stream.device.type == "cpu":
+        yield
+        return
+    previous = torch.accelerator.current_stream(stream.device)
+    torch.accelerator.set_stream(stream)
+    try:
+        yield
+    finally:
+        torch.accelerator.set_stream(previous)
 
 
 class LinkMonitor:
@@ -462,11 +500,6 @@ class LinkMonitor:
                 os.close(self._eventfd)
 
 
-def create_nccl(device: torch.device, interrupted: Callable[[], bool]) -> GroupTransport:
-    """Create the NCCL transport."""
-    return GroupTransport(device, nccl_backend(device), interrupted)
-
-
 def check_nccl() -> None:
     """Raise `UsageError` unless this machine can use NCCL."""
     if not torch.cuda.is_available():
@@ -476,13 +509,12 @@ def check_nccl() -> None:
         raise UsageError("transport nccl: this build of torch has no NCCL", hint="use --transport tcp")
 
 
-def single_gpu(parameters: Sequence[torch.Tensor]) -> torch.device:
-    """Return the GPU that holds all parameters. Raises `UnsupportedInRingMode` if there is no such GPU."""
-    devices = sorted({str(parameter.device) for parameter in parameters})
-    if len(devices) != 1 or not devices[0].startswith("cuda"):
+def check_device(name: str, device_type: str, parameters: Sequence[torch.Tensor]) -> None:
+    """Raise `UnsupportedInRingMode` unless all parameters are on one device of the type that a transport needs."""
+    devices = {parameter.device for parameter in parameters}
+    if len(devices) != 1 or next(iter(devices)).type != device_type:
         raise UnsupportedInRingMode(
-            f"transport nccl needs all parameters on one GPU, but they are on {', '.join(devices) or 'none'}",
-            hint="move the model to one GPU before ring.steps, or use --transport tcp, which supports any combination "
-            "of devices",
+            f"transport {name} needs all parameters on one {device_type} device, but they are on "
+            f"{', '.join(sorted(map(str, devices))) or 'none'}",
+            hint="move the model before ring.steps, or use --transport tcp, which supports any combination of devices",
         )
-    return torch.device(devices[0])

@@ -14,12 +14,7 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Literal
 
-import xxhash
-
 from reknit.events import Range
-from reknit.runtime.large_buffers import Buffer
-
-from .flat_layout import Shape
 
 INITIAL_STEPS = 2
 """The number of consecutive steps with redundant computation at the start of a run and after a worker joins."""
@@ -84,14 +79,6 @@ class Verdict:
 
 AGREED = Verdict()
 """The verdict of a step in which no micro-batch was computed redundantly."""
-
-
-def gradient_digest(shape: Shape, buffer: Buffer) -> int:
-    """Return a nonzero digest of the gradients in a micro-batch's flat buffer, ignoring its other contents."""
-    hasher = xxhash.xxh3_64()
-    for section in shape.sections:
-        hasher.update(buffer[section.start : section.start + section.gradients].data)
-    return hasher.intdigest() or 1
 
 
 def is_audit_due(step: int, start_step: int = 0) -> bool:

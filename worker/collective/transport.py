@@ -10,6 +10,7 @@ Otherwise it prints one line of JSON with the fields ``error`` and ``hint``, and
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -19,10 +20,12 @@ import torch
 
 from reknit.runtime.errors import UsageError
 from reknit.runtime.large_buffers import Buffer
+from reknit.worker.process.accelerator import HOST, common_device
 
-from . import group_transport
+from . import flat_layout, group_transport
 from .all_reduce import Reduction
 from .flat_layout import Shape
+from .group_transport import GroupFactory, GroupTransport
 from .step_agreement import Settled
 
 
@@ -54,43 +57,66 @@ class TransportSpec:
     # Receives the device, and a function that returns whether the membership has changed.
     create: Callable[[torch.device, Callable[[], bool]], Transport]
     check_machine: Callable[[], None] = lambda: None
-    # Receives the trained parameters, and returns the device that adds the gradients.
-    check_parameters: Callable[[Sequence[torch.Tensor]], torch.device] = lambda _parameters: torch.device("cpu")
-    supports_overlap: bool = False  # It can reduce the first chunks of a slot during the backward pass.
+    check_parameters: Callable[[Sequence[torch.Tensor]], None] = lambda _parameters: None
+    on_device: bool = False  # It reduces the gradients on the model's device, so they are not copied to the host.
+    # Extends the rolling hash with a result in host memory, in the same way as the transport does.
+    rolling_hash: Callable[[int, Shape, Buffer], int] = flat_layout.rolling_hash
     usage: str = ""  # Follows the name in the list of available transports.
 
 
+def process_group_transport(
+    name: str, device_type: str, make: GroupFactory, check_machine: Callable[[], None] = lambda: None
+) -> TransportSpec:
+    """Return the specification of a transport that reduces gradients over a process group."""
+    return TransportSpec(
+        lambda device, interrupted: GroupTransport(device, make, interrupted),
+        check_machine,
+        functools.partial(group_transport.check_device, name, device_type),
+        on_device=True,
+        rolling_hash=group_transport.rolling_hash,
+        usage=f" for {device_type} tensors",
+    )
+
+
 TRANSPORTS = {
-    "tcp": TransportSpec(lambda _device, _interrupted: TcpTransport(), supports_overlap=True),
-    "nccl": TransportSpec(
-        group_transport.create_nccl, group_transport.check_nccl, group_transport.single_gpu, usage=" on GPUs"
-    ),
+    "tcp": TransportSpec(lambda _device, _interrupted: TcpTransport()),
+    "nccl": process_group_transport("nccl", "cuda", group_transport.NcclGroup, group_transport.check_nccl),
+    "gloo": process_group_transport("gloo", "cpu", group_transport.GlooGroup),
 }
 
 
 @dataclasses.dataclass(frozen=True)
 class PinnedShape(Shape):
-    """A gradient buffer layout that allocates pinned (page-locked) memory for faster copies to and from a GPU."""
+    """A gradient buffer layout that allocates pinned (page-locked) memory, for asynchronous copies from a device."""
 
     def empty(self) -> Buffer:
-        """Allocate an uninitialized gradient buffer in pinned memory."""
-        buffer: Buffer = torch.empty(self.nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
+        """Allocate an uninitialized gradient buffer, in pinned memory if the accelerator supports that."""
+        try:
+            buffer: Buffer = torch.empty(self.nbytes, dtype=torch.uint8, device=HOST, pin_memory=True).numpy()
+        except NotImplementedError:
+            return super().empty()
         return buffer
 
 
 class TransportChoice:
-    """The all-reduce transport selected for a run, validated against this machine and the trained parameters."""
+    """The all-reduce transport selected for a run, validated against this machine and the trained parameters.
+
+    Attributes:
+        on_device, rolling_hash: See `TransportSpec`.
+        supports_overlap: Whether the transport can read gradients where the backward pass produces them.
+    """
 
     def __init__(self, name: str, parameters: Iterable[torch.Tensor]) -> None:
         tensors = list(parameters)
         self._spec = get_transport_spec(name)
-        self._device = self._spec.check_parameters(tensors)
-        self._on_gpu = any(tensor.device.type == "cuda" for tensor in tensors)
-        self.supports_overlap = self._spec.supports_overlap
+        self._spec.check_parameters(tensors)
+        self._device = common_device(tensors)
+        self.on_device, self.rolling_hash = self._spec.on_device, self._spec.rolling_hash
+        self.supports_overlap = self.on_device or all(tensor.device == HOST for tensor in tensors)
 
     def buffer_shape(self, shape: Shape) -> Shape:
-        """Return the layout to allocate gradient buffers with. It uses pinned memory if a parameter is on a GPU."""
-        return PinnedShape(shape.sections, shape.schema) if self._on_gpu else shape
+        """Return the layout to allocate gradient buffers with. They are pinned if gradients are downloaded."""
+        return shape if self.on_device or self._device == HOST else PinnedShape(shape.sections, shape.schema)
 
     def create(self, interrupted: Callable[[], bool]) -> Transport:
         """Create the transport. It must stop waiting for other workers once `interrupted` returns True."""

@@ -45,6 +45,8 @@ class Kind(enum.IntEnum):
     """A chunk of the latest all-reduce result, resent to workers that did not receive it."""
     SHAPE = 6
     """The layout of this step's flattened gradient buffers, sent if it differs from that of the previous step."""
+    OPEN_BLOCK = 7
+    """A chunk of the sum of a block of slots that the receiver continues. It precedes the `REDUCE` frame of that chunk."""
     BYE = 5
     """The sender has finished the run and knows that all workers have the last result."""
 

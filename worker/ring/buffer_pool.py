@@ -49,6 +49,8 @@ class BufferPool:
     def release(self, result: Result) -> None:
         """Return the buffer of an all-reduce result to the pool, or defer that if it is still being sent."""
         with self._lock:
+            if result.downloaded or not result.holds:
+                result.on_device = None
             if result.sending:
                 result.released = True
             else:
@@ -61,3 +63,11 @@ class BufferPool:
                 result.released = False
                 if len(self._free) < _RESERVE:
                     self.give(result.buffer)
+
+
+def host_buffer(result: Result) -> Buffer:
+    """Return the complete flat buffer of a result, after copying its gradients from the device if necessary."""
+    if (gradients := result.on_device) is not None and not result.downloaded:
+        torch.from_numpy(result.buffer[: len(gradients)]).copy_(gradients)
+        result.downloaded = True
+    return result.buffer

@@ -1,7 +1,7 @@
 """Runs the ring protocol for several threads. This is the training thread's interface to the ring.
 
     task = driver.next_task()                               # Blocks. See `tasks`.
-    driver.send(events.SlotComputed(step, slot, buffer))    # See `events`.
+    driver.send(events.SlotsComputed(step, slot_sum))       # See `events`.
     driver.state.step                                       # Read-only. Hold `driver.lock` to read several values.
 
 The driver makes no decisions. It adds the lock and the clock, and it performs the protocol's effects.
@@ -19,7 +19,9 @@ from reknit.checkpoint.storage import is_address
 from reknit.config.child_process_env import RunContext, WorkerContext
 from reknit.events import Terms, WorkerRefused
 from reknit.runtime.errors import RefusedByJob
+from reknit.runtime.large_buffers import Buffer
 from reknit.sampling.sample_order import SampleSchedule
+from reknit.worker.collective import flat_layout
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.links.connect_neighbors import MembershipChangedError
 from reknit.worker.process.liveness_lock import note_generation
@@ -58,6 +60,8 @@ class RingDriver:
         shape: The shape of the flat buffer for the parameters that the script trains at the start.
         data: Answers the protocol's questions about the training data. By default, only `schedule` is used.
         evaluate_loss: Reads the global mean loss from a result, for the ledger.
+        block_size: The number of slots per block of the canonical sum.
+        rolling_hash: The transport's function that extends the rolling hash with a result.
     """
 
     def __init__(
@@ -69,11 +73,14 @@ class RingDriver:
         *,
         data: DataQueries | None = None,
         evaluate_loss: Callable[[Result], float | None] = lambda _result: None,
+        block_size: int = 1,
+        rolling_hash: Callable[[int, Shape, Buffer], int] = flat_layout.rolling_hash,
     ) -> None:
         data = data or DataQueries(schedule.used)
         # Both threads ask for the same step many times.
         data = data._replace(used_slots=functools.lru_cache(maxsize=8)(data.used_slots))
-        config = _config(context, schedule.slots)
+        config = _config(context, schedule.slots, block_size)
+        self.rolling_hash = rolling_hash
         self.context = context
         self.worker = context.worker
         self.sink = sink
@@ -94,17 +101,21 @@ class RingDriver:
             self.state.handle(event, time.monotonic())
             self._perform_effects()
 
+    def poll_task(self) -> Task | None:
+        """Return the training thread's next task, or None if there is none yet."""
+        with self.lock:
+            task = self.state.next_task(time.monotonic())
+            self._perform_effects()
+            return task
+
     def next_task(self) -> Task:
         """Wait for the training thread's next task, and return it. Raises the protocol's fatal error, if any."""
         with self.lock:
-            while True:
-                task = self.state.next_task(time.monotonic())
-                self._perform_effects()
-                if task is not None:
-                    return task
+            while (task := self.poll_task()) is None:
                 if self.state.error is not None:
                     raise self.state.error
                 self.lock.wait()
+            return task
 
     def next_operation(self) -> op.Operation:
         """Wait for the next network operation that the ring thread must perform, and return it."""
@@ -124,6 +135,11 @@ class RingDriver:
         """Return whether a micro-batch is computed redundantly in this step, so its digests must be reported."""
         with self.lock:
             return self.state.audit.covers(step, slot)
+
+    def has_free_slot(self) -> bool:
+        """Return whether this worker has a micro-batch in the current step that it has not started."""
+        with self.lock:
+            return self.state.has_free_slot
 
     def offer_state(self, copy: StateCopy) -> bool:
         """Pass training state that a peer has sent to the ring protocol, and return whether it was accepted."""
@@ -204,12 +220,13 @@ class RingDriver:
                     assert_never(effect)
 
 
-def _config(context: WorkerContext, slots: int) -> Config:
+def _config(context: WorkerContext, slots: int, block_size: int) -> Config:
     return Config(
         run=context.run,
         worker=context.worker,
         node=context.node,
         slots=slots,
+        block_size=block_size,
         min_nodes=context.min_nodes,
         verify_weights=context.verify_weights,
         alone=context.alone,

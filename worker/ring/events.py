@@ -5,18 +5,22 @@ These events never leave the process. The events of the job's event log are defi
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, CheckpointRestored, WorldChanged
 from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.runtime.large_buffers import Buffer
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Plan, Settled, SlotNote
 
 from .recovery import Report
 from .tasks import CopyRequest, Result, Sender, StateCopy
+
+if TYPE_CHECKING:
+    import torch
 
 Phase = Literal["starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"]
 """The activity that a worker reports in its heartbeats."""
@@ -126,13 +130,12 @@ class SlotShapeChanged(Event, frozen=True):
     shape: Shape
 
 
-class SlotComputed(Event, frozen=True):
-    """Signals that the gradient of a micro-batch is in `buffer`, which the ring protocol now owns."""
+class SlotsComputed(Event, frozen=True):
+    """Passes the sum of the gradients of consecutive micro-batches to the ring protocol, which then owns its buffer."""
 
     step: int
-    slot: int
-    buffer: Buffer
-    note: SlotNote | None = None
+    sum: SlotSum
+    notes: tuple[SlotNote, ...] = ()
     urgent: bool = True  # If False, the ring thread may sleep until the digest of the weights is ready too.
 
 
@@ -310,6 +313,7 @@ class AllReduceFinished(Event, frozen=True):
     shape: Shape
     link: Sender | None = None
     ticket: int = 0
+    on_device: torch.Tensor | None = None  # See `Result`.
 
 
 class LedgerStored(Event, frozen=True):

@@ -1,6 +1,6 @@
 """Lets the all-reduce start on the first gradient chunks of a micro-batch slot during its backward pass.
 
-    training thread:  begin(step, slot, buffer), advance(chunks) repeatedly, send `SlotComputed`, end()
+    training thread:  begin(step, slot_sum), advance(chunks) repeatedly, send `SlotsComputed`, end()
     ring thread:      start_all_reduce(generation), then the methods of `all_reduce.GradientChunkSource`
 
 Only a worker's last slot can be partial, because a chunk is needed from all of its slots at once. A chunk that was
@@ -16,7 +16,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 
-from reknit.runtime.large_buffers import Buffer
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.links.connect_neighbors import MembershipChangedError
 from reknit.worker.links.link import LinkBroken
 
@@ -37,7 +37,7 @@ class PartialSlot:
         self._lock = lock
         self._abort_links = abort_links
         self._step = self._slot = -1
-        self._buffer: Buffer | None = None
+        self._sum: SlotSum | None = None
         self._chunks = 0
         self._generation = 0
         self._handed_out = False
@@ -46,16 +46,16 @@ class PartialSlot:
 
     # --------------------------------------------------------------------------------------------- Training thread
 
-    def begin(self, step: int, slot: int, buffer: Buffer) -> bool:
+    def begin(self, step: int, partial: SlotSum) -> bool:
         """Start overlapping a micro-batch with the all-reduce. Return False unless it is this worker's last one."""
-        state = self._state
+        state, slot = self._state, partial.first
         with self._lock:
             own = state.own_slots()
             if step != state.step or slot not in own or any(s not in state.computed for s in own if s != slot):
                 return False
             if self._eventfd is None:
                 self._eventfd = io.FileIO(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b")
-            self._step, self._slot, self._buffer, self._chunks = step, slot, buffer, 0
+            self._step, self._slot, self._sum, self._chunks = step, slot, partial, 0
             self._signal()
             return True
 
@@ -82,11 +82,11 @@ class PartialSlot:
 
     def end(self) -> None:
         """Stop tracking the current micro-batch, after it was submitted to the ring protocol or abandoned."""
-        if self._slot < 0 and self._buffer is None:
+        if self._slot < 0 and self._sum is None:
             return  # Most slots are not partial, and the ring thread does not need to wake up for them.
         with self._lock:
             self._slot = -1
-            self._buffer = None
+            self._sum = None
             self._signal()
 
     def close(self) -> None:
@@ -116,8 +116,8 @@ class PartialSlot:
         with self._lock:
             return self._slot >= 0 and self._step == self._state.step
 
-    def ready(self, chunk: int) -> Sequence[Buffer] | None:
-        """Return the gradient buffers of this worker's micro-batches, or None if this chunk is not ready yet."""
+    def ready(self, chunk: int) -> Sequence[SlotSum] | None:
+        """Return the gradient sums of this worker's micro-batches, or None if this chunk is not ready yet."""
         with self._lock:
             if self._signaled and self._eventfd is not None:
                 with contextlib.suppress(BlockingIOError):
@@ -137,7 +137,7 @@ class PartialSlot:
         assert self._eventfd is not None
         return self._eventfd.fileno()
 
-    def _ready(self, chunk: int) -> Sequence[Buffer] | None:
+    def _ready(self, chunk: int) -> Sequence[SlotSum] | None:
         state = self._state
         if state.interrupted:
             raise MembershipChangedError("the membership changed while slots were being computed")
@@ -149,6 +149,6 @@ class PartialSlot:
         usable = self._step == state.step and chunk < self._chunks and state.training_at_step
         if not usable or any(slot not in state.computed and slot != self._slot for slot in slots):
             return None
-        assert self._buffer is not None
+        assert self._sum is not None
         self._handed_out = True
-        return [state.computed.get(slot, self._buffer) for slot in slots]
+        return list(dict.fromkeys(state.computed.get(slot, self._sum) for slot in slots))

@@ -16,7 +16,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import enum
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, TypeVar
 
 import msgspec
@@ -42,8 +42,8 @@ from reknit.events import (
 from reknit.events import Event as JobEvent
 from reknit.run.ring_repair_without_broker import ConfirmedExit, bypassed_members
 from reknit.runtime.errors import RefusedByJob, UsageError
-from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import redundant_computation
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.redundant_computation import Verdict
 from reknit.worker.collective.step_agreement import NEVER, Committed, Plan, Settled, SlotNote, StepRequests, can_exit
@@ -71,6 +71,7 @@ class Config:
     worker: str
     node: str
     slots: int
+    block_size: int = 1  # The number of slots per block of the canonical sum.
     min_nodes: int = 1
     verify_weights: bool = True
     alone: bool = False  # The job cannot have other workers.
@@ -173,7 +174,7 @@ class RingProtocol:
         self.owners: tuple[Range, ...] = ()  # The slot assignment of `step`.
         self.shape = shape  # The shape of the latest result.
         self.slot_shape = shape  # The shape of the slots that the training thread computes.
-        self.computed: dict[int, Buffer] = {}  # This worker's finished slots of `step`.
+        self.computed: dict[int, SlotSum] = {}  # This worker's finished slots of `step`, and the sum that has each.
         self.results: dict[int, Result] = {}  # The results that are not applied yet, and always the latest one.
         self._plan: Plan | None = None
         self._notes: dict[int, SlotNote] = {}
@@ -304,12 +305,17 @@ class RingProtocol:
             self._own_slots = step, owners, slots
         return slots
 
-    def computed_slots(self) -> list[Buffer] | None:
-        """Return the gradient buffers of this worker's micro-batches in order, or None until all are computed."""
+    def computed_slots(self) -> list[SlotSum] | None:
+        """Return the gradient sums of this worker's micro-batches in order, or None until all are computed."""
         slots = self.own_slots()
         if slots and not (self.training_at_step and all(slot in self.computed for slot in slots)):
             return None
-        return [self.computed[slot] for slot in slots]
+        return list(dict.fromkeys(self.computed[slot] for slot in slots))
+
+    @property
+    def has_free_slot(self) -> bool:
+        """Whether this worker has a micro-batch in the current step that the training thread has not started."""
+        return self._free_slot() is not None
 
     @property
     def training_at_step(self) -> bool:
@@ -725,9 +731,7 @@ class RingProtocol:
         self.step, self.owners = step, owners
         own = set(self.own_slots())
         self._orphans = own - before if before else set()
-        for slot in [slot for slot in self.computed if slot not in own]:
-            self._emit(op.ReleaseBuffers((self.computed.pop(slot),)))
-            self._notes.pop(slot, None)
+        self._release_sums([item for item in self.computed.values() if not own.issuperset(item.slots)])
 
     # -------------------------------------------------------------------------------------------------- All-reduce
 
@@ -810,7 +814,8 @@ class RingProtocol:
         recomputed, self._recomputed = self._recomputed, 0
         committed = Committed(step, self.generation, owners, settled, event.chain, recomputed, len(self.bypassed))
         first = owners[0].worker == self.worker
-        self._commit(Result(event.buffer, committed, event.shape, event.link, event.ticket), publish=first)
+        result = Result(event.buffer, committed, event.shape, event.link, event.ticket, event.on_device)
+        self._commit(result, publish=first)
         self._reporter.committed(self, committed, self._all_reduce_start, self._now, publish=first)
         if settled.switch:
             self._reporter.stalled(self._now)
@@ -840,10 +845,16 @@ class RingProtocol:
         self._check_drained(result.of)
 
     def _release_slots(self) -> None:
-        if self.computed:
-            self._emit(op.ReleaseBuffers(tuple(self.computed.values())))
-        self.computed.clear()
-        self._notes.clear()
+        self._release_sums(self.computed.values())
+
+    def _release_sums(self, sums: Iterable[SlotSum]) -> None:
+        distinct = dict.fromkeys(sums)
+        if distinct:
+            self._emit(op.ReleaseBuffers(tuple(item.buffer for item in distinct)))
+        for item in distinct:
+            for slot in item.slots:
+                del self.computed[slot]
+                self._notes.pop(slot, None)
 
     def _release_applied_results(self) -> None:
         # The latest result is kept, because after a failure some member may lack exactly that one.
@@ -914,15 +925,17 @@ class RingProtocol:
         if not (self.stage is Stage.REDUCING and event.step == self.step and self.own_slots() and not self.computed):
             self._emit(_WAKE)
 
-    @_on(ev.SlotComputed, wake=False)
-    def _on_slot_computed(self, event: ev.SlotComputed) -> None:
-        self._computing.discard(event.slot)
-        if event.step != self.step or event.slot not in self.own_slots() or self.syncing:
-            self._emit(op.ReleaseBuffers((event.buffer,)))  # A recovery has made this slot obsolete.
+    @_on(ev.SlotsComputed, wake=False)
+    def _on_slots_computed(self, event: ev.SlotsComputed) -> None:
+        slots = event.sum.slots
+        self._computing.difference_update(slots)
+        missing = set(self.own_slots()) - self.computed.keys()
+        if event.step != self.step or not missing.issuperset(slots) or self.syncing:
+            # A recovery has made some of these slots obsolete. A sum cannot be divided, so the others are recomputed.
+            self._emit(op.ReleaseBuffers((event.sum.buffer,)))
             return
-        self.computed[event.slot] = event.buffer
-        if event.note is not None:
-            self._notes[event.slot] = event.note
+        self.computed |= dict.fromkeys(slots, event.sum)
+        self._notes |= {note.slot: note for note in event.notes}
         if event.urgent or not self.weights.enabled:
             self._emit(_WAKE)
 

@@ -16,7 +16,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError, WireError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import all_reduce, recovery_collectives
-from reknit.worker.collective.flat_layout import rolling_hash
+from reknit.worker.collective.block_sum import Blocks
 from reknit.worker.collective.step_agreement import StepRequests
 from reknit.worker.collective.transport import TcpTransport, Transport
 from reknit.worker.data.file_cache.peer_files import FileServer
@@ -30,6 +30,7 @@ from reknit.worker.process import cpu_priority
 
 from . import events as ev
 from . import instructions as op
+from .buffer_pool import host_buffer
 from .driver import Network, RingDriver
 from .joining.catch_up_client import CatchUpClient
 from .joining.catch_up_server import CatchUpServer
@@ -172,10 +173,23 @@ class RingThread(Network):
                     reply = self._link_failed(error)
                 if reply is not None:
                     driver.send(reply)
+                self._download_for_joining_workers()
         except Exception as error:  # noqa: BLE001 - The training thread must raise any error instead of waiting forever.
             driver.send(ev.Failed(error))
         finally:
             self.links.abort()
+
+    def _download_for_joining_workers(self) -> None:
+        """Copy the results that are queued for joining workers to the host, so that they use no device memory."""
+        with self._driver.lock:
+            queued = [result for result in self._driver.state.results.values() if result.holds]
+            for result in queued:
+                result.holds += 1
+        for result in queued:
+            host_buffer(result)
+            with self._driver.lock:
+                result.holds -= 1
+                self._driver.pool.sent(result)
 
     def _perform(self, operation: op.Operation) -> ev.Event | None:  # noqa: C901, PLR0911, PLR0912 - One case each.
         match operation:
@@ -237,7 +251,7 @@ class RingThread(Network):
             chain=operation.chain,
             own=lambda: driver.wait_in_ring(state.computed_slots),
             arrivals=driver.partial_slot,
-            samples=functools.partial(state.data.samples, operation.step),
+            blocks=Blocks(state.config.block_size, state.data.used_slots(operation.step)),
             requests=self._step_requests,
             settle=state.settle,
             witness=lambda: driver.wait_in_ring(state.weights_digest) if state.up_to_date else 0,
@@ -248,12 +262,14 @@ class RingThread(Network):
         try:
             settled, chain = self._transport.reduce(work)
         except ReknitError:
-            self._uncommitted.append(work.result)
+            self._uncommitted += [buffer for buffer in (work.result, work.open_block) if buffer is not None]
             raise
+        if work.open_block is not None:  # The next worker has received it, because the result exists.
+            driver.pool.give(work.open_block)
         if not settled.commits:
             self._uncommitted.append(work.result)
         ticket = following.issued if following is not None else 0
-        return ev.AllReduceFinished(settled, chain, work.result, work.shape, following, ticket)
+        return ev.AllReduceFinished(settled, chain, work.result, work.shape, following, ticket, work.on_device)
 
     def _step_requests(self) -> StepRequests:
         driver, server = self._driver, self.catch_up_server
@@ -277,7 +293,7 @@ class RingThread(Network):
         return ev.RestorePrepared(-1)
 
     def _send_result(self, result: Result) -> ev.ResultSent | ev.ResultCorrupted:
-        chain = rolling_hash(result.of.settled.chain, result.buffer)
+        chain = self._driver.rolling_hash(result.of.settled.chain, result.shape, host_buffer(result))
         if chain != result.of.chain:
             return ev.ResultCorrupted(chain)
         following = self.links.following
@@ -292,7 +308,7 @@ class RingThread(Network):
         committed, ticket, buffer, shape = recovery_collectives.receive_result(
             previous, following, operation.step, self._driver.pool.take
         )
-        if rolling_hash(committed.settled.chain, buffer) != committed.chain:
+        if self._driver.rolling_hash(committed.settled.chain, shape, buffer) != committed.chain:
             reason = f"diverged: the result of step {operation.step} was corrupted in transit"
             raise LinkBroken("previous", reason, diverged=True)
         return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))

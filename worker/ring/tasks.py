@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Committed
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Sender(Protocol):
@@ -33,6 +36,10 @@ class Result:
     shape: Shape
     link: Sender | None = None  # This link reads the buffer until `link.done >= ticket`.
     ticket: int = 0
+    # The bytes of the gradient sections, if the transport has left them on the device. They are only copied into
+    # `buffer` when a peer needs the result.
+    on_device: torch.Tensor | None = None
+    downloaded: bool = False
     holds: int = 0  # The number of catch-up streams that still have to send the buffer.
     released: bool = False  # The protocol no longer needs the buffer.
 

@@ -1,19 +1,20 @@
 """Computes the digest of the weights that the workers compare in every step.
 
 The digest covers all parameters of the tracked modules, and their buffers as they were before the step's forward
-passes. CPU tensors are hashed in place, in a fixed order and without holding the GIL. GPU tensors are first copied to
-the host.
+passes. CPU tensors are hashed in place, in a fixed order and without holding the GIL. For a tensor on an accelerator, only
+its checksum is copied to the host and hashed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.checkpoint.tensor_layout import Layout
+from reknit.worker.process.accelerator import HOST, Downloads, checksum
 
 from .serialization import capture
 from .tracked import Tracked
@@ -44,6 +45,7 @@ class WeightsDigest:
     ) -> None:
         self._buffers = buffers
         self._look = look
+        self._checksums: dict[int, torch.Tensor] | None = None  # By tensor ID, between `start` and `take`.
         self._set_tensors(parameters, names)
 
     def renew(self) -> None:
@@ -57,16 +59,27 @@ class WeightsDigest:
         self._names = [*(name for name, _ in parameters), *names]
         self._known: list[_Known] = [(parameter, 0, memoryview(b"")) for parameter in self.parameters]
 
+    def start(self, downloads: Downloads) -> None:
+        """Start to download the checksums of the tensors on accelerators, for the next call of `take`."""
+        tensors = (tensor for tensor in (*self.parameters, *self._buffers()) if not tensor.is_cpu)
+        self._checksums = {id(tensor): downloads.start(checksum(_flat(tensor))) for tensor in tensors}
+
     def take(self) -> int:
         """Return a nonzero hash of the parameters and buffers. No other thread may modify them during the call."""
+        if self._checksums is None:
+            self.start(downloads := Downloads())
+            downloads.wait()
+        checksums, self._checksums = self._checksums or {}, None
         hasher = xxhash.xxh3_64()
         known = self._known
-        for number, (parameter, at, raw) in enumerate(known):
-            if at != parameter.data_ptr() or not at:
-                raw = _view(known, number, parameter)  # noqa: PLW2901
-            hasher.update(raw)
+        for number, (parameter, at, _) in enumerate(known):
+            if id(parameter) in checksums:
+                known[number] = parameter, 0, checksums[id(parameter)].numpy().data
+            elif at != parameter.data_ptr() or not at:
+                known[number] = _view(parameter)
+            hasher.update(known[number][2])
         for buffer in self._buffers():
-            hasher.update(_raw(buffer))
+            hasher.update(_raw(checksums.get(id(buffer), buffer)))
         return hasher.intdigest() or 1
 
     def sketch(self) -> int:
@@ -105,17 +118,16 @@ def _digest_of(named: Sequence[Named], layout: Layout, memory: memoryview) -> in
         entry = entries[name]
         part = flat[entry.offset : entry.offset + entry.size].view(parse_dtype(entry.dtype)).view(entry.shape)
         order = _order(live)
-        hasher.update(_raw(part if order is None else part.permute(order).contiguous()))
+        data = _flat(part if order is None else part.permute(order).contiguous())
+        hasher.update((data if live.is_cpu else checksum(data)).numpy().data)
     return hasher.intdigest() or 1
 
 
-def _view(known: list[_Known], number: int, parameter: torch.Tensor) -> memoryview:
+def _view(parameter: torch.Tensor) -> _Known:
     flat = _flat(parameter)
-    raw = flat.numpy().data
-    # The view is valid while the data pointer is unchanged.
-    if flat.numel() and flat.data_ptr() == parameter.data_ptr():
-        known[number] = (parameter, parameter.data_ptr(), raw)
-    return raw
+    # A view, unlike a copy, is valid while the data pointer is unchanged.
+    is_view = flat.numel() and flat.data_ptr() == parameter.data_ptr()
+    return parameter, parameter.data_ptr() if is_view else 0, flat.numpy().data
 
 
 class OptimizerDigest:
@@ -124,6 +136,7 @@ class OptimizerDigest:
     def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
         self._prefixes = tuple(f"{n}." for n, o in tracked.others.items() if isinstance(o, torch.optim.Optimizer))
+        self._uses_checksums = not all(parameter.is_cpu for _, parameter in tracked.parameters())
 
     def take(self) -> int:
         """Return a nonzero hash of the optimizers' state tensors. No other thread may modify them during the call.
@@ -131,20 +144,30 @@ class OptimizerDigest:
         Raises:
             StateError: If the state cannot be serialized.
         """
-        captured = capture(self._tracked)
-        hasher = xxhash.xxh3_64()
-        for entry, tensor in zip(captured.layout.entries, captured.tensors, strict=True):
-            if entry.path.startswith(self._prefixes):
-                hasher.update(_flat(tensor.contiguous()).numpy().data)
-        return hasher.intdigest() or 1
+        captured, downloads = capture(self._tracked), Downloads()
+        parts = [
+            downloads.start(self._summarize(_flat(tensor.contiguous())))
+            for entry, tensor in zip(captured.layout.entries, captured.tensors, strict=True)
+            if entry.path.startswith(self._prefixes)
+        ]
+        downloads.wait()
+        return _hash(parts)
 
     def of(self, layout: Layout, memory: memoryview) -> int:
         """Return the hash of the optimizer tensors in a serialized state, as `take` would after loading it."""
-        hasher = xxhash.xxh3_64()
-        for entry in layout.entries:
-            if entry.path.startswith(self._prefixes):
-                hasher.update(memory[entry.offset : entry.offset + entry.size])
-        return hasher.intdigest() or 1
+        flat = torch.frombuffer(memory, dtype=torch.uint8) if layout.total else _empty()
+        entries = (entry for entry in layout.entries if entry.path.startswith(self._prefixes))
+        return _hash(self._summarize(flat[entry.offset : entry.offset + entry.size]) for entry in entries)
+
+    def _summarize(self, data: torch.Tensor) -> torch.Tensor:
+        return checksum(data) if self._uses_checksums else data
+
+
+def _hash(parts: Iterable[torch.Tensor]) -> int:
+    hasher = xxhash.xxh3_64()
+    for part in parts:
+        hasher.update(part.numpy().data)
+    return hasher.intdigest() or 1
 
 
 def _raw(tensor: torch.Tensor) -> memoryview:
@@ -154,21 +177,19 @@ def _raw(tensor: torch.Tensor) -> memoryview:
 
 
 def _flat(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a tensor's bytes on the CPU, in memory order if the tensor is dense."""
+    """Return a tensor's bytes on its device, in memory order if the tensor is dense."""
     plain = tensor.detach()
     if plain.numel() == 0:
         return _empty()
     if plain.is_conj() or plain.is_neg():
         plain = plain.resolve_conj().resolve_neg()
-    if plain.device.type != "cpu":
-        plain = plain.cpu()
     order = _order(plain)
     plain = plain.contiguous() if order is None else plain.permute(order)
     return plain.view(-1).view(torch.uint8)
 
 
 def _empty() -> torch.Tensor:
-    return torch.empty(0, dtype=torch.uint8, device="cpu")
+    return torch.empty(0, dtype=torch.uint8, device=HOST)
 
 
 def _order(tensor: torch.Tensor) -> list[int] | None:

@@ -74,8 +74,8 @@ class GradientSum:
                 hint="freeze and unfreeze parameters after the loop over the micro-batches, not inside it",
             )
         else:
-            for total, value in zip(self._values, values, strict=True):
-                total.add_(value)
+            # Sums that were loaded from a checkpoint or from a peer are in host memory.
+            self._values = [total.to(new.device).add_(new) for total, new in zip(self._values, values, strict=True)]
             self._counts = [a + b for a, b in zip(self._counts, counts, strict=True)]
             self._loss_stats = [a + b for a, b in zip(self._loss_stats, loss_stats, strict=True)]
         return self._values, self._counts, self._loss_stats
@@ -96,12 +96,12 @@ class GradientSum:
 
 def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
     """Return the sum of the squares of all elements, computed in fp64 and in a fixed order."""
-    total = 0.0
+    total: torch.Tensor | float = 0.0
     for tensor in tensors:
         for part in tensor.reshape(-1).split(_NORM_CHUNK):
             wide = part.double()
-            total += float((wide * wide).sum())
-    return total
+            total = total + (wide * wide).sum()
+    return float(total)
 
 
 SQUARED_NORM = "squared_gradient_of_a_slot"

@@ -15,6 +15,7 @@ import torch
 
 from reknit.events import ChaosRequested
 from reknit.runtime import log
+from reknit.worker.ring.buffer_pool import host_buffer
 from reknit.worker.ring.tasks import Result
 from reknit.worker.state.tracked import Tracked
 
@@ -63,7 +64,8 @@ class FaultInjector(StepHook):
         if not self._pending:
             return
         for request in self._due(step, {"result"}):
-            gradient = result.buffer[: result.shape.sections[0].gradients or None]
+            gradient = host_buffer(result)[: result.shape.gradient_bytes or None]
+            result.on_device = None
             self._record(request, "result", flip(gradient.data, request.bit))
 
     def _due(self, step: int, targets: set[str]) -> list[ChaosRequested]:

@@ -1,11 +1,16 @@
 """Packs the gradients, module buffers and loss of a micro-batch slot into one flat buffer for the all-reduce.
 
-A flat buffer has up to three sections:
+A flat buffer starts with the gradients, which are stored on the model's device until a transport needs them:
 
-* ``f4``: the gradients of fp32, bf16, fp16 and complex64 parameters, then module buffers, then one count per tensor. A
-  count is the number of slots in which the parameter had a gradient or the buffer changed.
-* ``f8``: the gradients and module buffers that need fp64, then three loss statistics: the weight of the slots that
-  contributed, the weighted sum of the losses, and the weight of that sum.
+* ``f4``: the gradients of all parameters with at most 32 bits per real number, converted to fp32.
+* ``f8``: the gradients of fp64 and complex128 parameters.
+
+The rest is the *trailer*, which is always in host memory:
+
+* ``f4``: module buffers.
+* ``f8``: the module buffers that need fp64, then one count per tensor, then three loss statistics. A count is the
+  number of slots in which the parameter had a gradient or the buffer changed. The statistics are the weight of the
+  slots that contributed, the weighted sum of the losses, and the weight of that sum.
 * ``raw``: module buffers that cannot be summed. The result has the bytes of slot 0.
 
 See "The ordered all-reduce" in docs/design/ring-worker.md.
@@ -13,15 +18,14 @@ See "The ordered all-reduce" in docs/design/ring-worker.md.
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
-from collections import OrderedDict
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 import torch
+import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import dtype_name
 from reknit.runtime import _torch_compat
@@ -29,32 +33,51 @@ from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import flat_layout
 from reknit.worker.collective.flat_layout import Section, Shape, TensorSpec
+from reknit.worker.process import accelerator
+from reknit.worker.process.accelerator import HOST, Downloads
 from reknit.worker.state.tracked import Tracked
 
 from .accumulation import GradientSum
-from .module_buffers import Cell, ModuleBuffers, as_real
+from .module_buffers import BufferValues, Cell, ModuleBuffers, as_real
 
 _CREATED_LATE_HINT = (
     "the parameter was created in a step before this worker joined; create it before ring.steps, and freeze it "
     "until it is needed"
 )
+_DTYPES = {"f4": torch.float32, "f8": torch.float64}
 _LOSS_STATS_BYTES = 24
-"""The size of the three loss statistics at the end of the ``f8`` section."""
+"""The size of the three loss statistics at the end of the trailer's ``f8`` section."""
 
 
-@dataclasses.dataclass(slots=True)
-class _Views:
-    """Tensor views of the gradients, module buffers and statistics in one flat all-reduce buffer."""
+class _Trailer:
+    """Memory for the trailer of a flat buffer, with views of the module buffers and statistics in it."""
 
-    buffer: Buffer
-    parameters: list[torch.Tensor]
-    buffers: list[list[torch.Tensor]]
-    # All gradients, and all values of module buffers, as one tensor per nonempty section.
-    gradients: list[torch.Tensor]
-    module_buffers: list[torch.Tensor]
-    counts: npt.NDArray[np.float32]
-    loss_stats: npt.NDArray[np.float64]  # See the description of the `f8` section in the module docstring.
-    means: Sequence[torch.Tensor] = ()  # Created by `FlatLayout._means` when the buffer first holds a result.
+    def __init__(self, buffers: ModuleBuffers, parameters: int, offset: int) -> None:
+        cells = [cell for entry in buffers.entries for cell in entry.cells]
+        f4, f8 = (sum(n for kind, n in cells if kind == wanted) for wanted in ("f4", "f8"))
+        counts = parameters + len(buffers.entries)
+        end4 = _aligned(4 * f4)
+        end8 = end4 + 8 * (f8 + counts) + _LOSS_STATS_BYTES
+        end = end8 + sum(_aligned(n) for kind, n in cells if kind == "raw")
+        self.sections = [
+            Section("f4", offset, offset + end4),
+            Section("f8", offset + end4, offset + end8),
+            Section("raw", offset + end8, offset + end),
+        ]
+        self.memory: Buffer = np.zeros(end, np.uint8)
+        self.counts = self.memory[end4 + 8 * f8 : end8 - _LOSS_STATS_BYTES].view(np.float64)
+        self.loss_stats = self.memory[end8 - _LOSS_STATS_BYTES : end8].view(np.float64)
+        flat = torch.from_numpy(self.memory)
+        parts = {"f4": flat[:end4].view(torch.float32), "f8": flat[end4:end8].view(torch.float64), "raw": flat[end8:]}
+        self.summed = [values for values in (parts["f4"][:f4], parts["f8"][:f8]) if len(values)]
+        at = dict.fromkeys(parts, 0)
+
+        def part(kind: str, n: int) -> torch.Tensor:
+            first = at[kind]
+            at[kind] += _aligned(n) if kind == "raw" else n
+            return parts[kind][first : first + n]
+
+        self.buffers = [entry.view([part(*cell) for cell in entry.cells]) for entry in buffers.entries]
 
 
 class StepSummary(msgspec.Struct, frozen=True):
@@ -74,18 +97,17 @@ class FlatLayout:
     Args:
         tracked: The tracked objects.
         slots: The number of slots per step.
-        max_cached_views: The number of flat buffers whose views are cached. It should exceed the number in use.
 
     Attributes:
         parameters: The trained parameters, in the order of their registration.
         layout: The same parameters, in their order in the flat buffer.
+        device: The device that holds all trained parameters, or the CPU if they are on different devices.
         buffers: The buffers of the tracked modules.
         shape: The sections and contents of a flat buffer. It is equal on all workers that have equal modules.
     """
 
-    def __init__(self, tracked: Tracked, *, slots: int = 1, max_cached_views: int = 16) -> None:
+    def __init__(self, tracked: Tracked, *, slots: int = 1) -> None:
         self._tracked = tracked
-        self._max_cached_views = max_cached_views
         self._versions: list[int] = []
         self._had_gradient: list[bool] = []
         self._structure = tracked.structure()
@@ -106,38 +128,21 @@ class FlatLayout:
         self.parameters = [parameter for _, parameter in trained]
         # Backward reaches the last layers first, so in this order the first chunks are complete early.
         self.layout = self._parameters = self.parameters[::-1]
-        entries = self.buffers.entries
-        self._cells = [
-            *(_gradient_cell(p.dtype, p.numel()) for p in self._parameters),
-            *(cell for entry in entries for cell in entry.cells),
-        ]
-        self._num_tensors = counts = len(self._parameters) + len(entries)
-        self._f4_values = sum(n for kind, n in self._cells if kind == "f4")
-        self._f8_values = sum(n for kind, n in self._cells if kind == "f8")
-        gradients = self._cells[: len(self._parameters)]
-        self._f4_gradients = sum(n for kind, n in gradients if kind == "f4")
-        self._f8_gradients = sum(n for kind, n in gradients if kind == "f8")
-        raw = sum(-(-n // 8) * 8 for kind, n in self._cells if kind == "raw")
-        f4 = self._f4_values + counts
-        f4 += f4 % 2
-        end4, end8 = 4 * f4, 4 * f4 + 8 * (self._f8_values + 3)
+        self.device = accelerator.common_device(self._parameters)
+        self._cells = [_gradient_cell(p.dtype, p.numel()) for p in self._parameters]
+        self._real_shapes = [_real_shape(p) for p in self._parameters]
+        self._sizes = {wanted: [n for kind, n in self._cells if kind == wanted] for wanted in ("f4", "f8")}
+        self._end4 = _aligned(4 * sum(self._sizes["f4"]))
+        end = self._end4 + 8 * sum(self._sizes["f8"])
+        self._trailer = _Trailer(self.buffers, len(self._parameters), end)
         sections = [
-            Section("f4", 0, end4, gradients=4 * self._f4_gradients),
-            Section("f8", end4, end8, gradients=8 * self._f8_gradients),
-            Section("raw", end8, end8 + raw),
+            Section("f4", 0, self._end4, gradients=True),
+            Section("f8", self._end4, end, gradients=True),
+            *self._trailer.sections,
         ]
         items = [TensorSpec(name, dtype_name(p.dtype), tuple(p.shape)) for name, p in reversed(trained)]
-        holds = flat_layout.pack_schema([*items, *(entry.item for entry in entries)])
-        self.shape = Shape(tuple(s for s in sections if s.end > s.start), holds)
-        self._bounds = (end4, end8, end8 + raw)
-        self._cache: OrderedDict[int, _Views] = OrderedDict()
-        tensors = [*self._parameters, *(tensor for _, tensor in self.buffers.committed)]
-        self._gpus = sorted({t.device for t in tensors if t.device.type == "cuda"}, key=str)
-        pin = bool(self._gpus)
-        self._out4 = torch.empty(self._f4_values, dtype=torch.float32, device="cpu", pin_memory=pin)
-        self._out8 = torch.empty(self._f8_values, dtype=torch.float64, device="cpu", pin_memory=pin)
-        self._out_gradients, self._out_buffers = self._split(self._out4, self._out8)
-        self._grads = self._make_grads()
+        schema = flat_layout.pack_schema([*items, *(entry.item for entry in self.buffers.entries)])
+        self.shape = Shape(tuple(s for s in sections if s.end > s.start), schema)
 
     def update_layout(self) -> bool:
         """Update the flat buffer layout after a micro-batch's backward pass, and return whether it has changed.
@@ -234,131 +239,166 @@ class FlatLayout:
         """Return the name of the parameter at the given position in the flat buffer layout."""
         return self._trained[-1 - position][0]
 
-    def gradients(self, buffer: Buffer) -> list[torch.Tensor]:
-        """Return real-valued views of the gradients in a flat buffer, in the order of the layout."""
-        return self._views(buffer).parameters
+    def sections(self, gradients: torch.Tensor) -> list[torch.Tensor]:
+        """Return the fp32 and fp64 values in the bytes of the gradient sections, omitting an empty section."""
+        bounds = ((0, 4 * sum(self._sizes["f4"]), torch.float32), (self._end4, len(gradients), torch.float64))
+        return [gradients[start:end].view(dtype) for start, end, dtype in bounds if end > start]
+
+    def views(self, gradients: torch.Tensor) -> list[torch.Tensor]:
+        """Return a real-valued view of each gradient in the bytes of the gradient sections, in layout order."""
+        if (padding := self._end4 - 4 * sum(self._sizes["f4"])) > 0:
+            gradients[self._end4 - padding : self._end4].zero_()  # It is part of the hash of the result.
+        return self._split(self.sections(gradients))
+
+    def _split(self, sections: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Split the fp32 and fp64 values into one view for each parameter."""
+        kinds = [kind for kind, sizes in self._sizes.items() if sum(sizes)]
+        parts = {kind: iter(values.split(self._sizes[kind])) for kind, values in zip(kinds, sections, strict=True)}
+        return [
+            next(parts[kind]).view(shape) if kind in parts else torch.empty(shape, device=self.device)
+            for (kind, _), shape in zip(self._cells, self._real_shapes, strict=True)
+        ]
 
     def gradient_offsets(self) -> list[int]:
         """Return, for n = 0, 1, ..., how many leading bytes of a flat buffer the first n gradients fill."""
-        sizes = (4 * n if kind == "f4" else 0 for kind, n in self._cells[: len(self._parameters)])
-        return list(itertools.accumulate(sizes, initial=0))
+        return list(itertools.accumulate((4 * n if kind == "f4" else 0 for kind, n in self._cells), initial=0))
 
-    def collect(
+    # The following methods read the gradients of the current micro-batch from `.grad`.
+
+    def _current_gradients(self) -> list[torch.Tensor | None]:
+        return [None if (grad := parameter.grad) is None else _dense(grad) for parameter in self._parameters]
+
+    def scaled_gradients(self, scale: float) -> Iterator[torch.Tensor]:
+        """Yield the gradients that exist, one at a time, with the dtype and the values that are added to the sum."""
+        for (kind, _), grad in zip(self._cells, self._current_gradients(), strict=True):
+            if grad is not None:
+                yield _scaled(grad, _DTYPES[kind], scale)
+
+    def gradient_digest(self, scale: float) -> int:
+        """Return a nonzero digest of the gradients. It waits for the device, which only sends their checksums."""
+        downloads, hasher = Downloads(), xxhash.xxh3_64(bytes(p.grad is None for p in self._parameters))
+        for grad in self.scaled_gradients(scale):
+            data = grad.contiguous().view(-1).view(torch.uint8)
+            data = data if data.device == HOST else downloads.start(accelerator.checksum(data))
+            downloads.then(lambda data=data: hasher.update(data.numpy().data))  # type: ignore[misc]
+        downloads.wait()
+        return hasher.intdigest() or 1
+
+    def check_finite(self, downloads: Downloads) -> Callable[[], bool]:
+        """Start to check the gradients for NaN and Inf. The function returns the result after the downloads."""
+        gradients = [grad for grad in self._current_gradients() if grad is not None and grad.numel()]
+        on_devices = [grad for grad in gradients if grad.device != HOST]
+        # A sum is the fastest check on a CPU. It can overflow, so a non-finite sum is confirmed elementwise.
+        finite = all(math.isfinite(grad.sum()) or grad.isfinite().all() for grad in gradients if grad.device == HOST)
+        if not on_devices:
+            return lambda: finite
+        largest = downloads.start(torch.nn.utils.get_total_norm(on_devices, math.inf))
+        return lambda: finite and math.isfinite(largest)
+
+    def copy_gradients(self, views: Sequence[torch.Tensor], scale: float, copied: Sequence[bool] = ()) -> None:
+        """Write the gradients, multiplied by ``scale``, to the views of a flat buffer, and clear ``.grad``.
+
+        ``copied`` tells for each gradient whether it is in its view already, without the factor.
+        """
+        targets, sources = [], []
+        for view, grad, is_copied in itertools.zip_longest(views, self._current_gradients(), copied):
+            if grad is None and not is_copied:
+                view.zero_()
+            elif not is_copied:
+                targets.append(view)
+                sources.append(grad)
+        if targets:
+            _torch_compat.copy_all(targets, sources)
+        for view in views if scale != 1.0 else ():
+            view.mul_(scale)
+        self.drop_gradients()
+
+    def add_gradients(self, views: Sequence[torch.Tensor], scale: float) -> None:
+        """Add what :meth:`copy_gradients` would write to the views of a flat buffer, and clear ``.grad``."""
+        for view, grad in zip(views, self._current_gradients(), strict=True):
+            # Adding 0 is not redundant, because it turns -0 into 0. `alpha` would not round the product first.
+            view.add_(0.0 if grad is None else _scaled(grad, view.dtype, scale).to(view.device))
+        self.drop_gradients()
+
+    def has_gradients(self) -> list[bool]:
+        """Return whether each parameter has a gradient, in the order of the layout."""
+        return [parameter.grad is not None for parameter in self._parameters]
+
+    def make_trailer(
         self,
-        out: Buffer,
+        values: BufferValues,
+        has_gradients: Sequence[bool],
         *,
-        slot: int = 0,
+        slot: int,
         weight: float,
-        scale: float,
         loss: float | None,
         counts: float,
-        copied: Sequence[bool] = (),
-    ) -> None:
-        """Move the gradients, module buffers and loss of a micro-batch into a flat buffer, and clear ``.grad``.
+    ) -> Buffer:
+        """Return the trailer of a micro-batch's flat buffer.
 
         Args:
-            out: The flat buffer to write.
+            values: The module buffers before and after the micro-batch.
+            has_gradients: See :meth:`has_gradients`.
             slot: The index of the slot.
             weight: The factor for module buffers: the slot's samples divided by the micro-batch size.
-            scale: The factor for gradients. It differs from ``weight`` if the loss is not a mean over samples.
             loss: The slot's mean loss, or None if the script reported none.
             counts: The number of items that the loss is a mean over.
-            copied: For each gradient, whether it is in ``out`` already. Empty if none is.
         """
-        views = self._views(out)
-        targets, sources, empty = [], [], []
-        present = [0.0] * self._num_tensors
-        for position, (parameter, view) in enumerate(zip(self._parameters, views.parameters, strict=True)):
-            grad = parameter.grad
-            is_copied = bool(copied) and copied[position]
-            if grad is None:
-                if not is_copied:
-                    empty.append(view)
-                continue
-            present[position] = 1.0
-            parameter.grad = None
-            if not is_copied:
-                targets.append(view)
-                grad = grad.detach() if grad.requires_grad else grad
-                sources.append(as_real(grad.to_dense() if grad.layout is not torch.strided else grad))
-        if empty:
-            _torch_compat.zero_all(empty)
-        if targets:
-            _torch_compat.copy_all(targets, sources, non_blocking=bool(self._gpus))
-        present[len(self._parameters) :] = self.buffers.write(views.buffers, blocking=not self._gpus)
-        self._synchronize()
-        for factor, parts in ((scale, views.gradients), (weight, views.module_buffers)):
-            for values in parts if factor != 1.0 else ():
-                values.mul_(factor)
-        self.buffers.write_merged(views.buffers, slot)
-        views.counts[:] = present
-        takes_part = loss is not None or any(present[: len(self._parameters)])
-        views.loss_stats[:] = (
-            counts if takes_part else 0.0,
+        trailer = self._trailer
+        trailer.counts[:] = [*has_gradients, *self.buffers.write(values, trailer.buffers)]
+        for summed in trailer.summed if weight != 1.0 else ():
+            summed.mul_(weight)
+        self.buffers.write_merged(values, trailer.buffers, slot)
+        trailer.loss_stats[:] = (
+            counts if loss is not None or any(has_gradients) else 0.0,
             *((0.0, 0.0) if loss is None else (loss * counts, counts)),
         )
+        return trailer.memory.copy()
 
     def apply(
-        self, result: Buffer, *, samples: int, micro_batch: int, used: int, rounds: GradientSum | None = None
+        self,
+        result: Buffer,
+        on_device: torch.Tensor | None = None,
+        *,
+        samples: int,
+        micro_batch: int,
+        used: int,
+        rounds: GradientSum | None = None,
     ) -> StepSummary:
         """Set ``.grad`` to the mean gradient in a reduced flat buffer, and update the module buffers.
 
         The mean excludes micro-batches without a backward pass. A parameter that received no gradient in any slot gets
-        ``.grad = None``.
+        ``.grad = None``. Every other parameter gets a new tensor.
 
         Args:
             result: The sum of the flat buffers of all slots. It is not modified.
+            on_device: The bytes of its gradient sections, if they are not in ``result``.
             samples: The number of samples in the step.
             micro_batch: The number of samples in a full micro-batch.
             used: The number of slots that contained samples.
             rounds: With gradient accumulation, the sum of the step's earlier rounds. The result is added to it.
         """
-        self._synchronize()  # A GPU may still be reading the previous step's means.
-        views = self._views(result)
-        counts = views.counts.tolist()
-        gradients, present, loss_stats = views.gradients, counts[: len(self._parameters)], views.loss_stats.tolist()
+        self.drop_gradients()
+        trailer, end = self._trailer, self.shape.gradient_bytes
+        trailer.memory[:] = result[end:]
+        gradients = self.sections(torch.from_numpy(result[:end]).to(self.device) if on_device is None else on_device)
+        counts = trailer.counts.tolist()
+        present, loss_stats = counts[: len(self._parameters)], trailer.loss_stats.tolist()
         if rounds is not None:
             gradients, present, loss_stats = rounds.add(
                 [name for name, _ in self._trained], gradients, present, loss_stats
             )
-        for values, out in zip(gradients, self._out_gradients, strict=True):
-            torch.div(values, (loss_stats[0] or samples) / micro_batch, out=out)
+        # CUDA divides by a Python number by multiplying with its reciprocal, which rounds differently.
+        divisors = {values.dtype: values.new_full((), (loss_stats[0] or samples) / micro_batch) for values in gradients}
         if rounds is not None:
-            rounds.record_norm(self._out_gradients)
-        for values, out in zip(views.module_buffers, self._out_buffers, strict=True):
-            torch.div(values, samples / micro_batch, out=out)
-        for position, (parameter, (source, grad)) in enumerate(zip(self._parameters, self._grads, strict=True)):
-            if present[position] == 0:
-                parameter.grad = None
-                continue
-            if grad is not source:
-                target = torch.view_as_real(grad) if grad.is_complex() else grad
-                target.copy_(source, non_blocking=bool(self._gpus))
-            parameter.grad = grad
-        views.means = views.means or self._means(views)
-        self.buffers.apply(views.means, views.buffers, counts[len(self._parameters) :], used)
+            rounds.record_norm(values / divisors[values.dtype] for values in gradients)
+        for parameter, total, count in zip(self._parameters, self._split(gradients), present, strict=True):
+            if count:
+                parameter.grad = _mean(parameter, total, divisors.get(total.dtype))
+        self.buffers.apply(trailer.buffers, counts[len(self._parameters) :], used, samples / micro_batch)
         if self.buffers.version != self._buffers_version:
             self._build_layout(self._trained)
         return _summary(loss_stats)
-
-    def _synchronize(self) -> None:
-        """Wait for the non-blocking copies between pinned memory and the GPUs."""
-        for device in self._gpus:
-            torch.cuda.current_stream(device).synchronize()
-
-    def _means(self, views: _Views) -> list[torch.Tensor]:
-        """Return a view of each module buffer's mean, or of its copied value if the buffer is not averaged."""
-        at = {"f4": self._f4_gradients, "f8": self._f8_gradients}
-        parts = {"f4": self._out4, "f8": self._out8}
-        means = []
-        for entry, cells in zip(self.buffers.entries, views.buffers, strict=True):
-            kind = entry.cells[0][0]
-            first = cells[0]
-            means.append(first if kind == "raw" else parts[kind][at[kind] : at[kind] + first.numel()].view(first.shape))
-            for section, n in entry.cells:
-                if section != "raw":
-                    at[section] += n
-        return means
 
     def commit_buffers(self) -> None:
         """Save the current values of the module buffers as the values that every micro-batch starts from."""
@@ -373,65 +413,10 @@ class FlatLayout:
         for parameter, gradient in gradients:
             parameter.grad = gradient
 
-    def _views(self, buffer: Buffer) -> _Views:
-        known = self._cache.get(id(buffer))
-        if known is not None and known.buffer is buffer:
-            return known
-        flat = torch.from_numpy(buffer)
-        end4, end8, end = self._bounds
-        f4, f8, raw = flat[:end4].view(torch.float32), flat[end4:end8].view(torch.float64), flat[end8:end]
-        at = {"f4": 0, "f8": 0, "raw": 0}
-        parts = {"f4": f4, "f8": f8, "raw": raw}
-
-        def part(kind: str, n: int) -> torch.Tensor:
-            first = at[kind]
-            at[kind] += n if kind != "raw" else -(-n // 8) * 8
-            return parts[kind][first : first + n]
-
-        gradients, module_buffers = self._split(f4[: self._f4_values], f8[: self._f8_values])
-        first = 4 * self._f4_values
-        views = _Views(
-            buffer=buffer,
-            parameters=[
-                part(*cell).view(_real_shape(p)) for cell, p in zip(self._cells, self._parameters, strict=False)
-            ],
-            buffers=[entry.view([part(*cell) for cell in entry.cells]) for entry in self.buffers.entries],
-            gradients=gradients,
-            module_buffers=module_buffers,
-            counts=buffer[first : first + 4 * self._num_tensors].view(np.float32),
-            loss_stats=buffer[end8 - _LOSS_STATS_BYTES : end8].view(np.float64),
-        )
-        self._cache[id(buffer)] = views
-        while len(self._cache) > self._max_cached_views:
-            self._cache.popitem(last=False)
-        return views
-
-    def _split(self, f4: torch.Tensor, f8: torch.Tensor) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        """Split the fp32 and fp64 values of a flat buffer into gradients and module buffers, omitting empty slices."""
-        parts = (f4, self._f4_gradients), (f8, self._f8_gradients)
-        gradients = [values[:end] for values, end in parts if end]
-        return gradients, [values[end:] for values, end in parts if len(values) > end]
-
-    def _make_grads(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """Return each parameter's view of the mean gradient, and the tensor that becomes its ``.grad``.
-
-        The two are the same tensor if dtype, device and memory format allow it.
-        """
-        at = {"f4": 0, "f8": 0}
-        grads = []
-        for (kind, n), parameter in zip(self._cells, self._parameters, strict=False):
-            out = self._out4 if kind == "f4" else self._out8
-            source = out[at[kind] : at[kind] + n].view(_real_shape(parameter))
-            at[kind] += n
-            fits = source.dtype == parameter.dtype and parameter.device == source.device
-            # Fused optimizers pair elements by memory offset, so the gradient needs the parameter's memory format.
-            grads.append((source, source if fits and parameter.is_contiguous() else torch.empty_like(parameter)))
-        return grads
-
 
 def read_summary(shape: Shape, result: Buffer) -> StepSummary:
     """Return the loss statistics that are stored next to the gradients in a flat buffer. This is thread-safe."""
-    end = next(section.end for section in shape.sections if section.dtype == "f8")
+    end = next(section.end for section in shape.sections if section.dtype == "f8" and not section.gradients)
     return _summary(result[end - _LOSS_STATS_BYTES : end].view(np.float64).tolist())
 
 
@@ -446,13 +431,34 @@ def _describe(parameter: torch.Tensor) -> str:
 
 def _gradient_cell(dtype: torch.dtype, numel: int) -> Cell:
     """Return the name of the dtype in which a gradient is stored in the flat buffer, and the gradient's length."""
-    if dtype in (torch.float32, torch.bfloat16, torch.float16):
-        return "f4", numel
-    if dtype == torch.float64:
-        return "f8", numel
-    if dtype in (torch.complex64, torch.complex128):
-        return ("f4" if dtype == torch.complex64 else "f8"), 2 * numel
-    return "raw", numel * dtype.itemsize
+    return "f8" if dtype.to_real() == torch.float64 else "f4", 2 * numel if dtype.is_complex else numel
+
+
+def _aligned(size: int) -> int:
+    return -(-size // 8) * 8
+
+
+def _dense(grad: torch.Tensor) -> torch.Tensor:
+    """Return a gradient as a real, strided tensor that does not require a gradient."""
+    grad = grad.detach() if grad.requires_grad else grad
+    return as_real(grad.to_dense() if grad.layout is not torch.strided else grad)
+
+
+def _scaled(grad: torch.Tensor, dtype: torch.dtype, scale: float) -> torch.Tensor:
+    converted = grad.to(dtype)
+    return converted if scale == 1.0 else converted * scale
+
+
+def _mean(parameter: torch.Tensor, total: torch.Tensor, divisor: torch.Tensor | None) -> torch.Tensor:
+    """Return a new gradient for a parameter. ``divisor`` can be None if the parameter has no elements."""
+    # Fused optimizers pair elements by memory offset, so the gradient needs the parameter's memory format.
+    grad = torch.empty_like(parameter)
+    target = torch.view_as_real(grad) if grad.is_complex() else grad
+    if divisor is not None and target.device == total.device:
+        torch.div(total, divisor, out=target)
+    elif divisor is not None:
+        target.copy_(total / divisor)
+    return grad
 
 
 def _real_shape(tensor: torch.Tensor) -> tuple[int, ...]:

@@ -31,6 +31,7 @@ from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.collective.flat_layout import TensorSpec
 from reknit.worker.data.random_generators import preserve_rng
+from reknit.worker.process.accelerator import Downloads
 from reknit.worker.state.tracked import Merge, Tracked
 
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -46,6 +47,8 @@ CHANGED_FORM = 4096.0
 Cell = tuple[str, int]
 """A slice of the flat buffer, as the name of its dtype and its length (in elements, or in bytes for ``raw``)."""
 Form = tuple[torch.dtype, tuple[int, ...]]
+BufferValues = list[tuple[torch.Tensor | None, torch.Tensor | None]]
+"""The values of each module buffer before and after a micro-batch, in host memory. None is a different form."""
 _HINT = (
     "if the buffer is a cache, register it with persistent=False; otherwise declare how to combine its values: "
     'ring.merge("{}", "last"), '
@@ -240,66 +243,72 @@ class ModuleBuffers:
         for entry in self.entries:
             entry.restore()
 
-    def write(self, views: Sequence[Sequence[torch.Tensor]], *, blocking: bool) -> list[float]:
+    def download(self, downloads: Downloads) -> BufferValues:
+        """Start to copy the module buffers to the host after a micro-batch. See :meth:`Downloads.snapshot`."""
+        fitting = [(_if_form(e.committed, e.form), _if_form(e.current, e.form)) for e in self.entries]
+        previous = [None if before is None else downloads.start(before) for before, _ in fitting]
+        copies = iter(downloads.snapshot([after for _, after in fitting if after is not None]))
+        return [
+            (old, None if after is None else next(copies)) for old, (_, after) in zip(previous, fitting, strict=True)
+        ]
+
+    def write(self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]]) -> list[float]:
         """Copy the module buffers into the flat all-reduce buffer after a micro-batch, without weighting them.
 
         Args:
+            values: The result of :meth:`download`.
             views: For each module buffer, its slices of the flat buffer.
-            blocking: Whether copies from a device must finish before this method returns.
 
         Returns:
             For each module buffer, 0 if the micro-batch left it unchanged, 1 if it changed its value, or
             ``CHANGED_FORM`` if it changed its shape or dtype.
         """
         counts = []
-        for entry, cells in zip(self.entries, views, strict=True):
-            current, previous = entry.current, entry.committed
-            if current is None or _form(current) != entry.form:
+        for entry, (previous, current), cells in zip(self.entries, values, views, strict=True):
+            if current is None:
                 counts.append(CHANGED_FORM)
                 for cell in cells:
                     cell.zero_()
                 continue
-            changed = previous is None or _form(previous) != entry.form or not torch.equal(current, previous)
+            changed = previous is None or not torch.equal(current, previous)
             counts.append(float(changed))
             if entry.how == "placed":
                 if changed and entry.needs_declaration:
                     raise UndeclaredBufferError(entry.name)
-                _write_placed(entry, current, cells, changed=changed, blocking=blocking)
+                _write_placed(entry, previous, current, cells, changed=changed)
             elif entry.how != "merged":
-                cells[0].copy_(as_real(current), non_blocking=not blocking)
+                cells[0].copy_(as_real(current))
         return counts
 
-    def write_merged(self, views: Sequence[Sequence[torch.Tensor]], slot: int) -> None:
+    def write_merged(self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]], slot: int) -> None:
         """Copy the module buffers that have a ``ring.merge`` function into this micro-batch's all-reduce buffer."""
-        for entry, cells in zip(self.entries, views, strict=True):
-            if entry.how == "merged" and (current := entry.current) is not None:
+        for entry, (_, current), cells in zip(self.entries, values, views, strict=True):
+            if entry.how == "merged" and current is not None:
                 cells[0].zero_()
                 cells[0][slot].copy_(as_real(current))
 
-    def apply(
-        self, means: Sequence[torch.Tensor], views: Sequence[Sequence[torch.Tensor]], counts: Sequence[float], used: int
-    ) -> None:
+    def apply(self, views: Sequence[Sequence[torch.Tensor]], counts: Sequence[float], used: int, weight: float) -> None:
         """Set the module buffers to their combined values after the all-reduce, for use in the next step.
 
         Args:
-            means: For each module buffer, its summed value divided by the total weight.
-            views: For each module buffer, its slices of the all-reduce result.
+            views: For each module buffer, its slices of the all-reduce result, in pageable memory.
             counts: For each module buffer, the sum over all micro-batches of what :meth:`write` returned.
             used: The number of micro-batches that contained samples.
+            weight: The total weight of the micro-batches.
         """
-        for entry, mean, cells, count in zip(self.entries, means, views, counts, strict=True):
+        for entry, cells, count in zip(self.entries, views, counts, strict=True):
             if not 0 < count < CHANGED_FORM:
                 entry.restore()
             if count >= CHANGED_FORM:
                 self._tracked.caches.add(entry.name)
             elif count:  # An unchanged buffer is not averaged, because the mean of equal values can round.
-                value = _combine(entry, mean, cells, used)
+                value = _combine(entry, cells, used, weight)
                 current = entry.current
                 if current is None or _form(current) != entry.form:
                     device = next((p.device for p in entry.module.parameters()), value.device)
                     current = torch.empty(entry.form[1], dtype=entry.form[0], device=device)
                     _torch_compat.own_buffers(entry.module)[entry.attribute] = current
-                as_real(current).copy_(value)
+                as_real(current).copy_(value, non_blocking=value.is_cpu)  # Pageable memory is read before this returns.
         if any(entry.name in self._tracked.caches for entry in self.entries):
             self.rebuild()
         else:
@@ -345,6 +354,10 @@ def _form(tensor: torch.Tensor) -> Form:
     return tensor.dtype, tuple(tensor.shape)
 
 
+def _if_form(tensor: torch.Tensor | None, form: Form) -> torch.Tensor | None:
+    return tensor if tensor is not None and _form(tensor) == form else None
+
+
 def _strategy(module: torch.nn.Module, form: Form, *, transient: bool, merge: Merge | None) -> str:
     dtype, shape = form
     if merge is not None:
@@ -372,10 +385,14 @@ def _compute_slice_sizes(form: Form, how: str, slots: int) -> tuple[list[Cell], 
 
 
 def _write_placed(
-    entry: BufferEntry, current: torch.Tensor, cells: Sequence[torch.Tensor], *, changed: bool, blocking: bool
+    entry: BufferEntry,
+    previous: torch.Tensor | None,
+    current: torch.Tensor,
+    cells: Sequence[torch.Tensor],
+    *,
+    changed: bool,
 ) -> None:
     total, writers = cells
-    previous = entry.committed
     if not changed:
         total.zero_()
         writers.zero_()
@@ -391,7 +408,7 @@ def _write_placed(
             hint=_HINT.format(entry.name),
         )
     written = torch.ones_like(current, dtype=torch.bool)
-    if previous is not None and _form(previous) == entry.form:
+    if previous is not None:
         written = current != previous
         if bool(previous.any()) and bool((written | (current == 0)).all()):
             written = torch.ones_like(written)  # Every nonzero element changed, so this is a statistic with some zeros.
@@ -402,21 +419,21 @@ def _write_placed(
         )
     else:
         current = torch.where(written, current, torch.zeros_like(current))
-    total.copy_(current, non_blocking=not blocking)
-    writers.copy_(written.reshape(-1), non_blocking=not blocking)
+    total.copy_(current)
+    writers.copy_(written.reshape(-1))
 
 
-def _combine(entry: BufferEntry, mean: torch.Tensor, cells: Sequence[torch.Tensor], used: int) -> torch.Tensor:
+def _combine(entry: BufferEntry, cells: Sequence[torch.Tensor], used: int, weight: float) -> torch.Tensor:
     """Return a module buffer's new value, which combines its values from all micro-batches of the step."""
     if entry.how == "mean":
-        return mean
+        return cells[0] / weight
     if entry.how == "first":
         return cells[0]
     dtype, shape = entry.form
-    previous = entry.committed if entry.committed is not None and _form(entry.committed) == entry.form else None
+    previous = _if_form(entry.committed, entry.form)
     if entry.how == "merged":
         assert entry.merge is not None
-        return _call_merge(entry, previous, [value.to(dtype) for value in cells[0][:used]])
+        return _call_merge(entry, previous, [value.to(dtype, copy=True) for value in cells[0][:used]])
     total, writers = cells
     divisors = writers.view(shape if entry.units == total.numel() else (entry.units, *([1] * (len(shape) - 1))))
     combined = total / divisors.clamp(min=1e-30)

@@ -16,12 +16,12 @@ from collections.abc import Callable
 
 import torch
 
-from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective.flat_layout import Chunk
 from reknit.worker.ring.driver import RingDriver
 
 from .flat_buffer import FlatLayout
 from .module_buffers import as_real
+from .slot_sums import GradientBuffer, SlotSums
 
 DRY_RUNS = 3
 STABLE_SLOTS = 3
@@ -32,13 +32,17 @@ class BackwardOverlap:
 
     Args:
         flat: The layout of the flat buffer.
+        sums: Provides the buffers.
         driver: The interface to the ring protocol.
         warn: Called with the reason when overlap is turned off during the run.
         enabled: Whether to overlap at all.
     """
 
-    def __init__(self, flat: FlatLayout, driver: RingDriver, warn: Callable[[str], None], *, enabled: bool) -> None:
+    def __init__(
+        self, flat: FlatLayout, sums: SlotSums, driver: RingDriver, warn: Callable[[str], None], *, enabled: bool
+    ) -> None:
         self._flat = flat
+        self._sums = sums
         self._driver = driver
         self._early = driver.partial_slot
         self._warn = warn
@@ -47,7 +51,7 @@ class BackwardOverlap:
         self._prefix = 0
         self._chunks_released = 0
         self._views: list[torch.Tensor] = []
-        self._buffer: Buffer | None = None
+        self._buffer: GradientBuffer | None = None
         self._sending = self._full = False
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._reset()
@@ -56,7 +60,6 @@ class BackwardOverlap:
         """Restart the warm-up that checks whether overlap is safe, for the current flat buffer layout."""
         flat = self._flat
         self._chunks_complete = _chunks_complete(flat.shape.chunks(), flat.gradient_offsets())
-        self._enabled = self._enabled and all(p.device.type == "cpu" for p in flat.layout)
         self._dry_runs = 0
         self._stable_slots = 0
         self._expected_calls: list[int] = []
@@ -68,8 +71,13 @@ class BackwardOverlap:
         """False if overlap is disabled, or is known to be incompatible with this model or script."""
         return self._enabled
 
-    def begin(self, step: int, slot: int, *, full: bool) -> None:
-        """Prepare to overlap the all-reduce with a micro-batch. ``full`` is whether it has the full batch size."""
+    def begin(self, step: int, slot: int, *, full: bool, last: bool) -> None:
+        """Prepare to overlap the all-reduce with a micro-batch.
+
+        Args:
+            full: Whether the micro-batch has the full batch size.
+            last: Whether it is this worker's last one in the step. The all-reduce cannot start before that one.
+        """
         if not self._enabled:
             self._remove_hooks()
             return
@@ -77,18 +85,20 @@ class BackwardOverlap:
             self._register_hooks()
         self._full = full
         self._calls = [0] * len(self._calls)
-        if self._stable_slots < STABLE_SLOTS or not self._flat.is_current:
+        if not last or self._stable_slots < STABLE_SLOTS or not self._flat.is_current:
             return
         verified = self._dry_runs >= DRY_RUNS
         if verified and not full:
             return
-        self._buffer = self._driver.pool.take(self._driver.state.slot_shape)
-        self._sending = verified and self._early.begin(step, slot, self._buffer)
+        self._buffer = self._sums.allocate(self._driver.state.slot_shape)
+        self._sending = verified and self._early.begin(
+            step, self._sums.as_slot_sum(range(slot, slot + 1), self._buffer)
+        )
         if verified and not self._sending:
-            self._driver.pool.give(self._buffer)  # Only a worker's last slot can overlap with the all-reduce.
+            self._sums.release(self._buffer)  # A recovery has changed this worker's slots.
             self._buffer = None
             return
-        self._views = self._flat.gradients(self._buffer)
+        self._views = self._buffer.views
         self._copied = [False] * len(self._copied)
         self._prefix = self._chunks_released = 0
         for position, times in enumerate(self._expected_calls):
@@ -97,7 +107,7 @@ class BackwardOverlap:
                 self._copied[position] = True
         self._advance()
 
-    def end(self, *, scaled: bool = False) -> tuple[Buffer | None, list[bool]]:
+    def end(self, *, scaled: bool = False) -> tuple[GradientBuffer | None, list[bool]]:
         """Check that the gradients copied during the backward pass of a micro-batch have not changed since.
 
         Args:
@@ -146,7 +156,7 @@ class BackwardOverlap:
         if buffer is not None and not (
             sending and self._early.invalidate("overlap: the set of trained parameters has changed")
         ):
-            self._driver.pool.give(buffer)
+            self._sums.release(buffer)
 
     def submitted(self) -> None:
         """Record that the complete gradient of the micro-batch was passed to the ring thread."""
@@ -200,19 +210,23 @@ class BackwardOverlap:
 
     def _first_mismatch(self) -> int | None:
         """Return the position of the first parameter whose gradient differs bitwise from its copy."""
-        for position, (parameter, copied) in enumerate(zip(self._flat.layout, self._copied, strict=True)):
-            if copied and not _bitwise_equal(parameter.grad, self._views[position]):
-                return position
-        return None
+        positions = [position for position, copied in enumerate(self._copied) if copied]
+        differs = [_differs(self._flat.layout[position].grad, self._views[position]) for position in positions]
+        flags = torch.stack(differs).cpu().tolist() if differs else []  # This waits for the device only once.
+        return next((position for position, flag in zip(positions, flags, strict=True) if flag), None)
 
 
-def _bitwise_equal(grad: torch.Tensor | None, copy: torch.Tensor) -> bool:
+def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
+    """Return whether a gradient differs bitwise from its copy, as a boolean tensor on the copy's device."""
+    bits = copy.view(_BITS[copy.dtype])
     if grad is None:
-        return not copy.view(_BITS[copy.dtype]).any()
-    if grad.layout is not torch.strided:
-        return False
-    value = as_real(grad.detach()).to(copy.dtype)
-    return value.shape == copy.shape and torch.equal(value.view(_BITS[copy.dtype]), copy.view(_BITS[copy.dtype]))
+        return bits.any()
+    value = as_real(grad.detach()).to(copy.dtype) if grad.layout is torch.strided else None
+    if value is None or value.shape != copy.shape:
+        return torch.ones((), dtype=torch.bool, device=copy.device)
+    if copy.is_cpu:
+        return torch.tensor(not torch.equal(value.view(bits.dtype), bits), device=copy.device)  # This needs no memory.
+    return (value.view(bits.dtype) != bits).any()
 
 
 _BITS = {torch.float32: torch.int32, torch.float64: torch.int64}

@@ -55,6 +55,7 @@ class Registration:
             **dataclasses.asdict(schedule),
             drawn=self._batches.first_order,
             accumulate=self._accumulate,
+            block_size=self._driver.state.config.block_size,
             parameters=self._tracked.signature(),
             numerics=numeric_contract(p for _, p in self._tracked.parameters()),
             verify=context.verify_weights,

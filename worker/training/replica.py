@@ -16,6 +16,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import RefusedByJob, StateError
 from reknit.worker.collective.step_agreement import Committed
 from reknit.worker.data.batches import Batches
+from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.driver import RingDriver
@@ -169,6 +170,7 @@ class Replica:
         schedule = self._batches.schedule
         summary = self._flat.apply(
             result.buffer,
+            result.on_device,
             samples=self._batches.count(step),
             micro_batch=schedule.micro_batch,
             used=schedule.used(step),
@@ -280,10 +282,14 @@ class Replica:
         self._flat.restore_buffers()
         self.checkpointer.copy_for_joining_workers(step, self.chain)
 
+    def start_digest(self, downloads: Downloads) -> None:
+        """Start to compute the digest of the weights on their device. Call :meth:`report_digests` after the downloads."""
+        self._digests.weights.renew()
+        self._digests.weights.start(downloads)
+
     def report_digests(self, step: int) -> None:
-        """Compute the digest of the weights, and at a checkpoint also of the optimizers, and pass it to the ring."""
+        """Complete the digest of the weights, and at a checkpoint also of the optimizers, and pass it to the ring."""
         weights = self._digests.weights
-        weights.renew()
         digest = weights.take()
         is_saved = step in (self._driver.state.total, self.checkpointer.checkpoint_step)
         state = self._optimizer_digest() if is_saved else 0

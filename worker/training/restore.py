@@ -246,6 +246,13 @@ class Restorer:
                 f"cannot resume from checkpoint {manifest.checkpoint} (step {manifest.step}): {error}",
                 hint=error.hint,
             ) from error
+        if terms is not None and terms.block_size != (block_size := self._driver.state.config.block_size):
+            script_misuse.warn_once(
+                "block size",
+                f"warning: the checkpoint was trained with a block size of {terms.block_size}, and this run uses "
+                f"{block_size}, so later steps are rounded differently. To continue with bitwise identical results, "
+                f"pass --block-size {terms.block_size}",
+            )
         if step > schedule.steps:
             raise CheckpointError(
                 f"checkpoint {manifest.checkpoint} is at step {manifest.step}, but this run has only "

@@ -110,6 +110,7 @@ class Ring:
         *,
         micro_batch: int | None = None,
         slots: int = 8,
+        block_size: int = 1,
         epochs: int = 1,
         seed: int = 0,
         collate: Collate | None = None,
@@ -129,6 +130,9 @@ class Ring:
                 from which the script creates its own batch.
             micro_batch: The number of samples per slot. Omit it for a ``DataLoader``.
             slots: The number of micro-batches per step. ``reknit run --slots`` overrides it.
+            block_size: The number of consecutive micro-batches whose gradients are added first. A worker needs one
+                gradient buffer per block, so ``slots`` divided by the usual number of workers uses the least memory.
+                The value affects rounding. ``reknit run --block-size`` overrides it.
             epochs: The number of passes over the dataset. The last step of an epoch can be smaller than the others.
             seed: The seed of the sample order and of each slot's random numbers.
             collate: Converts a list of samples to a batch. It defaults to torch's ``default_collate``.
@@ -157,6 +161,7 @@ class Ring:
                 dataset, micro_batch=micro_batch, slots=slots, epochs=epochs, seed=seed, collate=collate, steps=steps
             ),
             done=done,
+            block_size=self._session.context.block_size or block_size,
             accumulation=Accumulation(slots, accumulate, lr_rule),
         )
 

@@ -18,6 +18,7 @@ from reknit.runtime.errors import StateError, UnsupportedInRingMode, UsageError
 from reknit.worker.collective.transport import TransportChoice
 from reknit.worker.data import random_generators
 from reknit.worker.data.batches import Batches
+from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Left, failure
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring import events as ev
@@ -47,6 +48,7 @@ from .registration import Registration
 from .replica import Replica, ScriptState, StateDigests
 from .restore import Restorer, reject_tracked_copies
 from .script_checks import ScriptChecks
+from .slot_sums import SlotSums
 from .step_api import Step
 from .step_loop import StepLoop
 
@@ -137,12 +139,17 @@ class Session:
             raise UsageError("ring.merge must be called before ring.steps", hint="call it directly after ring.track")
         self.tracked.merge(name, how)
 
-    def run(self, batches: Batches, *, done: int, accumulation: Accumulation) -> Iterator[Step]:
+    def run(self, batches: Batches, *, done: int, block_size: int, accumulation: Accumulation) -> Iterator[Step]:
         """Start training, and return an iterator over the steps. This implements :meth:`Ring.steps`."""
         if not 0 <= done <= batches.schedule.steps:
             raise UsageError(
                 f"done must be between 0 and the run's total of {batches.schedule.steps} steps, got done={done}",
                 hint="set done to the number of completed steps, or increase epochs",
+            )
+        if not isinstance(block_size, int) or block_size < 1:
+            raise UsageError(
+                f"block_size must be a positive integer, got {block_size!r}",
+                hint="pass the number of micro-batches that each worker usually computes in a step, or omit block_size",
             )
         if self.loop is not None:
             raise UnsupportedInRingMode("ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN)
@@ -150,7 +157,7 @@ class Session:
             raise UsageError(
                 "no trainable parameters are tracked", hint="call ring.track(model=model, optimizer=optimizer)"
             )
-        self.loop = self._build_loop(batches, accumulation, done)
+        self.loop = self._build_loop(batches, accumulation, done, block_size)
         self.evaluator = Evaluator(self.loop)
         current_session.mark_training_started()
         self.loop.job.start()
@@ -158,7 +165,7 @@ class Session:
             self.loop.job.request_leave(self.leave_reason)
         return self.loop.steps()
 
-    def _build_loop(self, batches: Batches, accumulation: Accumulation, done: int) -> StepLoop:
+    def _build_loop(self, batches: Batches, accumulation: Accumulation, done: int, block_size: int) -> StepLoop:
         """Create the step loop and the components that it uses, in dependency order."""
         context, tracked, bus, schedule = self.context, self.tracked, self.bus, batches.schedule
         optimizers = [value for value in tracked.others.values() if isinstance(value, torch.optim.Optimizer)]
@@ -179,7 +186,7 @@ class Session:
         tracked.reseeded = batches.generators()
         untracked = untracked_state.UntrackedVariables(tracked)
         script_state = ScriptState(batches, untracked)
-        flat = FlatLayout(tracked, slots=schedule.slots, max_cached_views=schedule.slots + 8)
+        flat = FlatLayout(tracked, slots=schedule.slots)
         digests = StateDigests(tracked, flat)
         snapshotter = Snapshotter(tracked, warm=2)
 
@@ -189,7 +196,14 @@ class Session:
             schedule.used, batches.samples, batches.order_of, batches.auditable, untracked.generator_names
         )
         driver = RingDriver(
-            context, self._sink, schedule, transport.buffer_shape(flat.shape), data=data, evaluate_loss=_loss_of
+            context,
+            self._sink,
+            schedule,
+            transport.buffer_shape(flat.shape),
+            data=data,
+            evaluate_loss=_loss_of,
+            block_size=block_size,
+            rolling_hash=transport.rolling_hash,
         )
         batches.owned = driver.state.slots_of
 
@@ -239,14 +253,18 @@ class Session:
             restorer=restorer,
         )
         overlaps = context.overlap and bus is not None and transport.supports_overlap
+        downloads = Downloads()
+        sums = SlotSums(flat, driver.pool, downloads, keep_on_device=transport.on_device)
         return StepLoop(
             driver=driver,
             job=job,
             replica=replica,
             batches=batches,
             flat=flat,
+            sums=sums,
+            downloads=downloads,
             transport=transport,
-            overlap=BackwardOverlap(flat, driver, print_notice, enabled=overlaps),
+            overlap=BackwardOverlap(flat, sums, driver, print_notice, enabled=overlaps),
             accumulation=accumulation,
             meter=meter,
             timeline=Timeline(self._sink.step, optimizers),

@@ -20,6 +20,7 @@ from reknit.runtime.errors import UsageError
 from reknit.worker.collective.means import Sums
 from reknit.worker.data.batches import Batches
 from reknit.worker.process import script_misuse
+from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
 from reknit.worker.ring.step_timeline import Timeline
 
@@ -30,6 +31,7 @@ class _Loop(Protocol):
     """The part of ``StepLoop`` that a step uses."""
 
     batches: Batches
+    downloads: Downloads
     timeline: Timeline
 
     def after_backward(self, index: int) -> None:
@@ -249,14 +251,14 @@ class Step:
     def begin_slot(self, size: int, size_warning: str = "") -> None:
         """Start recording the loss and metrics of a micro-batch with ``size`` samples."""
         self._size_warning = size_warning
-        self._slot = SlotRecorder(size)
+        self._slot = SlotRecorder(size, self._loop.downloads)
 
-    def end_slot(self) -> SlotReport:
-        """End the current micro-batch, and return the loss and the metrics that the script reported."""
+    def end_slot(self) -> SlotRecorder:
+        """End the current micro-batch, and return the record of the losses and metrics that the script reported."""
         assert self._slot is not None
         slot, self._slot = self._slot, None
         self._slots_without_loss += not slot.has_loss
-        return slot.report()
+        return slot
 
     def set_result(
         self,
@@ -271,6 +273,7 @@ class Step:
         self.nonfinite = nonfinite
 
 
+_Scalar = float | torch.Tensor
 _SUM_REDUCTION = 2
 """The value that autograd saves for a loss with ``reduction="sum"``."""
 
@@ -280,18 +283,21 @@ class SlotReport(msgspec.Struct, frozen=True):
 
     loss: float | None  # The mean loss, or None if the script reported none.
     weight: float  # The number of items that the loss is a mean over. 0 excludes the micro-batch.
-    scale: float  # The factor for the gradient: the weight of the first loss, relative to which the others are scaled.
     metrics: Sums  # The sum and the weight, by name.
 
 
 class SlotRecorder:
-    """Records the losses and metrics that the script reports for a micro-batch of ``size`` samples."""
+    """Records the losses and metrics that the script reports for a micro-batch of ``size`` samples.
 
-    def __init__(self, size: int) -> None:
+    Values on an accelerator are downloaded in the background, so that the script does not wait for the device.
+    """
+
+    def __init__(self, size: int, downloads: Downloads) -> None:
         self._size = size
-        self._terms: list[torch.Tensor] = []
-        self._parts: list[tuple[torch.Tensor, float]] = []
-        self._metrics: dict[str, tuple[float, float | None]] = {}
+        self._downloads = downloads
+        self._terms: list[_Scalar] = []
+        self._parts: list[tuple[_Scalar, float]] = []
+        self._metrics: dict[str, tuple[_Scalar, _Scalar | None]] = {}
         self._zero_weight = False
         self.broken = False  # A backward pass raised, so nothing from this micro-batch may be used.
 
@@ -318,7 +324,7 @@ class SlotRecorder:
         if weight is None:
             if not self._size:
                 return 0.0
-            self._terms.append(loss.detach())
+            self._terms.append(self._downloads.start(loss.detach()))
             self._check()
             return 1.0
         items = to_float("weight", weight, "argument")
@@ -330,7 +336,7 @@ class SlotRecorder:
         if not items:
             self._zero_weight = True
             return 0.0
-        self._parts.append((loss.detach(), items))
+        self._parts.append((self._downloads.start(loss.detach()), items))
         self._check()
         return items / self._parts[0][1]
 
@@ -347,29 +353,47 @@ class SlotRecorder:
                     f"the metric {name!r} is a tuple of {len(value)} values",
                     hint="pass either a single number or a (sum, count) pair",
                 )
-            self._metrics[name] = to_float(name, value[0]), to_float(name, value[1])
+            self._metrics[name] = self._read(name, value[0]), self._read(name, value[1])
         else:
-            self._metrics[name] = to_float(name, value), None
+            self._metrics[name] = self._read(name, value), None
+
+    def _read(self, name: str, value: Any) -> _Scalar:
+        if isinstance(value, torch.Tensor) and not value.is_cpu and value.numel() == 1 and not value.is_complex():
+            return self._downloads.start(value.detach())
+        return to_float(name, value)
+
+    @property
+    def weight(self) -> float:
+        """The number of items that the loss is a mean over. 0 excludes the micro-batch."""
+        if self.broken:
+            return 0.0
+        if self._parts:
+            return _ordered_sum(n for _, n in self._parts)
+        return 0.0 if self._zero_weight else float(self._size)
+
+    @property
+    def scale(self) -> float:
+        """The factor for the gradient: the weight of the first loss, relative to which the others are scaled."""
+        return self._parts[0][1] if self._parts and not self.broken else self.weight
 
     def report(self) -> SlotReport:
-        """Return the loss and the metrics of the micro-batch, combined over all calls that reported them."""
+        """Return the loss and the metrics, combined over all calls that reported them. Wait for the downloads first."""
         if self.broken:
-            return SlotReport(None, 0.0, 0.0, {})
+            return SlotReport(None, 0.0, {})
+        weight = self.weight
         if self._parts:
-            weight, scale = _ordered_sum(n for _, n in self._parts), self._parts[0][1]
             loss = _ordered_sum(float(part) * n for part, n in self._parts) / weight if len(self._parts) > 1 else None
             loss = float(self._parts[0][0]) if loss is None else loss
             loss = _ordered_sum((loss, *(float(term) for term in self._terms)))
         else:
-            weight = scale = 0.0 if self._zero_weight else float(self._size)
             loss = _ordered_sum(float(term) for term in self._terms) if self._terms else None
         metrics = {}
         for name, (value, count) in self._metrics.items():
             if count is not None:
-                metrics[name] = value, count
+                metrics[name] = float(value), float(count)
             elif weight:  # A mean over no items is NaN, and is excluded.
-                metrics[name] = value * weight, weight
-        return SlotReport(loss if weight else None, weight, scale, metrics)
+                metrics[name] = float(value) * weight, weight
+        return SlotReport(loss if weight else None, weight, metrics)
 
     def _check(self) -> None:
         if self._terms and len(self._parts) > 1:

@@ -11,7 +11,8 @@ The ring thread decides what this worker does next, and passes that decision as 
 
 1. Get the next task. If the task is to restore a saved state or to load a peer's, do that first (``_next_task``).
 2. For each of this worker's slots, yield a micro-batch, on which the script runs forward and backward (``_run_slot``).
-3. Pack the slot's gradients into a flat buffer, and hand it over to the ring thread (``_submit_slot``).
+3. Add the slot's gradients to those of the previous slots, on the model's device (``_add_slot``). After the last slot,
+   wait for the device, and hand the sums over to the ring thread (``_submit_sums``).
 4. Wait for the all-reduce (``_next_task`` again). If a peer fails meanwhile, its slots arrive as further tasks.
 5. Write the mean gradient to ``.grad`` (``_apply_result``), which ends the inner loop.
 6. The script steps its optimizer, and can evaluate or save. Then it requests the next step.
@@ -40,15 +41,15 @@ import torch
 
 from reknit.events import WorkerFinished
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import flat_layout
-from reknit.worker.collective.means import Sums, ordered_means
-from reknit.worker.collective.redundant_computation import gradient_digest
+from reknit.worker.collective.block_sum import Blocks
+from reknit.worker.collective.means import ordered_means
 from reknit.worker.collective.step_agreement import SlotNote
 from reknit.worker.collective.transport import TransportChoice
 from reknit.worker.data import content_digest
 from reknit.worker.data.batches import Batches
 from reknit.worker.process import script_misuse, sigterm
+from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring import events as ev
@@ -68,18 +69,20 @@ from reknit.worker.ring.tasks import (
     Restore,
     Result,
     StateCopy,
+    Task,
     Verify,
 )
 from reknit.worker.state.optimizer_metadata import skip_existing_groups
 
 from .accumulation import SQUARED_NORM, Accumulation, squared_norm
-from .flat_buffer import FlatLayout, read_summary
+from .flat_buffer import FlatLayout
 from .hooks import StepHook
 from .job_client import JobClient
 from .overlap import BackwardOverlap
 from .replica import Replica
 from .script_checks import ExceptionTracer
-from .step_api import SlotReport, Step
+from .slot_sums import GradientBuffer, SlotSums
+from .step_api import SlotRecorder, Step
 
 _WAKE_BYTES = 8 << 20
 """The gradient size in bytes above which the all-reduce starts while the weight digest is still being computed."""
@@ -120,6 +123,8 @@ class StepLoop:
         replica: Replica,
         batches: Batches,
         flat: FlatLayout,
+        sums: SlotSums,
+        downloads: Downloads,
         transport: TransportChoice,
         overlap: BackwardOverlap,
         accumulation: Accumulation,
@@ -134,7 +139,9 @@ class StepLoop:
         self.overlap = overlap
         self.timeline = timeline
         self.hooks = hooks
+        self.downloads = downloads
         self._flat = flat
+        self._sums = sums
         self._transport = transport
         self._accumulation = accumulation
         self._meter = meter
@@ -146,6 +153,9 @@ class StepLoop:
         self.left_early = self.ended = False
         self._abandoned_slot = -1  # The slot in which the script left a further pass over the current step.
         self._has_applied = False
+        self._sums_step = -1  # The step that the sums, the notes and the durations belong to.
+        self._notes: dict[int, SlotNote] = {}
+        self._slot_seconds: list[float] = []
         self._micro_batch = batches.schedule.micro_batch
         self._shape = flat.shape
         self._batch_digest: int | None = None  # None unless the current slot is compared with another worker's.
@@ -242,7 +252,7 @@ class StepLoop:
     def _next_task(self, step: Step | None) -> Compute | Audit | Apply | Begin | Done:
         """Return the next task that involves the script, after handling tasks that restore, copy or verify state."""
         while True:
-            match self.driver.next_task():
+            match self._wait_for_task():
                 case Restore():
                     self.replica.restore()
                 case Load(copy):
@@ -268,6 +278,18 @@ class StepLoop:
                 case never:
                     assert_never(never)
 
+    def _wait_for_task(self) -> Task:
+        """Return the next task. Unless it is another slot, first pass the sums of the computed slots to the ring."""
+        task = self.driver.poll_task()
+        if task is None:
+            self._submit_sums()
+            task = self.driver.next_task()
+        if isinstance(task, Verify):
+            self.replica.start_digest(self.downloads)  # The digest and the sums share one wait for the device.
+        if not isinstance(task, Compute):
+            self._submit_sums(digest_follows=isinstance(task, Verify))
+        return task
+
     def _compute_slot(self, step: Step, index: int, slot: int, *, orphan: bool) -> Generator[Any]:
         """Compute one micro-batch and submit its gradient. ``orphan`` means that its original owner has failed."""
         started = time.monotonic()
@@ -285,9 +307,9 @@ class StepLoop:
                     "caught", "the script caught an exception in a micro-batch, so the micro-batch was recomputed"
                 )
 
-        self._submit_slot(step, index, slot, caught)
+        self._finish_slot(step, index, slot, caught)
         seconds = time.monotonic() - started
-        self._meter.record_slot(seconds)
+        self._slot_seconds.append(seconds)
         if orphan:
             trace = self.driver.state.trace
             self.driver.sink.span("step.recompute", started, started + seconds, trace, step=index, slot=slot)
@@ -296,7 +318,10 @@ class StepLoop:
         """Yield one micro-batch to the script, which runs the forward and backward passes."""
         batch = self._begin_slot(step, index, slot, compare=compare)
         self._follow_layout(index)
-        self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch)
+        is_last = self.overlap.enabled and not self.driver.has_free_slot()
+        if is_last:
+            self._submit_sums()
+        self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch, last=is_last)
         self.timeline.fetched(slot)
         for hook in self.hooks:
             hook.before_slot(index)
@@ -316,30 +341,39 @@ class StepLoop:
         for hook in self.hooks:
             hook.after_backward(index)
 
-    def _submit_slot(self, step: Step, index: int, slot: int, caught: str) -> None:
-        """Pass a micro-batch's gradients and metrics, and any error that the script caught, to the ring thread."""
-        driver = self.driver
-        report = self._end_slot(step, index)
-        buffer, copied = self.overlap.end(scaled=report.scale != self._micro_batch)
-        if buffer is None:
-            buffer = driver.pool.take(driver.state.slot_shape)
-        self._pack(buffer, slot, report, copied)
-        if caught or (self._batch_digest is not None and driver.is_audited(index, slot)):
-            self._submit_digests(index, slot, buffer, caught)
-
-        metrics = report.metrics
-        if self._accumulation.measures_noise and read_summary(self._flat.shape, buffer).weight:
-            norm = squared_norm(self._flat.gradients(buffer)) * (self._micro_batch / report.weight) ** 2
-            metrics = {**metrics, SQUARED_NORM: (norm, 1.0)}
-        nonfinite_samples = () if _is_finite(report.loss) else self.samples
-        ends_epoch = index + 1 >= driver.state.total or self.batches.ends_epoch(index)
+    def _finish_slot(self, step: Step, index: int, slot: int, caught: str) -> None:
+        """Add a micro-batch's gradients to this worker's sums, and note what the ring needs to know about it."""
+        recorder = self._end_slot(step, index)
+        if caught or (self._batch_digest is not None and self.driver.is_audited(index, slot)):
+            self._submit_digests(index, slot, recorder, caught)
+        ends_epoch = index + 1 >= self.driver.state.total or self.batches.ends_epoch(index)
         more_rounds = not ends_epoch and self._accumulation.continues_after(index)
-        fields = metrics, nonfinite_samples, self.batches.note(index, slot), more_rounds
-        note = SlotNote(slot, *fields) if any(fields) else None
-
-        driver.send(ev.SlotComputed(index, slot, buffer, note, urgent=buffer.nbytes > _WAKE_BYTES))
-        self.overlap.submitted()
+        note = SlotNote(slot, lane=self.batches.note(index, slot), goes_on=more_rounds)
+        has_gradient = recorder.has_loss or any(self._flat.has_gradients())
+        if self._accumulation.measures_noise and has_gradient and recorder.weight:
+            gradients = self._flat.scaled_gradients(recorder.scale / self._micro_batch)
+            norm = squared_norm(gradients) * (self._micro_batch / recorder.weight) ** 2
+            note = dataclasses.replace(note, metrics={SQUARED_NORM: (norm, 1.0)})
+        buffer, copied = self.overlap.end(scaled=recorder.scale != self._micro_batch)
+        self._add_slot(index, recorder, note, buffer, copied)
         self.slot, self.samples = -1, ()
+
+    def _submit_sums(self, *, digest_follows: bool = False) -> None:
+        """Wait for the device, and pass the sums and the notes of the computed micro-batches to the ring thread."""
+        if not self._sums:
+            self.downloads.wait()
+            return
+        started, shape = time.monotonic(), self.driver.state.slot_shape
+        sums = self._sums.finish(self._blocks(self._sums_step), shape)
+        durations, self._slot_seconds = self._slot_seconds, []
+        for seconds in durations:  # Until now, the device may have been computing any of these micro-batches.
+            self._meter.record_slot(seconds + (time.monotonic() - started) / len(durations))
+        for item in sums:
+            notes = tuple(note for slot in item.slots if (note := self._notes.pop(slot)) != SlotNote(slot))
+            urgent = shape.nbytes > _WAKE_BYTES or not digest_follows
+            self.driver.send(ev.SlotsComputed(self._sums_step, item, notes, urgent=urgent))
+        if self.slot < 0:
+            self.overlap.submitted()
 
     def _apply_result(self, step: Step, index: int, result: Result) -> None:
         """Write an all-reduce result to ``.grad``, and complete the step unless gradient accumulation continues."""
@@ -402,12 +436,12 @@ class StepLoop:
             self._flat.drop_gradients()
         return all(parameter.grad is None for parameter in self._flat.parameters)
 
-    def _end_slot(self, step: Step, index: int) -> SlotReport:
-        report = step.end_slot()
+    def _end_slot(self, step: Step, index: int) -> SlotRecorder:
+        recorder = step.end_slot()
         self._flat.check_unchanged()
         self._flat.update_layout()
         self._follow_layout(index)
-        return report
+        return recorder
 
     def _follow_layout(self, index: int) -> None:
         """Notify the ring if the gradient buffer layout has changed, for example because a layer was unfrozen."""
@@ -420,7 +454,7 @@ class StepLoop:
             return
         shape = self._transport.buffer_shape(self._shape)
         with driver.lock:
-            has_submitted = bool(driver.state.computed) and index == driver.state.step
+            has_submitted = bool(self._sums) or (bool(driver.state.computed) and index == driver.state.step)
             driver.send(ev.SlotShapeChanged(shape))
         if has_submitted:
             difference = flat_layout.schema_difference(shape.schema, previous.schema)
@@ -430,16 +464,39 @@ class StepLoop:
                 "their shapes",
             )
 
-    def _pack(self, buffer: Buffer, slot: int, report: SlotReport, copied: Sequence[bool] = ()) -> None:
-        self._flat.collect(
-            buffer,
-            slot=slot,
-            weight=len(self.samples) / self._micro_batch,
-            scale=report.scale / self._micro_batch,
-            loss=report.loss,
-            counts=report.weight,
-            copied=copied,
-        )
+    def _add_slot(
+        self,
+        index: int,
+        recorder: SlotRecorder,
+        note: SlotNote,
+        buffer: GradientBuffer | None = None,
+        copied: Sequence[bool] = (),
+    ) -> None:
+        """Move a micro-batch's gradients into the sums. Its trailer and its note are completed after the downloads."""
+        flat, slot, samples = self._flat, note.slot, self.samples
+        has_gradients, is_finite = flat.has_gradients(), flat.check_finite(self.downloads)
+        scale, shape = recorder.scale / self._micro_batch, self.driver.state.slot_shape
+        self._sums_step = index
+        self._sums.add(slot, self._blocks(index), shape, scale, into=buffer, copied=copied)
+        values = flat.buffers.download(self.downloads)
+
+        def complete() -> None:
+            report, weight = recorder.report(), len(samples) / self._micro_batch
+            self._sums.set_trailer(
+                slot,
+                flat.make_trailer(
+                    values, has_gradients, slot=slot, weight=weight, loss=report.loss, counts=report.weight
+                ),
+            )
+            finite = (report.loss is None or math.isfinite(report.loss)) and is_finite()
+            metrics = {**report.metrics, **note.metrics}
+            self._notes[slot] = dataclasses.replace(note, metrics=metrics, nonfinite=() if finite else samples)
+
+        self.downloads.then(complete)
+
+    def _blocks(self, index: int) -> Blocks:
+        state = self.driver.state
+        return Blocks(state.config.block_size, state.data.used_slots(index))
 
     # Redundant computation.
 
@@ -450,17 +507,15 @@ class StepLoop:
         if self.batches.size:
             yield batch
         self.timeline.computed()
-        report = self._end_slot(step, index)
-        buffer = self.driver.pool.take(self.driver.state.slot_shape)
-        self._pack(buffer, slot, report)
+        recorder = self._end_slot(step, index)
         if self._batch_digest is not None:
-            self._submit_digests(index, slot, buffer)
-        self.driver.pool.give(buffer)
+            self._submit_digests(index, slot, recorder)
+        self._flat.drop_gradients()
         self.slot, self.samples = -1, ()
 
-    def _submit_digests(self, index: int, slot: int, buffer: Buffer, caught: str = "") -> None:
+    def _submit_digests(self, index: int, slot: int, recorder: SlotRecorder, caught: str = "") -> None:
         """Report the data and gradient digests of a micro-batch, and any error that the script caught in it."""
-        gradient = gradient_digest(self._flat.shape, buffer)
+        gradient = self._flat.gradient_digest(recorder.scale / self._micro_batch)
         self.driver.send(ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught))
 
     # Further passes over a complete step.
@@ -469,7 +524,7 @@ class StepLoop:
         """Yield all micro-batches of a complete step again, and replace its gradients, loss and metrics.
 
         Only the script knows how many passes follow, and no worker can join in the middle of a step. Each worker
-        therefore computes all slots itself and sums them in slot order, which is bitwise identical on all workers. A
+        therefore computes all slots itself and sums them in the canonical order, which is bitwise identical on all workers. A
         pass without any loss or gradient leaves the step's gradient in place.
         """
         if step.rounds > 1:
@@ -482,9 +537,6 @@ class StepLoop:
         step.broken = False
         previous = [(parameter, parameter.grad) for parameter in flat.parameters]
         flat.commit_buffers()
-        total: Buffer | None = None
-        metrics: list[Sums] = []
-        nonfinite: list[tuple[int, tuple[int, ...]]] = []
         contributed = False
         try:
             for slot in range(used):
@@ -492,16 +544,11 @@ class StepLoop:
                 batch = self._begin_slot(step, index, slot)
                 if self.batches.size:
                     yield batch
-                report = self._end_slot(step, index)
-                buffer = self.driver.state.slot_shape.empty()
-                self._pack(buffer, slot, report)
-                chunks = flat.shape.chunks()
-                contributed = contributed or read_summary(flat.shape, buffer).weight > 0
-                metrics.append(report.metrics)
-                if not (_is_finite(report.loss) and flat_layout.is_finite(buffer, chunks)):
-                    nonfinite.append((slot, self.samples))
-                total = buffer if total is None else _add_slot(total, buffer, chunks)
+                recorder = self._end_slot(step, index)
+                contributed |= recorder.weight > 0 and (recorder.has_loss or any(flat.has_gradients()))
+                self._add_slot(index, recorder, SlotNote(slot))
         except GeneratorExit:
+            self._sums.discard()
             step.broken = contributed or any(parameter.grad is not None for parameter in flat.parameters)
             flat.set_gradients(previous)
             raise
@@ -509,13 +556,17 @@ class StepLoop:
             # An exception ends this generator before it is reported, and looks the same as a harmless `break`.
             self._abandoned_slot, self.slot = self.slot, -1
 
-        assert total is not None
-        kept = None if contributed else [(p, None if grad is None else grad.clone()) for p, grad in previous]
-        summary = flat.apply(total, samples=self.batches.count(index), micro_batch=self._micro_batch, used=used)
-        if kept is None:
+        (total,) = self._sums.finish(self._blocks(index), self.driver.state.slot_shape)
+        notes = [self._notes.pop(slot) for slot in total.slots]
+        metrics = [note.metrics for note in notes]
+        nonfinite = [(note.slot, note.nonfinite) for note in notes if note.nonfinite]
+        samples = self.batches.count(index)
+        summary = flat.apply(total.buffer, total.on_device, samples=samples, micro_batch=self._micro_batch, used=used)
+        self.driver.pool.give(total.buffer)
+        if contributed:
             step.set_result(summary, ordered_means(metrics), tuple(nonfinite))
         else:
-            flat.set_gradients(kept)
+            flat.set_gradients(previous)
             step.set_result(None, ordered_means(metrics), step.nonfinite)
         self._abandoned_slot, self.samples = -1, ()
         self.driver.enter("user")
@@ -566,9 +617,7 @@ class StepLoop:
         try:
             # A step with these empty slots is never committed. It only tells the peers that this script has left.
             while isinstance(task := self._next_task(None), Compute):
-                buffer = driver.pool.take(driver.state.slot_shape)
-                buffer[:] = 0
-                driver.send(ev.SlotComputed(task.step, task.slot, buffer))
+                driver.send(ev.SlotsComputed(task.step, self._sums.zeros(task.slot, driver.state.slot_shape)))
         except Left:
             return
         if isinstance(task, Done):
@@ -684,23 +733,6 @@ class StepLoop:
         if left:
             self.ended = True
             raise Left(left)
-
-
-def _is_finite(loss: float | None) -> bool:
-    return loss is None or math.isfinite(loss)
-
-
-def _add_slot(total: Buffer, buffer: Buffer, chunks: Sequence[flat_layout.Chunk]) -> Buffer:
-    """Add a micro-batch's flat gradient buffer to ``total`` in place, in the same way as the all-reduce does."""
-    if len(total) != len(buffer):
-        raise UnsupportedInRingMode(
-            "the micro-batches of an additional pass train different parameters",
-            hint="freeze and unfreeze parameters between two passes over the step, not during a pass",
-        )
-    for chunk in chunks:
-        part = total[chunk.start : chunk.end]
-        flat_layout.add_in_order(part, [buffer], chunk, part)
-    return total
 
 
 def _interrupt_script() -> None:

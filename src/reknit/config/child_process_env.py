@@ -62,6 +62,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     secret: str = ""
     host: str = "127.0.0.1"  # The address that workers listen on, which must be reachable from other nodes.
     slots: int = 0
+    block_size: int = 0  # Micro-batches per block of the gradient sum. 0 uses the value in the script.
     seed: int = -1  # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
     min_nodes: int = 1  # Training waits until this many nodes have joined.
     max_nodes: int = 1  # Maximum number of nodes that train at the same time.

@@ -127,6 +127,12 @@ class JobSettings:
         "Number of micro-batches per training step in ring mode, across all workers. The global batch size is "
         "this number times the micro-batch size. 0 uses the value in the script.",
     )
+    block_size: NonNegativeInt = _setting(
+        0,
+        "Number of consecutive micro-batches whose gradients are added first in ring mode. A worker needs one gradient "
+        "buffer per block, so set this to the number of micro-batches per worker to save memory. The value affects "
+        "rounding. 0 uses the value in the script, which defaults to 1.",
+    )
     seed: OptionalIndex = _setting(
         -1,
         "Seed for Python, NumPy and torch, set in every process before the script starts. With -1, no seed is "
@@ -167,11 +173,11 @@ class JobSettings:
         "reproducible.",
         metavar="strict|relaxed",
     )
-    transport: Literal["tcp", "nccl"] = _setting(
+    transport: Literal["tcp", "nccl", "gloo"] = _setting(
         "tcp",
-        "Transport for the gradient all-reduce in ring mode: `tcp` uses reknit's own connections, and `nccl` "
-        "sends from GPU to GPU. Both sum the gradients in the same order.",
-        metavar="tcp|nccl",
+        "Transport for the gradient all-reduce in ring mode: `tcp` uses reknit's own connections, `nccl` sends from "
+        "GPU to GPU, and `gloo` runs the code of `nccl` on CPUs. All of them sum the gradients in the same order.",
+        metavar="tcp|nccl|gloo",
     )
     allow_chaos: bool = _setting(
         False, "Allow `reknit debug chaos` to inject faults into the workers.", also=("REKNIT_CHAOS",)
@@ -262,7 +268,8 @@ class NodeSettings:
     )
     overlap: bool = _setting(
         False,
-        "In ring mode, start reducing gradients during the backward pass. Helps CPU training on slow networks.",
+        "In ring mode, start reducing gradients during the backward pass. Helps on slow networks. With a "
+        "model on a GPU, it needs --transport nccl.",
     )
     data_dir: str = _setting(
         "",

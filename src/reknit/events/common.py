@@ -67,6 +67,7 @@ class Terms(Part, frozen=True):
     batches: int = 0  # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
     most: int = 0  # Maximum number of steps in the run, or 0 for no limit.
     drawn: int = 0  # Digest of the sample order that the script's sampler draws for the first epoch.
+    block_size: int = 1  # Number of micro-batches per block of the gradient sum, which determines its rounding.
     accumulate: dict[int, int] = {}
     """The gradient accumulation schedule, or empty if gradients are not accumulated.
 

@@ -17,6 +17,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     script: str  # The script, module or program that the workers run.
     args: tuple[str, ...] = ()  # Command-line arguments of the script.
     slots: int = 0  # Micro-batches per step. 0 uses the number that the script specifies.
+    block_size: int = 0  # Micro-batches per block of the gradient sum. 0 uses the value in the script.
     seed: int = -1  # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
     min_nodes: int = 1  # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
     max_nodes: int = 1  # Maximum number of nodes that train at the same time.

@@ -58,9 +58,13 @@ def tensor_version(tensor: torch.Tensor) -> int:
         return 0
 
 
-def zero_all(tensors: list[torch.Tensor]) -> None:
-    """Fill a list of tensors with zeros in place, using ``torch._foreach_zero_``."""
-    sys.modules["torch"]._foreach_zero_(tensors)
+def has_custom_storage(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor subclass implements operators itself, or keeps state in attributes."""
+    plain = sys.modules["torch"].Tensor
+    is_parameter_flag = {"_is_param", "_is_buffer"}
+    return (
+        type(tensor).__torch_dispatch__ is not plain.__torch_dispatch__ or not vars(tensor).keys() <= is_parameter_flag
+    )
 
 
 def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], *, non_blocking: bool = False) -> None:

@@ -17,7 +17,6 @@ from typing import Any
 from reknit.events import Member
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import WireError
-from reknit.worker.collective import flat_layout
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Committed
 from reknit.worker.links import peer_connection
@@ -303,7 +302,7 @@ class CatchUpClient:
             peer_connection.receive_into(sock, buffer.data)
             if (
                 committed.settled.chain != self._chain
-                or flat_layout.rolling_hash(self._chain, buffer) != committed.chain
+                or self._driver.rolling_hash(self._chain, self._shape, buffer) != committed.chain
             ):
                 raise peer_connection.Broken(f"the result of step {committed.step} does not match the rolling hash")
         except BaseException:

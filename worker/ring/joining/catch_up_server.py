@@ -30,10 +30,10 @@ from reknit.worker.links.listener import Listener
 from reknit.worker.links.peer_authentication import Hello
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.process.memory import free_memory
+from reknit.worker.ring.buffer_pool import host_buffer
 from reknit.worker.ring.driver import RingDriver
 from reknit.worker.ring.tasks import Result
 
-_MAX_BYTES = 1 << 30
 _MEMORY_DIVISOR = 4
 _MAX_RESULTS = 4096
 
@@ -52,8 +52,8 @@ class BacklogLimit:
 
 
 def server_backlog_limit() -> BacklogLimit:
-    """Return the limit on results queued for one joining worker: a quarter of free memory, at most 1 GiB."""
-    return BacklogLimit(min(_MAX_BYTES, free_memory() // _MEMORY_DIVISOR))
+    """Return the limit on results queued for one joining worker: a quarter of free memory."""
+    return BacklogLimit(free_memory() // _MEMORY_DIVISOR)
 
 
 def client_backlog_limit() -> BacklogLimit:
@@ -311,7 +311,7 @@ class _Stream:
                     self._shape = result.shape
                     head["shape"] = result.shape.encode()
                 peer_connection.send(sock, head)
-                peer_connection.send_bytes(sock, result.buffer.data, lambda: time.monotonic() > self._deadline)
+                peer_connection.send_bytes(sock, host_buffer(result).data, lambda: time.monotonic() > self._deadline)
             finally:
                 with driver.lock:
                     self._release(result)

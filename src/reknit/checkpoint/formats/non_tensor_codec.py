@@ -71,7 +71,8 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
                 f"{path} is an uninitialized parameter or buffer of a lazy module",
                 hint="run one forward pass of the lazy module before track()",
             )
-        raise StateError(f"{path} is a {_type_name(tensor)}, but only plain tensors can be serialized", hint=_HINT)
+        if not _behaves_like_plain_tensor(tensor):
+            raise StateError(f"{path} is a {_type_name(tensor)}, but only plain tensors can be serialized", hint=_HINT)
     if tensor.is_meta:
         raise StateError(f"{path} is on the meta device and has no data", hint="materialize the module before track()")
     if tensor.layout != torch.strided or tensor.is_quantized or dtype_name(tensor.dtype) not in ITEM_BYTES:
@@ -79,6 +80,13 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
             f"{path} is {tensor.dtype} with layout {tensor.layout}, which cannot be serialized",
             hint=RESTART_MODE_HINT,
         )
+
+
+def _behaves_like_plain_tensor(tensor: torch.Tensor) -> bool:
+    """Return whether the elements of a tensor subclass are its entire state, unlike those of a sharded or quantized one."""
+    if type(tensor) is type(torch.empty(0, device=tensor.device)):
+        return True  # All tensors on this device have this type.
+    return not _torch_compat.has_custom_storage(tensor)
 
 
 class Encoder:

@@ -1,0 +1,91 @@
+"""Reads values from an accelerator with few synchronizations and little traffic, through ``torch.accelerator``.
+
+All functions also accept CPU tensors, so that callers have one code path for all devices.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import torch
+
+HOST = torch.device("cpu")
+_ROW_WORDS = 256
+_ROW_BYTES = 4 * _ROW_WORDS
+
+
+def common_device(tensors: Iterable[torch.Tensor]) -> torch.device:
+    """Return the device that holds all of the tensors, or the CPU if they are on different devices."""
+    devices = {tensor.device for tensor in tensors}
+    return devices.pop() if len(devices) == 1 else HOST
+
+
+def checksum(data: torch.Tensor) -> torch.Tensor:
+    """Return a checksum of about 0.4% of the size of the data, which is computed on the data's device.
+
+    The data is read as a matrix of 32-bit integers. The checksum consists of the sums of its rows and of its columns,
+    modulo 2**32, followed by the bytes that do not fill a row. Integer addition is associative, so all devices compute
+    the same checksum. It changes whenever one, two or three integers change.
+
+    Args:
+        data: A contiguous one-dimensional ``uint8`` tensor.
+
+    Returns:
+        A one-dimensional ``uint8`` tensor on the same device.
+    """
+    end = len(data) - len(data) % _ROW_BYTES
+    if end <= _ROW_BYTES:
+        return data.clone()
+    aligned = data.clone() if data.storage_offset() % 4 else data
+    matrix = aligned[:end].view(torch.int32).view(-1, _ROW_WORDS)
+    sums = [matrix.sum(dimension, dtype=torch.int32).view(torch.uint8) for dimension in (1, 0)]
+    return torch.cat([*sums, data[end:]])
+
+
+class Downloads:
+    """Asynchronous copies from accelerators to the host, which all share one synchronization.
+
+    Example::
+
+        loss = downloads.start(loss)
+        downloads.then(lambda: print(float(loss)))
+        downloads.wait()
+    """
+
+    def __init__(self) -> None:
+        self._devices: set[torch.device] = set()
+        self._callbacks: list[Callable[[], None]] = []
+
+    def start(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return a copy on the host that is valid after :meth:`wait`. A CPU tensor is returned without a copy."""
+        if tensor.device == HOST:
+            return tensor
+        self._devices.add(tensor.device)
+        return tensor.to(HOST, non_blocking=True)
+
+    def start_into(self, out: torch.Tensor, tensor: torch.Tensor) -> None:
+        """Start to copy a tensor from an accelerator into ``out``, which is valid after :meth:`wait`."""
+        self._devices.add(tensor.device)
+        out.copy_(tensor, non_blocking=True)
+
+    def snapshot(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Return the current values of tensors that may change, for a callback that is passed to :meth:`then` next."""
+        copies = [self.start(tensor) for tensor in tensors]
+        if not self._devices:
+            return copies
+        return [copy.clone() if copy is tensor else copy for copy, tensor in zip(copies, tensors, strict=True)]
+
+    def then(self, callback: Callable[[], None]) -> None:
+        """Call a function when the copies that were started are complete: in :meth:`wait`, or now if there are none."""
+        if self._devices:
+            self._callbacks.append(callback)
+        else:
+            callback()
+
+    def wait(self) -> None:
+        """Wait for all copies, and call the pending callbacks in order."""
+        while self._devices:
+            torch.accelerator.current_stream(self._devices.pop()).synchronize()
+        callbacks, self._callbacks = self._callbacks, []
+        for callback in callbacks:
+            callback()
