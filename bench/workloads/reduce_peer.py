@@ -20,6 +20,7 @@ from reknit.events import Range
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import all_reduce
 from reknit.worker.collective.all_reduce import route
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.step_agreement import Settled, StepRequests
 from reknit.worker.links.connect_neighbors import accept_previous, connect_next
@@ -124,7 +125,7 @@ class RingPeer:
             following=self._following,
             result=result,
             chain=self._chain,
-            own=lambda: self._own,
+            own=lambda: [SlotSum(n, n + 1, buffer) for n, buffer in enumerate(self._own, self._where.before)],
             requests=lambda: StepRequests(chain=self._chain),
             settle=lambda step_requests: Settled(self._owners, chain=step_requests.chain),
         )

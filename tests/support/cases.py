@@ -340,6 +340,7 @@ def train(
     seeds: dict[str, int] | None = None,
     epochs: int = 0,
     pace: float = 0.0,
+    block_size: int = 1,
     **_: Any,
 ) -> dict[str, Any]:
     """Train a case with reknit.
@@ -355,7 +356,9 @@ def train(
         ring.merge("model.mean", "mean")
     trail = {}
     nonfinite = {}
-    for step in ring.steps(c.dataset, micro_batch=c.micro, slots=c.slots, epochs=epochs or c.epochs, seed=SEED):
+    for step in ring.steps(
+        c.dataset, micro_batch=c.micro, slots=c.slots, block_size=block_size, epochs=epochs or c.epochs, seed=SEED
+    ):
         for number, batch in enumerate(step):
             gate.hold_if_requested(step.index, number)
             time.sleep(pace)

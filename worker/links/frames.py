@@ -46,7 +46,7 @@ class Kind(enum.IntEnum):
     SHAPE = 6
     """The layout of this step's flattened gradient buffers, sent if it differs from that of the previous step."""
     OPEN_BLOCK = 7
-    """A chunk of the sum of a block of slots that the receiver continues. It precedes the `REDUCE` frame of that chunk."""
+    """A chunk of the sum of a block that the receiver continues. It precedes the `REDUCE` frame of that chunk."""
     BYE = 5
     """The sender has finished the run and knows that all workers have the last result."""
 

@@ -1,8 +1,8 @@
 """Computes the digest of the weights that the workers compare in every step.
 
 The digest covers all parameters of the tracked modules, and their buffers as they were before the step's forward
-passes. CPU tensors are hashed in place, in a fixed order and without holding the GIL. For a tensor on an accelerator, only
-its checksum is copied to the host and hashed.
+passes. CPU tensors are hashed in place, in a fixed order and without holding the GIL.
+For a tensor on an accelerator, only its checksum is copied to the host and hashed.
 """
 
 from __future__ import annotations

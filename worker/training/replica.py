@@ -283,7 +283,7 @@ class Replica:
         self.checkpointer.copy_for_joining_workers(step, self.chain)
 
     def start_digest(self, downloads: Downloads) -> None:
-        """Start to compute the digest of the weights on their device. Call :meth:`report_digests` after the downloads."""
+        """Start to hash the weights on their device. Call :meth:`report_digests` after the downloads."""
         self._digests.weights.renew()
         self._digests.weights.start(downloads)
 

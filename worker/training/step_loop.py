@@ -524,8 +524,8 @@ class StepLoop:
         """Yield all micro-batches of a complete step again, and replace its gradients, loss and metrics.
 
         Only the script knows how many passes follow, and no worker can join in the middle of a step. Each worker
-        therefore computes all slots itself and sums them in the canonical order, which is bitwise identical on all workers. A
-        pass without any loss or gradient leaves the step's gradient in place.
+        therefore computes all slots itself and sums them in the canonical order, which is bitwise identical on all
+        workers. A pass without any loss or gradient leaves the step's gradient in place.
         """
         if step.rounds > 1:
             raise UsageError(

@@ -27,8 +27,8 @@ def test_dynamo_module_exists() -> None:
 def test_tensor_functions() -> None:
     tensor = torch.ones(2)
     version = _torch_compat.tensor_version(tensor)
-    _torch_compat.zero_all([tensor])
-    assert tensor.tolist() == [0, 0]
+    tensor.zero_()
+    assert not _torch_compat.has_custom_storage(torch.nn.Parameter(tensor))
     assert _torch_compat.tensor_version(tensor) > version
     _torch_compat.copy_all([tensor], [torch.full((2,), 3.0)])
     assert tensor.tolist() == [3, 3]

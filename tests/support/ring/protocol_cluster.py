@@ -16,6 +16,7 @@ from typing import Any
 from reknit.events import Member, RingBroken, WorkerLeaving, WorldChanged
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective.all_reduce import route
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Plan, merge
 from reknit.worker.ring import events as ev
@@ -170,7 +171,7 @@ class Worker:
                     self.send(ev.SlotAudited(step, slot, 1, _digest(gradient)))
                 if isinstance(task, tasks.Compute):
                     self.cluster.check_compute(self, step, slot)
-                    self.send(ev.SlotComputed(step, slot, gradient, urgent=False))
+                    self.send(ev.SlotsComputed(step, SlotSum(slot, slot + 1, gradient), urgent=False))
             case tasks.Verify(step):
                 self.send(ev.DigestComputed(step, self.weights))
             case tasks.Apply(step, result):
@@ -300,7 +301,8 @@ class Worker:
         self.cluster.check_all_reduce(self, operation)
         if where.place <= where.last:
             total, earlier = (yield from self._receive()) if where.place else ((), None)
-            total += tuple((yield from self._wait(state.computed_slots, in_ring=True)))
+            sums = yield from self._wait(state.computed_slots, in_ring=True)
+            total += tuple(item.buffer for item in sums)
             yield from self._wait(lambda: state.requests_ready() or None, in_ring=True)
             requests = state.step_requests(Observations(), 0)
             if earlier is not None:

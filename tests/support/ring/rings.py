@@ -13,9 +13,12 @@ import numpy as np
 import torch
 
 from reknit.events import Event, Member, StepsCommitted, WorldChanged
+from reknit.worker.collective import flat_layout, group_transport
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Section, Shape
-from reknit.worker.collective.group_transport import BackendFactory, GroupTransport
+from reknit.worker.collective.group_transport import GroupFactory, GroupTransport
 from reknit.worker.ring import events as ev
+from reknit.worker.ring.buffer_pool import host_buffer
 from reknit.worker.ring.event_sink import EventSink
 from reknit.worker.ring.ring_thread import RingThread
 from reknit.worker.ring.tasks import (
@@ -38,7 +41,7 @@ from support.ring.exchange import exchange
 FLOATS = 3000
 SHAPE = Shape(
     (
-        Section("f4", 0, 4 * FLOATS),
+        Section("f4", 0, 4 * FLOATS, gradients=True),
         Section("f8", 4 * FLOATS, 4 * FLOATS + 16),
         Section("raw", 4 * FLOATS + 16, 4 * FLOATS + 24),
     )
@@ -97,7 +100,7 @@ class FakeWorker:
         used: Callable[[int], int] | None = None,
         seed: int = 0,
         verify: bool = True,
-        group: BackendFactory | None = None,
+        group: GroupFactory | None = None,
     ) -> None:
         """`group` creates the process group for gradients. If it is None, gradients use the ring's links."""
         self.name = name
@@ -128,6 +131,8 @@ class FakeWorker:
             evaluate_loss=_loss_of,
             verify_weights=verify,
         )
+        self._uses_group = group is not None
+        self.driver.rolling_hash = (group_transport if group else flat_layout).rolling_hash
         self.ring_thread = RingThread(
             self.driver,
             transport=GroupTransport(torch.device("cpu"), group, self.driver.interrupted) if group else None,
@@ -217,7 +222,7 @@ class FakeWorker:
                     self.on_phase("put", step)
                 case Apply(step, result):
                     self.on_phase("apply", step)
-                    total = result.buffer[: 4 * FLOATS].view(np.float32)
+                    total = host_buffer(result)[: 4 * FLOATS].view(np.float32)
                     self.weights = self.weights - np.float32(1e-3) * total / np.float32(self.slots)
                     self.counter += int(result.buffer[4 * FLOATS + 16 :].view(np.int64)[0])
                     self.chain = result.of.chain
@@ -251,7 +256,12 @@ class FakeWorker:
         buffer[: len(right)] = right
         if audited and self.driver.is_audited(step, slot):
             self._report_audit(step, slot, right)
-        self.driver.send(ev.SlotComputed(step, slot, buffer))
+        self.driver.send(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
+
+    def slot_sum(self, slot: int, buffer: np.ndarray) -> SlotSum:
+        """Return a slot's buffer in the form that this worker's transport reads."""
+        gradients = torch.from_numpy(buffer[: SHAPE.gradient_bytes]) if self._uses_group else None
+        return SlotSum(slot, slot + 1, buffer, gradients)
 
     def _report_audit(self, step: int, slot: int, held: np.ndarray) -> None:
         """Report the digest of a slot that is computed redundantly."""

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import copy
+import threading
 from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
 from reknit.events import Range
+from reknit.worker.collective.block_sum import Blocks, SlotSum
 from reknit.worker.links.link import LinkBroken
+from reknit.worker.process.accelerator import Downloads
 from reknit.worker.ring import events as ev
+from reknit.worker.ring.buffer_pool import BufferPool
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.flat_buffer import FlatLayout
 from reknit.worker.training.overlap import DRY_RUNS, STABLE_SLOTS, BackwardOverlap
+from reknit.worker.training.slot_sums import SlotSums
 from support.ring.exchange import exchange
 
 WARMUP_SLOTS = STABLE_SLOTS + DRY_RUNS
@@ -34,7 +40,8 @@ class OverlapHarness:
         self.warnings: list[str] = []
         self.broken: list[int] = []
         self.shared.network.abort_links = lambda before: self.broken.append(before - 1)
-        self.overlap = BackwardOverlap(self.flat, self.shared, self.warnings.append, enabled=enabled)
+        self.sums = SlotSums(self.flat, self.shared.pool, Downloads(), keep_on_device=False)
+        self.overlap = BackwardOverlap(self.flat, self.sums, self.shared, self.warnings.append, enabled=enabled)
         self.slots = slots
         self.step = -1
         self.early_chunks: list[int] = []
@@ -53,7 +60,7 @@ class OverlapHarness:
         """Compute one slot and return the submitted buffer."""
         torch.manual_seed(1000 * self.step + slot)
         self.flat.begin_slot()
-        self.overlap.begin(self.step, slot, full=full)
+        self.overlap.begin(self.step, slot, full=full, last=True)
         script(self.model, self.step)
         self.early_chunks.append(self.ready_chunks())
         if self.flat.update_layout():
@@ -62,12 +69,10 @@ class OverlapHarness:
             self.cut = self.flat.shape.chunks()
             self.stock(self.slots)
         buffer, copied = self.overlap.end()
-        out = self.shared.pool.take() if buffer is None else buffer
-        weight = 1.0 if full else 0.5
-        self.flat.collect(out, weight=weight, scale=weight, loss=1.5, counts=4, copied=copied)
-        self.shared.send(ev.SlotComputed(self.step, slot, out))
+        total = collect(self.flat, self.sums, 1.0 if full else 0.5, slot, into=buffer, copied=copied)
+        self.shared.send(ev.SlotsComputed(self.step, total))
         self.overlap.submitted()
-        return out
+        return total.buffer
 
     def stock(self, slots: int) -> None:
         """Fill the pool with zeroed buffers, because padding bytes are never written."""
@@ -86,6 +91,19 @@ class OverlapHarness:
             return -1
 
 
+def collect(
+    flat: FlatLayout, sums: SlotSums | None = None, weight: float = 1.0, slot: int = 0, **early: Any
+) -> SlotSum:
+    """Move the gradients of one micro-batch with 4 samples into a flat buffer. `early` is passed to `SlotSums.add`."""
+    if sums is None:
+        sums = SlotSums(flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False)
+    values, has_gradients = flat.buffers.download(Downloads()), flat.has_gradients()
+    sums.add(slot, Blocks(), flat.shape, weight, **early)
+    sums.set_trailer(slot, flat.make_trailer(values, has_gradients, slot=slot, weight=weight, loss=1.5, counts=4))
+    (total,) = sums.finish(Blocks(), flat.shape)
+    return total
+
+
 def expected(model: nn.Module, script: Script, steps: int) -> list[bytes]:
     """Return the buffer of each step as computed without overlap."""
     model = copy.deepcopy(model)
@@ -96,9 +114,7 @@ def expected(model: nn.Module, script: Script, steps: int) -> list[bytes]:
         flat.begin_slot()
         script(model, step)
         flat.update_layout()
-        out = np.zeros(flat.shape.nbytes, np.uint8)
-        flat.collect(out, weight=1.0, scale=1.0, loss=1.5, counts=4)
-        found.append(out.tobytes())
+        found.append(collect(flat).buffer.tobytes())
     return found
 
 

@@ -83,7 +83,7 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
 
 
 def _behaves_like_plain_tensor(tensor: torch.Tensor) -> bool:
-    """Return whether the elements of a tensor subclass are its entire state, unlike those of a sharded or quantized one."""
+    """Return whether the elements of a tensor subclass are its entire state, unlike in a sharded tensor."""
     if type(tensor) is type(torch.empty(0, device=tensor.device)):
         return True  # All tensors on this device have this type.
     return not _torch_compat.has_custom_storage(tensor)

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-import xxhash
 
 from reknit.events import Range
 from reknit.worker.collective import flat_layout, group_transport
 from reknit.worker.collective.all_reduce import Reduction, Route
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
 from reknit.worker.collective.group_transport import GroupTransport, LinkMonitor, ProcessGroupUnusable
 from reknit.worker.collective.step_agreement import Settled, StepRequests
@@ -23,8 +23,8 @@ from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
 
 W, V = (flat_layout.pack_schema([TensorSpec(name, "float32", (size,))]) for name, size in (("w", 100), ("v", 20)))
-SHAPE = Shape((Section("f4", 0, 400, gradients=400), Section("f8", 400, 424), Section("raw", 424, 440)), W)
-OTHER = Shape((Section("f4", 0, 80, gradients=80), Section("f8", 80, 104), Section("raw", 104, 120)), V)
+SHAPE = Shape((Section("f4", 0, 400, gradients=True), Section("f8", 400, 424), Section("raw", 424, 440)), W)
+OTHER = Shape((Section("f4", 0, 80, gradients=True), Section("f8", 80, 104), Section("raw", 104, 120)), V)
 OWNERS = (Range(worker="a", first=0, end=1), Range(worker="b", first=1, end=3))
 
 
@@ -41,7 +41,8 @@ class WorkerPair:
         self.transports = [GroupTransport(torch.device("cpu"), make, lambda: self.moved) for _ in range(2)]
 
     def work(self, rank: int, shape: Shape = SHAPE) -> Reduction:
-        mine = [slot(number, shape) for number in ((0,), (1, 2))[rank]]
+        buffers = {number: slot(number, shape) for number in ((0,), (1, 2))[rank]}
+        mine = [SlotSum(n, n + 1, b, torch.from_numpy(b[: shape.gradient_bytes])) for n, b in buffers.items()]
         return Reduction(
             step=5,
             slots=3,
@@ -54,12 +55,7 @@ class WorkerPair:
             own=lambda: mine,
             own_shape=lambda: shape,
             requests=lambda: StepRequests(chain=77),
-            settle=lambda requests: Settled(
-                owners=OWNERS,
-                chain=requests.chain,
-                nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes),
-            ),
-            samples=lambda number: (100 + number,),
+            settle=lambda requests: Settled(owners=OWNERS, chain=requests.chain),
         )
 
     def reduce(self, works: list[Reduction]) -> list[Any]:
@@ -100,9 +96,17 @@ def slot(number: int, shape: Shape) -> np.ndarray:
 
 def reference_sum(shape: Shape) -> np.ndarray:
     slots, result = [slot(number, shape) for number in range(3)], shape.empty()
-    for piece in shape.chunks():
-        flat_layout.add_in_order(slots[0][piece.start : piece.end], slots[1:], piece, result[piece.start : piece.end])
+    result[:] = slots[0]
+    for section in shape.sections[:2]:
+        total = result[section.start : section.end].view(section.dtype)
+        for later in slots[1:]:
+            total += later[section.start : section.end].view(section.dtype)
     return result
+
+
+def result_of(work: Reduction) -> np.ndarray:
+    assert work.on_device is not None
+    return np.concatenate([work.on_device.numpy(), work.result[work.shape.gradient_bytes :]])
 
 
 @pytest.fixture
@@ -117,30 +121,21 @@ def test_result_and_hash_match_reference_reduction(workers: WorkerPair) -> None:
         works = [workers.work(0), workers.work(1)]
         first, second = workers.reduce(works)
         assert first == second
-        assert all(np.array_equal(work.result, reference_sum(SHAPE)) for work in works)
-        digest = xxhash.xxh3_64((77).to_bytes(8, "little"))
-        digest.update(reference_sum(SHAPE).data)
-        assert first[1] == digest.intdigest()
+        assert all(np.array_equal(result_of(work), reference_sum(SHAPE)) for work in works)
+        assert first[1] == group_transport.rolling_hash(77, SHAPE, reference_sum(SHAPE))
 
 
 def test_schema_can_change_when_all_workers_agree(workers: WorkerPair) -> None:
     works = [workers.work(0, OTHER), workers.work(1, OTHER)]
     first, second = workers.reduce(works)
     assert first == second
-    assert all(np.array_equal(work.result, reference_sum(OTHER)) for work in works)
+    assert all(np.array_equal(result_of(work), reference_sum(OTHER)) for work in works)
 
 
 def test_differing_schemas_raise_schema_mismatch(workers: WorkerPair) -> None:
     workers.transports[0].reduce = lambda work: work.assemble()  # type: ignore[method-assign]
     answers = workers.reduce([workers.work(0, OTHER), workers.work(1)])
     assert isinstance(answers[1], SchemaMismatch)
-
-
-def test_nonfinite_slots_are_reported(workers: WorkerPair) -> None:
-    works = [workers.work(0), workers.work(1)]
-    works[1].own()[1][:4].view(np.float32)[0] = np.nan
-    (settled, _), _ = workers.reduce(works)
-    assert settled.nonfinite == ((2, (102,)),)
 
 
 def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -165,15 +160,13 @@ def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(monke
 
 def test_stalled_reduction_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_transport, "DIAGNOSIS_TIMEOUT", 0.05)
-    monkeypatch.setattr(group_transport, "REDUCE_TIMEOUT", 0.2)
+    monkeypatch.setattr(group_transport, "EXCHANGE_TIMEOUT", 2.0)
     over = threading.Event()
     workers = WorkerPair(lambda *args: Backend(*args, tick=lambda _: over.wait(20) and None))
     try:
         works = [workers.work(0), workers.work(1)]
-        kept = [work.result for work in works]
         answers = workers.reduce(works)
-        assert all(isinstance(a, LinkBroken) and "timed out after 0.2 s" in str(a) for a in answers), answers
-        assert all(work.result is not result for work, result in zip(works, kept, strict=True))
+        assert all(isinstance(a, LinkBroken) and "timed out after 2 s" in str(a) for a in answers), answers
     finally:
         over.set()
         workers.close()

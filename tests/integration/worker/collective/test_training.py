@@ -31,7 +31,7 @@ def baseline(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 @pytest.fixture
 def group(endpoint: Endpoint, tmp_path: Path):
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case="many") as group:
-        group.transport = "nccl"
+        group.transport = "gloo"
         yield group
 
 

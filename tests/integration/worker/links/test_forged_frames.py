@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from reknit.worker.collective.all_reduce import Reduction, Route
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Chunk, Section, Shape
 from reknit.worker.collective.step_agreement import Settled, StepRequests
 from reknit.worker.links.frames import Kind
@@ -48,7 +49,7 @@ def test_unexpected_frame_is_rejected(
             following=onward,
             result=result,
             chain=1,
-            own=lambda: [np.zeros(32, np.uint8)],
+            own=lambda: [SlotSum(where.before, where.before + 1, np.zeros(32, np.uint8))],
             requests=StepRequests,
             settle=lambda _requests: Settled(()),
         )

@@ -50,7 +50,7 @@ class Harness:
 
 def as_result(gradient: np.ndarray) -> Any:
     size = len(gradient)
-    return SimpleNamespace(buffer=gradient, shape=Shape((Section("f4", 0, size, gradients=size),)))
+    return SimpleNamespace(buffer=gradient, on_device=None, shape=Shape((Section("f4", 0, size, gradients=True),)))
 
 
 def test_weight_bit_is_flipped_immediately() -> None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from typing import Any
 
 import numpy as np
 import pytest
 
 from reknit.events import RingBroken, WorkerDiverged
-from reknit.worker.collective import flat_layout
 from reknit.worker.collective.all_reduce import Reduction
 from reknit.worker.ring.verification import Diverged
 from support.ring.healing import LONG, MOMENTS, SLOTS, TOTAL, baseline_digest, corrupt, go_slowly
@@ -67,25 +65,14 @@ def test_partial_sum_corrupted_in_transit_is_not_committed(make_ring, baseline, 
     """If TCP's checksum misses a bit flip in a partial sum, all workers would get the same wrong result."""
     ring = make_ring("abc")
     corrupted = []
-    right = flat_layout.add_in_order
-
-    def fold(start: Any, own: Any, piece: Any, out: Any) -> None:
-        right(start, own, piece, out)
-        me = ring["abc"[receiver - 1]]
-        if me.driver.state.step == 3 and threading.current_thread() is me.ring_thread._thread and not corrupted:
-            corrupted.append(3)
-            out_after.append(out)
-
-    out_after: list[Any] = []
     send = Reduction._forward
 
     def corrupt_in_transit(self: Reduction, kind: Any, number: int, coverage: int, values: Any) -> None:
-        if out_after and out_after[-1] is values:
-            out_after.clear()
+        if self.step == 3 and self.route.place == receiver - 1 and not corrupted:
+            corrupted.append(3)
             values[6] ^= 2  # Corrupt the data after its digest was taken, as the network would.
         send(self, kind, number, coverage, values)
 
-    monkeypatch.setattr(flat_layout, "add_in_order", fold)
     monkeypatch.setattr(Reduction, "_forward", corrupt_in_transit)
     ring.start()
     assert set(ring.finish()) == {baseline}

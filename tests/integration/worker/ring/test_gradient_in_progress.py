@@ -63,9 +63,9 @@ class EarlyWorker(FakeWorker):
         right = self._slot(step, slot)
         buffer = self.driver.pool.take()
         buffer[:] = 0xAB
-        if not self.driver.partial_slot.begin(step, slot, buffer):
+        if not self.driver.partial_slot.begin(step, self.slot_sum(slot, buffer)):
             buffer[:] = right
-            self.driver.send(ev.SlotComputed(step, slot, buffer))
+            self.driver.send(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
             return
         self.overlapped.append((step, slot))
         is_wrong = step in self.wrong_steps
@@ -80,7 +80,7 @@ class EarlyWorker(FakeWorker):
             buffer = self.driver.pool.take()
             buffer[:] = right
         buffer[EARLY * SIZE :] = right[EARLY * SIZE :]
-        self.driver.send(ev.SlotComputed(step, slot, buffer))
+        self.driver.send(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
         self.driver.partial_slot.end()
 
     def gate_at(self, step: int, pieces: int) -> threading.Event:

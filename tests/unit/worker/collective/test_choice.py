@@ -19,16 +19,15 @@ CPU_TENSORS = [torch.zeros(1)]
 def test_transport_setting_is_validated(tmp_path: Path) -> None:
     assert resolve({}, {}, tmp_path).job.transport == "tcp"
     assert resolve({}, {"REKNIT_TRANSPORT": "nccl"}, tmp_path).job.transport == "nccl"
-    with pytest.raises(UsageError, match=r"transport must be tcp or nccl, not 'mpi'"):
+    with pytest.raises(UsageError, match=r"transport must be tcp.*nccl.*gloo, not 'mpi'"):
         resolve({"transport": "mpi"}, {}, tmp_path)
 
 
-@pytest.mark.parametrize("name", ["mpi", "gloo"])
-def test_unknown_transport_error_lists_valid_ones(name: str) -> None:
+def test_unknown_transport_error_lists_valid_ones() -> None:
     """This is the error that a script gets when it runs without the launcher."""
-    with pytest.raises(UsageError, match=f"unknown transport '{name}'") as caught:
-        TransportChoice(name, CPU_TENSORS)
-    assert "use tcp, or nccl on GPUs" in caught.value.hint
+    with pytest.raises(UsageError, match="unknown transport 'mpi'") as caught:
+        TransportChoice("mpi", CPU_TENSORS)
+    assert "use tcp, or nccl for cuda tensors" in caught.value.hint
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="requires a machine without a GPU")
@@ -46,7 +45,7 @@ def test_nccl_requires_parameters_on_one_gpu(
 ) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
-    with pytest.raises(UsageError, match=f"all parameters on one GPU, but they are on {words}"):
+    with pytest.raises(UsageError, match=f"all parameters on one cuda device, but they are on {words}"):
         TransportChoice("nccl", tensors)
 
 

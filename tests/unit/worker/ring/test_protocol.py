@@ -12,6 +12,7 @@ import pytest
 import reknit.worker
 from reknit.events import CheckpointRequested, CheckpointRestored, Member, RingBroken, RingRepaired, WorldChanged
 from reknit.run.ring_repair_without_broker import ConfirmedExit
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Settled
 from reknit.worker.ring import events as ev
@@ -158,7 +159,7 @@ def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:
     state = training_worker()
     state.handle(ev.StepStarted(0), 0)
     while isinstance(task := state.next_task(0), tasks.Compute):
-        state.handle(ev.SlotComputed(task.step, task.slot, b"", urgent=False), 0)
+        state.handle(ev.SlotsComputed(task.step, SlotSum(task.slot, task.slot + 1, b""), urgent=False), 0)
     assert state.take_effects() == []
     state.handle(ev.DigestComputed(0, 1), 0)
     assert state.take_effects() == [op.Wake()]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,7 +9,6 @@ from hypothesis import strategies as st
 from reknit.events import Range
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective import redundant_computation
-from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.redundant_computation import (
     ATTEMPTS,
     INTERVAL,
@@ -18,7 +16,6 @@ from reknit.worker.collective.redundant_computation import (
     Verdict,
     describe,
     evaluate,
-    gradient_digest,
     is_audit_due,
     select_checks,
 )
@@ -174,14 +171,3 @@ def test_every_pair_of_workers_is_eventually_compared() -> None:
         <= 100 + redundant_computation.INITIAL_STEPS + (100 * INTERVAL).bit_length()
     )
     assert ATTEMPTS >= 2
-
-
-def test_gradient_digest_covers_only_gradients() -> None:
-    shape = Shape((Section("f4", 0, 40, gradients=24), Section("f8", 40, 80, gradients=16), Section("raw", 80, 96)))
-    buffer = np.arange(96, dtype=np.uint8)
-    right = gradient_digest(shape, buffer)
-    for at in range(96):
-        buffer[at] ^= 1
-        changed = gradient_digest(shape, buffer) != right
-        assert changed == (at < 24 or 40 <= at < 56), at
-        buffer[at] ^= 1

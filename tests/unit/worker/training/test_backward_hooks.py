@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 from functools import partial
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -13,7 +12,7 @@ from torch import nn
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.flat_buffer import FlatLayout
 from reknit.worker.training.overlap import STABLE_SLOTS
-from support.worker.hooked_model import WARMUP_SLOTS, WIDTH, OverlapHarness, expected, plain, tower, twice
+from support.worker.hooked_model import WARMUP_SLOTS, WIDTH, OverlapHarness, collect, expected, plain, tower, twice
 
 
 @pytest.fixture(autouse=True)
@@ -154,9 +153,7 @@ def test_partial_slot_is_weighted_and_not_overlapped():
     torch.manual_seed(1000 * harness.step)
     flat.begin_slot()
     plain(model, 0)
-    out = np.zeros(flat.shape.nbytes, np.uint8)
-    flat.collect(out, weight=0.5, scale=0.5, loss=1.5, counts=4)
-    assert submitted.tobytes() == out.tobytes()
+    assert submitted.tobytes() == collect(flat, weight=0.5).buffer.tobytes()
 
 
 def test_intermittent_gradients_prevent_early_chunks():

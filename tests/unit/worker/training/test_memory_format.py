@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import numpy as np
 import torch
 
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.flat_buffer import FlatLayout
+from support.worker.hooked_model import collect
 from support.worker.sent_state import send
 
 
@@ -24,11 +24,9 @@ def backward(model: torch.nn.Module) -> None:
 def test_step_through_flat_buffer_matches_plain_step() -> None:
     (plain, plain_optimizer), (model, optimizer) = built(), built()
     flat = FlatLayout(Tracked(model=model))
-    buffer = np.zeros(flat.shape.sections[-1].end, np.uint8)
     backward(plain)
     backward(model)
-    flat.collect(buffer, weight=1.0, scale=1.0, loss=0.0, counts=1.0)
-    flat.apply(buffer, samples=1, micro_batch=1, used=1)
+    flat.apply(collect(flat).buffer, samples=4, micro_batch=4, used=1)
     plain_optimizer.step()
     optimizer.step()
     assert torch.equal(model.weight, plain.weight)
