@@ -59,7 +59,7 @@ class ReferenceRun:
         with self._lock:
             while len(self.chains) <= step:
                 result = self.result(len(self.chains) - 1)
-                self.chains.append(flat_layout.rolling_hash(self.chains[-1], SHAPE, result.view(np.uint8)))
+                self.chains.append(flat_layout.rolling_hash(self.chains[-1], self.shape, result.view(np.uint8)))
                 self._weights = self.apply(self._weights, result)
                 self.digests.append(digest(self._weights))
 

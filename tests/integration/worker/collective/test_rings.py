@@ -208,9 +208,9 @@ def test_membership_changes_leak_no_threads_or_descriptors(rings):
 @pytest.mark.parametrize("count", [2, 3, pytest.param(4, marks=pytest.mark.slow)])
 def test_no_work_is_lost_when_worker_dies_at_any_exchange(monkeypatch, baseline, count):
     """A worker dies in the second step's reduction. The others abandon the group and use the recovery handshake."""
-    monkeypatch.setattr(group_transport, "CHUNK_BYTES", 4096)
+    monkeypatch.setattr(group_transport, "BUCKET_BYTES", 4096)
     names = [f"w{i}" for i in range(count)]
-    pieces = len(SHAPE.chunks(4096))
+    pieces = -(-SHAPE.gradient_bytes // 4096)
     for tick in range(pieces + 2 * count - 3):  # This is the maximum number of exchanges in one reduction.
         victim = names[tick % count]
         dead, over = threading.Event(), threading.Event()
