@@ -33,6 +33,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "balance": ("balance.py", "--rounds", "1"),
     "allreduce": ("allreduce.py", "--workers", "2,4", "--rounds", "3"),
     "throughput": ("throughput.py", "--quick"),
+    "device": ("device.py",),
     "checkpoint": ("checkpoint.py", "--rounds", "1"),
     "lease": ("lease.py", "--shards", "2000", "--kills", "6"),
 }

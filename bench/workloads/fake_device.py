@@ -1,28 +1,37 @@
-"""Prototype of a fake accelerator: real values, a device that is not "cpu", and counters for what crosses to the host.
+"""A fake accelerator with real values, which counts what crosses to and from the host.
 
-Import it once per process, then use ``device="fake"``. It has no streams, so it finds stray copies, ``.numpy()`` calls,
-mixed devices and synchronizations, but no races.
+Import this module once per process, and then use ``device="fake"``. The device finds stray copies, ``.numpy()`` calls,
+mixed devices and synchronizations. Its streams do nothing, so it says nothing about races, aborts or speed.
 """
 
+from __future__ import annotations
+
 import collections
-import sys
+from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
+from reknit.worker.collective import transport
+from reknit.worker.collective.group_transport import GlooGroup
+
 _setup_privateuseone_for_python_backend(rename="fake")
 DEVICE = torch.device("fake", 0)
-counters = collections.Counter()  # to_host and to_device in bytes, syncs in calls.
+counters: collections.Counter[str] = collections.Counter()
+"""The bytes copied `to_host` and `to_device`, and the number of `syncs`: calls in which the host waits for results."""
 aten = torch.ops.aten
 
 
 class FakeDeviceTensor(torch.Tensor):
     """A tensor on the fake device. Its values are in ``host``, a CPU tensor."""
 
+    host: torch.Tensor
+
     @staticmethod
-    def __new__(cls, host):
+    def __new__(cls, host: torch.Tensor) -> Any:
         tensor = torch.Tensor._make_wrapper_subclass(
             cls,
             host.shape,
@@ -37,20 +46,19 @@ class FakeDeviceTensor(torch.Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl
 
     @classmethod
-    def __torch_dispatch__(cls, op, types, args=(), kwargs=None):
+    def __torch_dispatch__(cls, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         to_host = kwargs.get("device") is not None and kwargs["device"].type == "cpu"
         if op is aten.copy_.default:
-            target_here, source_here = (isinstance(tensor, cls) for tensor in args[:2])
-            if target_here != source_here:
-                counters["to_device" if target_here else "to_host"] += args[1].nbytes
+            _count_copy(args[1], args[0], non_blocking=len(args) > 2 and args[2])
         elif op is aten._to_copy.default and to_host:
-            counters["to_host"] += args[0].nbytes
-        elif op is aten._local_scalar_dense.default:
+            _count_copy(args[0], None, non_blocking=kwargs.get("non_blocking", False))
+            kwargs = {**kwargs, "pin_memory": False}
+        elif op in (aten._local_scalar_dense.default, aten.equal.default):
             counters["syncs"] += 1
         elif op is aten._foreach_copy_.default:
-            for target, source in zip(*args[:2]):
-                target.copy_(source)
+            for target, source in zip(*args[:2], strict=True):
+                target.copy_(source, *args[2:])
             return None
         elif any(type(x) is torch.Tensor and x.dim() for x in tree_leaves((args, kwargs))):
             raise RuntimeError(f"{op}: expected all tensors to be on the same device")
@@ -62,44 +70,48 @@ class FakeDeviceTensor(torch.Tensor):
         return result if result is None else return_and_correct_aliasing(op, args, kwargs, result)
 
 
-def _unwrap(value):
+def _count_copy(source: torch.Tensor, target: torch.Tensor | None, *, non_blocking: bool) -> None:
+    from_device, to_device = isinstance(source, FakeDeviceTensor), isinstance(target, FakeDeviceTensor)
+    if from_device != to_device:
+        counters["to_device" if to_device else "to_host"] += source.nbytes
+        counters["syncs"] += from_device and not non_blocking
+
+
+def _unwrap(value: Any) -> Any:
     if isinstance(value, FakeDeviceTensor):
         return value.host
     return torch.device("cpu") if isinstance(value, torch.device) and value.type == "fake" else value
 
 
 @torch.library.impl("aten::empty.memory_format", "privateuseone")
-def _empty(size, *, dtype=None, memory_format=None, **_):
+def _empty(size: Any, *, dtype: Any = None, memory_format: Any = None, **_: Any) -> torch.Tensor:
     return FakeDeviceTensor(torch.empty(size, dtype=dtype, memory_format=memory_format))
 
 
 @torch.library.impl("aten::empty_strided", "privateuseone")
-def _empty_strided(size, stride, *, dtype=None, **_):
+def _empty_strided(size: Any, stride: Any, *, dtype: Any = None, **_: Any) -> torch.Tensor:
     return FakeDeviceTensor(torch.empty_strided(size, stride, dtype=dtype))
 
 
 @torch.library.impl("aten::_copy_from", "privateuseone")
-def _copy_from(source, target, non_blocking=False):
-    counters["to_device" if isinstance(target, FakeDeviceTensor) else "to_host"] += source.nbytes
+def _copy_from(source: torch.Tensor, target: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
+    _count_copy(source, target, non_blocking=non_blocking)
     _unwrap(target).copy_(_unwrap(source))
     return target
 
 
+class _CountingStream(torch.Stream):
+    def synchronize(self) -> None:
+        counters["syncs"] += 1
+
+
+class FakeDeviceGroup(GlooGroup):
+    """A process group that transfers tensors between fake devices without a copy to the host, as NCCL does."""
+
+    def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
+        super().exchange([_unwrap(tensor) for tensor in out], [_unwrap(tensor) for tensor in into])
+
+
+torch.accelerator.current_stream = lambda _device=None: _CountingStream(DEVICE)  # type: ignore[assignment]
+transport.TRANSPORTS["gloo"] = transport.process_group_transport("gloo", "fake", FakeDeviceGroup)
 torch.autograd.set_multithreading_enabled(False)
-
-if __name__ == "__main__":
-
-    def train(device):
-        torch.manual_seed(0)
-        model = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.GELU(), torch.nn.Linear(32, 1)).to(device)
-        optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
-        for _ in range(5):
-            x = torch.randn(4, 8).to(device)
-            optimizer.zero_grad()
-            model(x).square().mean().backward()
-            optimizer.step()
-        return [parameter.detach().cpu() for parameter in model.parameters()]
-
-    identical = all(map(torch.equal, train("cpu"), train("fake")))
-    print(f"identical to the CPU: {identical}; {dict(counters)}")
-    sys.exit(not identical)

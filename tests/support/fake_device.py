@@ -1,0 +1,1 @@
+../../bench/workloads/fake_device.py
