@@ -4,6 +4,9 @@ Import this module once per process, and then use ``device="fake"``. The device 
 mixed devices and synchronizations. Its streams do nothing, so it says nothing about races, aborts or speed.
 """
 
+# torch has no public API for a backend that is written in Python.
+# ruff: noqa: SLF001
+
 from __future__ import annotations
 
 import collections
