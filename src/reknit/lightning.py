@@ -5,10 +5,8 @@
 from __future__ import annotations
 
 from reknit.worker.integrations import substitution
-from reknit.worker.process import mode
 
-mode.select_ring("imported reknit.lightning")
-substitution.reject_plain_trainers()
+substitution.select_ring("imported reknit.lightning")
 
 from reknit.worker.integrations.lightning import _compat, strategy
 from reknit.worker.integrations.lightning.trainer import RingTrainer as Trainer

@@ -8,10 +8,8 @@ See docs/how-to/transformers.md.
 from __future__ import annotations
 
 from reknit.worker.integrations import substitution
-from reknit.worker.process import mode
 
-mode.select_ring("imported reknit.transformers")
-substitution.reject_plain_trainers()
+substitution.select_ring("imported reknit.transformers")
 
 import transformers
 

@@ -41,6 +41,7 @@ def worker_spec(
         worker=action.worker,
         incarnation=incarnation,
         attempt=action.attempt,
+        device=action.device,
         sources=sources,
         trace=trace,
         asked_at=time.time_ns(),

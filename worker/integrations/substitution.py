@@ -18,8 +18,9 @@ from typing import Any
 
 import wrapt
 
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import RANK, WORKER, WorkerContext, from_env
 from reknit.runtime.errors import UnsupportedInRingMode
+from reknit.worker.process import device_lease, mode
 from reknit.worker.training import current_session
 
 # Each entry has the module that defines `Trainer`, its training method, and the module and name of the ring Trainer.
@@ -36,7 +37,6 @@ _UNSUPPORTED = (
     ("keras", "Model.fit", ""),
     ("keras", "Model.train_on_batch", ""),
 )
-_VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 
 
 @dataclasses.dataclass
@@ -54,8 +54,15 @@ def install() -> None:
     _register_hooks()
 
 
-def reject_plain_trainers() -> None:
-    """Make unmodified library Trainers raise an error if they train in ring mode without ``--ring``."""
+def select_ring(reason: str) -> None:
+    """Select ring mode for a Trainer. Without ``--ring``, the libraries' own Trainers then raise an error.
+
+    Args:
+        reason: What the script did, for messages.
+    """
+    if RANK in os.environ:  # A process that started as a ring worker already sees only its own GPU.
+        device_lease.hide_other_gpus_late(from_env(WORKER, WorkerContext).device)
+    mode.select_ring(reason)
     if os.environ.get(WORKER):
         _register_hooks()
 
@@ -65,36 +72,13 @@ def substituted() -> bool:
     return _state.substituted
 
 
-def gpu_of_worker(worker: str, visible: str, count: int) -> str:
-    """Return the value of ``CUDA_VISIBLE_DEVICES`` that selects a worker's GPU.
-
-    Args:
-        worker: The worker's ID, which ends with its index on the node.
-        visible: The current value of ``CUDA_VISIBLE_DEVICES``, or an empty string if it is not set.
-        count: The number of visible GPUs.
-    """
-    index = int(worker.rpartition("-")[2]) % count
-    return visible.split(",")[index].strip() if visible else str(index)
-
-
 @functools.cache
 def _register_hooks() -> None:
     """Register the import hooks that patch training libraries. A hook runs at once if its library is loaded."""
-    wrapt.register_post_import_hook(_select_gpu, "torch")
     for module, method, ring_module, ring_class in _TRAINERS:
         wrapt.register_post_import_hook(functools.partial(_wrap_trainer, method, ring_module, ring_class), module)
     for module, path, hint in _UNSUPPORTED:
         wrapt.register_post_import_hook(functools.partial(_reject, path, hint), module)
-
-
-def _select_gpu(torch: ModuleType) -> None:
-    """Restrict this worker to one GPU, because a Trainer uses either the first visible GPU or all of them."""
-    if not os.environ.get(WORKER) or torch.cuda.is_initialized():
-        return
-    count = torch.cuda.device_count()  # This call queries NVML and does not initialize CUDA.
-    if count > 1:
-        worker = from_env(WORKER, WorkerContext).worker
-        os.environ[_VISIBLE_DEVICES] = gpu_of_worker(worker, os.environ.get(_VISIBLE_DEVICES, ""), count)
 
 
 def _in_session() -> bool:

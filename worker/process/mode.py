@@ -36,8 +36,8 @@ def select_ring(reason: str) -> None:
         reason: What the script did, for messages. For example, ``"called reknit.join()"``.
 
     Raises:
-        MixedModesError: If the script has initialized a process group, or if the caller is not the main thread of the
-            process that ``reknit run`` started.
+        MixedModesError: If the script has initialized a process group or used one of several devices, or if the caller
+            is not the main thread of the process that ``reknit run`` started.
     """
     if RANK not in os.environ:
         return

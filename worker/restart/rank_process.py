@@ -27,7 +27,7 @@ from reknit.runtime import process_title
 from reknit.runtime.non_utf8_text import for_os
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
-from reknit.worker.process import mode, packages_to_preload, script_runner
+from reknit.worker.process import device_lease, mode, packages_to_preload, script_runner
 from reknit.worker.process.script_runner import WorkerSpec
 
 from . import channel
@@ -156,6 +156,11 @@ class _Rank:
                 f"the script {reason} after torch.distributed.init_process_group(), but a job cannot use both modes",
                 hint="remove the process group to use ring mode, or remove the ring API to use restart mode",
             )
+        if device_lease.is_too_late():
+            raise mode.MixedModesError(
+                f"the script {reason} after it had used an accelerator, so the workers cannot get separate devices",
+                hint="pass --ring to `reknit run`, which assigns the devices before the script starts",
+            )
         self._reporter.stop()
         channel.send(self._agent, channel.Select("ring", reason))
         channel.receive(self._agent)  # If the job is in restart mode, it fails, and the agent stops this process.
@@ -167,6 +172,7 @@ class _Rank:
             for name in (*self._start.environment, RANK):
                 os.environ.pop(name, None)
             self._ring_mode.enter(self._order, *self._pipes)
+        device_lease.make_current(from_env(WORKER, WorkerContext).device)
 
 
 def _wait_for_running_threads() -> None:

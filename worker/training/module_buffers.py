@@ -22,7 +22,6 @@ import contextlib
 import dataclasses
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import torch
 
@@ -323,10 +322,6 @@ def as_real(tensor: torch.Tensor) -> torch.Tensor:
 @contextlib.contextmanager
 def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
     """Restore the module buffers and the global random generators at the end of the block."""
-    device = torch.accelerator.current_accelerator()
-    module: Any = torch.get_device_module(device) if device is not None else None
-    on_devices = module is not None and hasattr(module, "get_rng_state_all") and module.is_initialized()
-    device_states = module.get_rng_state_all() if on_devices else []
     places = [(p, p.tensor) for p in tracked.places() if p.kind != "parameter" and p.tensor is not None]
     values = {id(tensor): tensor.detach().clone() for _, tensor in places}
     tracked.settings.before_micro_batches()
@@ -340,8 +335,6 @@ def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
                 tensor.copy_(values[id(tensor)])
                 # The forward pass may have assigned another tensor to the attribute.
                 _torch_compat.own_buffers(place.module)[place.attribute] = tensor
-        if on_devices:
-            module.set_rng_state_all(device_states)
 
 
 def _is_torch_layer(module: torch.nn.Module) -> bool:

@@ -26,7 +26,14 @@ from reknit.runtime import _stdlib_compat, process_title
 from reknit.runtime.errors import ReknitError, UsageError
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
-from reknit.worker.process import cpu_priority, packages_to_preload, script_runner, script_snapshot, sigterm
+from reknit.worker.process import (
+    cpu_priority,
+    device_lease,
+    packages_to_preload,
+    script_runner,
+    script_snapshot,
+    sigterm,
+)
 from reknit.worker.process.environment import foreign_variables
 from reknit.worker.process.failure import Interrupted, failure, is_script_error, one_line
 from reknit.worker.process.liveness_lock import hold_as_worker
@@ -55,6 +62,8 @@ def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
     become_ring_worker(order, stdout, stderr)
     context = from_env(WORKER, WorkerContext)
     process_title.set_title(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
+    device_lease.hide_other_gpus(context.device)
+    device_lease.make_current(context.device)  # This covers the accelerators that cannot be hidden.
     seed_generators(context)
     _use_source_snapshot()
     packages_to_preload.record_baseline()

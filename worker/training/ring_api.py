@@ -332,6 +332,22 @@ class Ring:
         return self._session.context.worker
 
     @property
+    def device(self) -> torch.device:
+        """The device that this worker should train on, or the CPU if there is no accelerator.
+
+        Each worker of a node gets a different device, as long as there are enough. Without a launcher, it is the first
+        device.
+
+        Example::
+
+            model.to(ring.device)
+        """
+        accelerator = torch.accelerator.current_accelerator(check_available=True)
+        if accelerator is None:
+            return torch.device("cpu")
+        return torch.device(accelerator.type, self._session.context.device % torch.accelerator.device_count())
+
+    @property
     def size(self) -> int:
         """The current number of workers in the ring. It changes with the membership.
 
@@ -383,6 +399,7 @@ def join() -> Ring:
 
     Raises:
         StateError: If this process has already joined.
+        UsageError: If ``reknit run`` has no ``--ring`` flag, and the script has already used one of several devices.
         UnsupportedInRingMode: If the script has already finished a training. A run has only one.
         ControlPlaneUnreachable: If the broker does not respond within ten minutes.
 

@@ -160,6 +160,7 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
     worker: str
     incarnation: int
     attempt: int = 0
+    device: int = 0  # The device index that the agent has leased to this process. Only ring mode uses it.
     sources: str = ""  # File with the script's source at the start of the run, written by the node's first worker.
     trace: str = ""  # The `traceparent` of the trace that records this worker's startup.
     asked_at: int = 0  # Unix time in nanoseconds at which the agent requested this process.

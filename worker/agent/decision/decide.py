@@ -29,6 +29,7 @@ from reknit.events import (
 )
 
 from . import exits, membership, ranks, shutdown
+from .devices import lease_device
 from .frozen_process import update_stall
 from .state import (
     Action,
@@ -266,7 +267,8 @@ def _fork_due(state: State, now: float) -> Decision:
     decision = Decision(state)
     for record in state.records:
         if record.phase == "waiting" and record.due <= now:
-            forking = replace(record, phase="forking", again=False, why="", stall=type(record.stall)())
-            fork = Fork(record.worker, record.attempt, record.incarnation, low_priority=state.training)
+            device = lease_device(decision.state.records, record.worker)
+            forking = replace(record, phase="forking", device=device, again=False, why="", stall=type(record.stall)())
+            fork = Fork(record.worker, record.attempt, record.incarnation, device, low_priority=state.training)
             decision = Decision(decision.state.with_record(forking), (*decision.do, fork))
     return decision

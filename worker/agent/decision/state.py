@@ -47,6 +47,7 @@ class WorkerRecord:
     failures: int = 0  # Number of consecutive failures.
     incarnation: int = 0  # Incarnation of the current or most recent process.
     pid: int = 0  # PID of the current or most recent process.
+    device: int = 0  # The device index that the process leases while it is living.
     forked_at: float = 0.0  # Monotonic time of the latest fork.
     registered: bool = False  # Whether the current process has requested admission.
     ever_registered: bool = False  # Whether any process with this ID has requested admission.
@@ -290,6 +291,7 @@ class Fork:
     worker: str
     attempt: int
     last_incarnation: int
+    device: int  # The device index that the process leases.
     low_priority: bool = False
     """Whether to run at lower CPU priority until admitted, because other workers are already training."""
 

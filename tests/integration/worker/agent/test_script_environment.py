@@ -277,3 +277,32 @@ def test_worker_context_is_passed_in_environment(make_agent: Make) -> None:
         checkpoint_dir="/c",
     )
     assert WORKER == "REKNIT_WORKER"
+
+
+TORCH_WITH_FOUR_GPUS = """
+import os
+from types import SimpleNamespace
+
+def device_count():
+    return len(os.environ["CUDA_VISIBLE_DEVICES"].split(","))
+
+accelerator = cuda = SimpleNamespace(device_count=device_count, is_initialized=lambda: False)
+"""
+
+
+def test_each_worker_sees_its_own_gpu_when_script_mentions_a_device(make_agent: Make, tmp_path: Path) -> None:
+    """The text of the script has no influence on the assignment."""
+    agent = make_agent(
+        """
+        import json, os
+        import torch  # This script does not use cuda:0.
+        worker = json.loads(os.environ["REKNIT_WORKER"])["worker"]
+        with open(f"{worker}.gpu", "w") as file:
+            file.write(os.environ["CUDA_VISIBLE_DEVICES"])
+        """,
+        nproc=3,
+    ).submit()
+    (tmp_path / "torch.py").write_text(TORCH_WITH_FOUR_GPUS)
+    agent.start({"CUDA_VISIBLE_DEVICES": "4,5,6,7"})
+    assert agent.wait() == 0, agent.output()
+    assert [(tmp_path / f"w0-{index}.gpu").read_text() for index in range(3)] == ["4", "5", "6"]

@@ -1,0 +1,102 @@
+"""Tests that a worker uses its leased device, on a machine with simulated GPUs."""
+
+from __future__ import annotations
+
+import os
+
+import msgspec
+import pytest
+import torch
+
+import reknit
+from reknit.worker.process import device_lease
+
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+
+
+class Gpus:
+    """Four GPUs. Like CUDA's driver, it reads the visible devices once, and reports their number once initialized."""
+
+    def __init__(self) -> None:
+        self.current = 0
+        self._driver_count = 0
+        self._initialized = False
+
+    def device_count(self) -> int:
+        return self._driver_count if self._initialized else len(os.environ.get(VISIBLE, "0,1,2,3").split(","))
+
+    def is_available(self) -> bool:
+        self._driver_count = self._driver_count or self.device_count()
+        return True
+
+    def init(self) -> None:
+        self._initialized = self.is_available()
+
+    def is_initialized(self) -> bool:
+        return self._initialized
+
+    def set_device_index(self, index: int) -> None:
+        self.init()
+        assert index < self.device_count()
+        self.current = index
+
+
+@pytest.fixture
+def gpus(monkeypatch: pytest.MonkeyPatch) -> Gpus:
+    gpus = Gpus()
+    monkeypatch.setenv(VISIBLE, "")  # This makes monkeypatch undo the changes of the code under test.
+    monkeypatch.delenv(VISIBLE)
+    for name in ("device_count", "is_available", "init", "is_initialized"):
+        monkeypatch.setattr(torch.cuda, name, getattr(gpus, name))
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device("cuda"))
+    monkeypatch.setattr(torch.accelerator, "set_device_index", gpus.set_device_index)
+    return gpus
+
+
+def ring_device(lease: int) -> torch.device:
+    with reknit.join() as ring:
+        ring._session.context = msgspec.structs.replace(ring._session.context, device=lease)
+        return ring.device
+
+
+@pytest.mark.parametrize(("lease", "index"), [(0, 0), (3, 3), (5, 1)])
+def test_leased_device_is_current_device_and_ring_device(gpus: Gpus, lease: int, index: int) -> None:
+    assert torch.cuda.is_available()
+    assert not device_lease.is_too_late()
+    device_lease.make_current(lease)
+    assert gpus.current == index
+    assert ring_device(lease) == torch.device("cuda", index)
+
+
+def test_ring_device_is_cpu_when_there_is_no_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: None)
+    device_lease.make_current(3)
+    assert ring_device(3) == torch.device("cpu")
+
+
+@pytest.mark.parametrize(
+    ("visible", "lease", "expected"), [("", 2, "2"), ("", 5, "1"), ("5, 2,GPU-89", 1, "2"), ("5,GPU-89", 3, "GPU-89")]
+)
+def test_other_gpus_are_hidden_without_initializing_cuda(gpus: Gpus, visible: str, lease: int, expected: str) -> None:
+    if visible:
+        os.environ[VISIBLE] = visible
+    device_lease.hide_other_gpus(lease)
+    device_lease.make_current(lease)
+    assert os.environ[VISIBLE] == expected
+    assert not gpus.is_initialized()
+    assert ring_device(lease) == torch.device("cuda", 0)
+
+
+@pytest.mark.parametrize(("visible", "expected"), [("0,1", True), ("1", False)])
+def test_lease_is_too_late_when_script_has_used_one_of_several_gpus(gpus: Gpus, visible: str, expected: bool) -> None:
+    os.environ[VISIBLE] = visible
+    gpus.init()
+    assert device_lease.is_too_late() == expected
+
+
+@pytest.mark.parametrize("asked_driver", [False, True])
+def test_hiding_gpus_is_too_late_when_driver_has_read_the_variable(gpus: Gpus, asked_driver: bool) -> None:
+    if asked_driver:
+        gpus.is_available()
+    device_lease.hide_other_gpus_late(2)
+    assert device_lease.is_too_late() == asked_driver

@@ -1,0 +1,72 @@
+"""Puts a ring worker on the device that its agent has leased to it. This module does not import torch.
+
+A lease is an index into the visible devices. It wraps around if the node has more workers than devices.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import os
+import sys
+from collections.abc import Callable
+from types import ModuleType
+
+_VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+
+
+def make_current(lease: int) -> None:
+    """Make the leased device the current one, so that ``.cuda()`` uses it. This takes effect once torch is imported."""
+    _when_torch_is_imported(functools.partial(_make_current, lease))
+
+
+def hide_other_gpus(lease: int) -> None:
+    """Make the leased GPU the only one that CUDA sees. This takes effect once torch is imported.
+
+    The Trainers of transformers and Lightning need this, because they ignore the current device and use either the
+    first visible GPU or all of them.
+    """
+    _when_torch_is_imported(functools.partial(_hide_other_gpus, lease))
+
+
+def hide_other_gpus_late(lease: int) -> None:
+    """Hide the other GPUs from a script that is already running. :func:`is_too_late` then tells whether this failed."""
+    torch = sys.modules.get("torch")
+    if torch is None:
+        hide_other_gpus(lease)
+    elif _hide_other_gpus(lease, torch) and torch.cuda.is_available():
+        # The driver reads the variable only once, and may have done so in a call such as `torch.cuda.is_available()`.
+        # torch reports the driver's device count only after it has initialized CUDA.
+        torch.cuda.init()
+
+
+def is_too_late() -> bool:
+    """Return whether the script has already used one of several devices, which need not be the leased one."""
+    torch = sys.modules.get("torch")
+    if torch is None or torch.accelerator.device_count() < 2:
+        return False
+    return bool(torch.get_device_module(torch.accelerator.current_accelerator()).is_initialized())
+
+
+def _when_torch_is_imported(hook: Callable[[ModuleType], object]) -> None:
+    if (torch := sys.modules.get("torch")) is not None:
+        hook(torch)
+    else:  # wrapt is imported late, because the agent and the ranks of restart mode also import this module.
+        importlib.import_module("wrapt").register_post_import_hook(hook, "torch")
+
+
+def _make_current(lease: int, torch: ModuleType) -> None:
+    count = torch.accelerator.device_count()
+    if count > 1 and torch.accelerator.is_available():  # A single device is already current, and stays uninitialized.
+        torch.accelerator.set_device_index(lease % count)
+
+
+def _hide_other_gpus(lease: int, torch: ModuleType) -> bool:
+    """Set ``CUDA_VISIBLE_DEVICES`` if several GPUs are visible, and return whether it was set."""
+    count = torch.cuda.device_count()  # This call queries NVML and does not initialize CUDA.
+    if count < 2 or torch.cuda.is_initialized():
+        return False
+    visible = os.environ.get(_VISIBLE_GPUS)
+    gpus = visible.split(",")[:count] if visible else [str(index) for index in range(count)]
+    os.environ[_VISIBLE_GPUS] = gpus[lease % len(gpus)].strip()
+    return True
