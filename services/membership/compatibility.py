@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import zip_longest
 
 from reknit.events import Content, Terms, WorkerRegistered
@@ -18,6 +18,8 @@ _PLAIN = (
     *("slots", "micro_batch", "samples", "epochs", "seed", "transport", "order", "left_out", "batches", "most"),
     *("accumulate", "block_size"),
 )
+_HARDWARE = ("device_model", "machine", "cpu_capability", "nnpack")
+"""The numerics that follow from a worker's accelerator model and from the instruction set of its host CPU."""
 
 
 def configuration_difference(job: Terms, worker: Terms) -> str:
@@ -38,20 +40,40 @@ def configuration_difference(job: Terms, worker: Terms) -> str:
         )
     if job.parameters != worker.parameters:
         return _describe_tensor_difference(job.parameters, worker.parameters)
+    return _verification_difference(job, worker)
+
+
+def _verification_difference(job: Terms, worker: Terms) -> str:
+    """Describe why a worker's weights cannot be compared with those of the job; empty if nothing prevents it."""
     if job.verify != worker.verify:
-        ours, theirs = ("on" if terms.verify else "off" for terms in (job, worker))
-        return f"verify_weights differs: the job has it {ours}, this worker has it {theirs}"
+        job_mode, worker_mode = ("on" if terms.verify else "off" for terms in (job, worker))
+        return f"verify_weights differs: the job has it {job_mode}, this worker has it {worker_mode}"
+    ours, theirs = job.numerics.get("device"), worker.numerics.get("device")
+    if job.verify and ours != theirs:  # The digest of the weights is computed differently on an accelerator.
+        return (
+            f"the device type differs: the job has {ours}, this worker has {theirs}. Weights on different device "
+            "types cannot be compared."
+        )
     return ""
 
 
-def numerics_difference(job: Terms, worker: Terms) -> str:
+def forbidden_numerics_difference(job: Terms, worker: Terms) -> str:
+    """Describe a difference in numerics for which `--numerics strict` rejects a worker; empty if there is none.
+
+    A run with nondeterministic kernels is not bitwise reproducible on any hardware, so its hardware may differ.
+    """
+    deterministic = job.deterministic_kernels or worker.deterministic_kernels
+    return numerics_difference(job, worker, ignored=() if deterministic else _HARDWARE)
+
+
+def numerics_difference(job: Terms, worker: Terms, *, ignored: Collection[str] = ()) -> str:
     """Describe a difference between a worker's numerical settings and the job's, or return an empty string.
 
     Such a difference could prevent bitwise identical results.
     """
     for name in sorted(job.numerics.keys() | worker.numerics.keys()):
         ours, theirs = job.numerics.get(name, "nothing"), worker.numerics.get(name, "nothing")
-        if ours != theirs:
+        if ours != theirs and name not in ignored:
             return f"numerics.{name} differs: the job has {ours}, this worker has {theirs}"
     return ""
 

@@ -53,6 +53,7 @@ from .compatibility import (
     configuration_difference,
     dataset_change,
     dataset_difference,
+    forbidden_numerics_difference,
     numerics_difference,
     script_difference,
 )
@@ -660,7 +661,7 @@ def _rejection_reason(log_state: LogState, known: Worker | None, event: WorkerRe
     strict = log_state.spec is None or log_state.spec.numerics == "strict"
     return (
         configuration_difference(log_state.terms, event.terms)
-        or (numerics_difference(log_state.terms, event.terms) if strict else "")
+        or (forbidden_numerics_difference(log_state.terms, event.terms) if strict else "")
         or (script_difference(log_state, event) if strict else "")
         or dataset_difference(log_state, event)
     )

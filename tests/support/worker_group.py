@@ -27,7 +27,7 @@ import uuid
 from collections.abc import Callable
 from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
@@ -90,6 +90,7 @@ class WorkerGroup:
         self._endpoint = endpoint
         self.transport = "tcp"
         self.verifies = False
+        self.numerics: Literal["strict", "relaxed"] = "strict"
         self._incarnations: dict[str, int] = {}
         self._context = server()
         self.bus = BusThread(endpoint, "test")
@@ -131,6 +132,7 @@ class WorkerGroup:
                 checkpoint_dir=str(self.directory / "checkpoints") if self.options.get("checkpoints") else "",
                 transport=self.transport,
                 verify_weights=self.verifies,
+                numerics=self.numerics,
             )
             at = (hold or {}).get(name)
             process = self._context.Process(

@@ -5,6 +5,9 @@ every `INTERVAL` steps. In an audited step, each worker recomputes one micro-bat
 report their digests (an `Attempt`) in the step's control message, so the comparison happens before the step is
 committed. If the digests differ, the step is not committed. All workers then compute that micro-batch `ATTEMPTS` times,
 and `evaluate` determines the cause.
+
+Gradients are only required to match if the workers' kernels are deterministic. Otherwise a step with different
+gradients is committed, and the check only enforces that the workers have the same data and skip the same micro-batches.
 """
 
 from __future__ import annotations
@@ -25,14 +28,17 @@ ATTEMPTS = 3
 
 ORDER = -2
 """A special slot index under which the workers compare the sample order that a custom sampler has drawn."""
+NO_GRADIENT = -1
+"""The gradient digest of a micro-batch in which no parameter has received a gradient."""
 
-Cause = Literal["", "contested", "chance", "data", "machine", "unknown", "left out"]
+Cause = Literal["", "contested", "chance", "kernels", "data", "machine", "unknown", "left out"]
 """The outcome of computing the same micro-batch slot several times and comparing the results.
 
 * "": All attempts agree.
 * "contested": The attempts differ, and more are needed to find the cause.
 * "left out": A script has caught an error and skipped a slot that other workers can compute.
 * "chance": The slot is not deterministic on any worker.
+* "kernels": Only the values of the gradients differ, and the workers' kernels do not guarantee identical values.
 * "data": The workers have different samples.
 * "machine": Some workers compute a different gradient from the same samples.
 * "unknown": The gradients differ, and it is impossible to tell which one is correct.
@@ -55,7 +61,7 @@ class Attempt:
     slot: int
     worker: str
     batch: int  # The digest of the micro-batch as it was fetched, or 0 if it has none.
-    gradient: int  # The digest of the gradient.
+    gradient: int  # The digest of the gradient, or `NO_GRADIENT`.
     left_out: bool = False  # The script has caught an error and produced no gradient.
     new: bool = False  # The worker has received its state, and none of its slots was compared since.
 
@@ -69,12 +75,12 @@ class Verdict:
     wrong: tuple[str, ...] = ()  # The workers whose slots must not be used.
     right: str = ""  # A correct worker, if one is known. It reports the verdict.
     in_batch: bool = False  # The micro-batches already differ before the script receives them.
-    checked: int = 0  # The number of slots on which several workers agree.
+    checked: int = 0  # The number of slots that several workers have computed, and that have passed the comparison.
 
     @property
     def commits(self) -> bool:
         """Whether the comparison of redundantly computed micro-batches allows the step to be committed."""
-        return self.cause in ("", "chance")
+        return self.cause in ("", "chance", "kernels")
 
 
 AGREED = Verdict()
@@ -105,12 +111,27 @@ def select_checks(step: int, owners: Sequence[Range], used: int, start_step: int
     return tuple(found)
 
 
-def evaluate(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
+def evaluate(attempts: Sequence[Attempt], voters: Sequence[str], *, exact_gradients: bool = True) -> Verdict:
     """Compare the digests of redundantly computed micro-batches, and identify any faulty workers.
 
-    `voters` are the workers that computed micro-batches, in ring order. If they have different data and there is no
-    majority, the first one that has not joined recently is considered correct.
+    Args:
+        voters: The workers that computed micro-batches, in ring order. If they have different data and there is no
+            majority, the first one that has not joined recently is considered correct.
+        exact_gradients: Whether healthy workers always compute bitwise identical gradients. If they do not, the values
+            of the gradients are no evidence against any worker. A missing gradient still is.
     """
+    if exact_gradients:
+        return _compare(attempts, voters)
+    without_values = (t if t.gradient == NO_GRADIENT else dataclasses.replace(t, gradient=1) for t in attempts)
+    verdict = _compare(without_values, voters)
+    digests_per_slot = collections.Counter(slot for slot, _ in {(t.slot, t.gradient) for t in attempts})
+    differing = [slot for slot, count in digests_per_slot.items() if count > 1]
+    if verdict.cause or not differing:
+        return verdict
+    return Verdict("kernels", min(differing), right=voters[0], checked=verdict.checked)
+
+
+def _compare(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
     by_slot: dict[int, list[Attempt]] = collections.defaultdict(list)
     for attempt in attempts:
         by_slot[attempt.slot].append(attempt)
@@ -223,6 +244,11 @@ _GRADIENT_HINT = (
     "Check whether the script depends on untracked state (pass it to ring.track), a file, the time, an "
     "environment variable or ring.id. If it does not, test the CPU and memory of that machine"
 )
+_KERNELS_HINT = (
+    "This is expected with nondeterministic kernels or different hardware. Training continues, but faulty gradients "
+    "cannot be detected. For bitwise reproducible results, call torch.use_deterministic_algorithms(True) and set "
+    "torch.backends.cudnn.benchmark = False before the training loop, and do not use --numerics relaxed"
+)
 
 
 def describe(
@@ -264,12 +290,21 @@ def describe(
             f"{wrong} compute different gradients from the same weights and data in {slot}, and no majority shows "
             "which is correct"
         )
-    what = "micro-batches are" if verdict.in_batch else "gradients are"
+    return _describe_nondeterminism(verdict, slot, generators)
+
+
+def _describe_nondeterminism(verdict: Verdict, slot: str, generators: Sequence[str]) -> str:
+    """Return the message for a difference that no worker is at fault for."""
+    if verdict.cause == "kernels":
+        return f"the same weights and data gave different gradients in {slot}. {_KERNELS_HINT}"
+    in_batch = verdict.in_batch
+    what = "micro-batches are" if in_batch else "gradients are"
     kept = f": {', '.join(generators[:3])}" if generators else ""
+    kernels = "" if in_batch else ". If the script does neither, one of its operations has a nondeterministic kernel"
     return (
         f"{what} not reproducible: {slot} differs each time it is computed. The script uses its own random "
         f"generator or keeps its own state{kept}. Create the generator for each sample or micro-batch from the "
-        "slot's seed: numpy.random.default_rng(torch.initial_seed())"
+        f"slot's seed: numpy.random.default_rng(torch.initial_seed()){kernels}"
     )
 
 

@@ -68,6 +68,7 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     sent: int = 0  # The digest of the partial sums that the previous worker has sent.
     unsaved: bool = False  # A leaving worker waits for a last checkpoint, in case no worker remains.
     tries: tuple[Attempt, ...] = ()  # The results of the redundant computation.
+    exact_gradients: bool = True  # All of these workers expect bitwise identical gradients in `tries`.
     away: frozenset[str] = frozenset()  # The workers whose scripts have left the loop. Their slots are empty.
     # The earliest step at which one of the scripts that have left on their own had entered the loop.
     left_since: int = NEVER
@@ -141,6 +142,7 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
         stopping=a.stopping or b.stopping,
         unsaved=a.unsaved or b.unsaved,
         tries=(*a.tries, *b.tries),
+        exact_gradients=a.exact_gradients and b.exact_gradients,
         away=a.away | b.away,
         left_since=min(a.left_since, b.left_since),
         runs_since=min(a.runs_since, b.runs_since),
@@ -214,7 +216,9 @@ def settle(
         nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes if note.nonfinite),
         lanes=tuple((note.slot, note.lane) for note in requests.notes if note.lane is not None),
         audit=audit.evaluate(
-            requests.tries, [r.worker for r in owners if r.first < min(r.end, slots if used is None else used)]
+            requests.tries,
+            [r.worker for r in owners if r.first < min(r.end, slots if used is None else used)],
+            exact_gradients=requests.exact_gradients,
         ),
     )
 

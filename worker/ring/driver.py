@@ -61,6 +61,7 @@ class RingDriver:
         data: Answers the protocol's questions about the training data. By default, only `schedule` is used.
         evaluate_loss: Reads the global mean loss from a result, for the ledger.
         block_size: The number of slots per block of the canonical sum.
+        deterministic_kernels: Whether this worker's kernels always compute the same gradient from the same inputs.
         rolling_hash: The transport's function that extends the rolling hash with a result.
     """
 
@@ -74,12 +75,13 @@ class RingDriver:
         data: DataQueries | None = None,
         evaluate_loss: Callable[[Result], float | None] = lambda _result: None,
         block_size: int = 1,
+        deterministic_kernels: bool = True,
         rolling_hash: Callable[[int, Shape, Buffer], int] = flat_layout.rolling_hash,
     ) -> None:
         data = data or DataQueries(schedule.used)
         # Both threads ask for the same step many times.
         data = data._replace(used_slots=functools.lru_cache(maxsize=8)(data.used_slots))
-        config = _config(context, schedule.slots, block_size)
+        config = _config(context, schedule.slots, block_size, deterministic_kernels=deterministic_kernels)
         self.rolling_hash = rolling_hash
         self.context = context
         self.worker = context.worker
@@ -220,7 +222,7 @@ class RingDriver:
                     assert_never(effect)
 
 
-def _config(context: WorkerContext, slots: int, block_size: int) -> Config:
+def _config(context: WorkerContext, slots: int, block_size: int, *, deterministic_kernels: bool) -> Config:
     return Config(
         run=context.run,
         worker=context.worker,
@@ -229,6 +231,7 @@ def _config(context: WorkerContext, slots: int, block_size: int) -> Config:
         block_size=block_size,
         min_nodes=context.min_nodes,
         verify_weights=context.verify_weights,
+        exact_gradients=deterministic_kernels and context.numerics == "strict",
         alone=context.alone,
         checkpoints=checkpoint_policy(context),
     )

@@ -151,7 +151,7 @@ class SlotAudited(Event, frozen=True):
     step: int
     slot: int
     batch: int  # The digest of the micro-batch, or 0 if it has none.
-    gradient: int  # The digest of the gradient.
+    gradient: int  # The digest of the gradient, or `NO_GRADIENT`.
     caught: str = ""  # The error that the script caught instead of producing a gradient.
 
 

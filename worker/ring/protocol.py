@@ -54,7 +54,7 @@ from . import recovery, tasks
 from .checkpoint_timing import CheckpointPolicy, LeaveCheckpoint, OfflineSchedule
 from .recovery import RecoveryPlan, Report
 from .tasks import CopyRequest, Result, StateCopy
-from .verification import AuditState, DataQueries, Diverged, Mismatch, WeightsCheck
+from .verification import UPDATE_HINT, AuditState, DataQueries, Diverged, Mismatch, WeightsCheck
 
 RECONNECT_GRACE = 10.0
 """Seconds for which a joining worker still counts as syncing after its catch-up stream was interrupted."""
@@ -74,6 +74,7 @@ class Config:
     block_size: int = 1  # The number of slots per block of the canonical sum.
     min_nodes: int = 1
     verify_weights: bool = True
+    exact_gradients: bool = True  # Healthy workers compute bitwise identical gradients, so a mismatch is a fault.
     alone: bool = False  # The job cannot have other workers.
     checkpoints: CheckpointPolicy = dataclasses.field(default_factory=CheckpointPolicy)
 
@@ -771,6 +772,7 @@ class RingProtocol:
             fed=self._serves_joining_worker(observed) and not checkpoint.is_urgent(now),
             stopping=self.stopping,
             tries=self.audit.report(),
+            exact_gradients=self.config.exact_gradients,
             away=frozenset({self.worker}) if away else frozenset(),
             left_since=self._loop_start if away and not self.leave_reason else NEVER,
             runs_since=NEVER if self._left_loop else self._loop_start,
@@ -973,7 +975,7 @@ class RingProtocol:
             hint = (
                 "two workers have no majority to decide which is correct, so the run resumes from its latest checkpoint"
             )
-            self.error = Diverged(reason, hint=hint)
+            self.error = Diverged(reason, hint=f"{hint}; {UPDATE_HINT}")
         return False
 
     def _discard_state(self, reason: str, mismatch: Mismatch) -> None:
@@ -1001,11 +1003,14 @@ class RingProtocol:
         )
 
     def _handle_passed_audit(self, step: int, verdict: Verdict) -> None:
+        """Handle a comparison that allows the commit. If it has found a difference, mark the run as inexact."""
         self.audit.committed(step, verdict)
-        if verdict.cause != "chance":
+        if verdict.cause == "chance":
+            self.audit.enabled = False  # The script is not deterministic, so further comparisons would be meaningless.
+        elif verdict.cause != "kernels" or self.audit.reported_inexact:
             return
-        self.audit.enabled = False  # The script is not deterministic, so further comparisons would be meaningless.
         if self.worker == verdict.right:
+            self.audit.reported_inexact = True
             samples = self.data.samples(step, verdict.slot)
             difference = redundant_computation.describe(verdict, step, samples, self.data.generators())
             run, node = self.config.run, self.config.node

@@ -32,6 +32,12 @@ _DIFFERENT: dict[Subject, str] = {
     "state": "a different state",
 }
 
+UPDATE_HINT = (
+    "the optimizer step and gradient clipping must give bitwise identical results on all workers; if the weights "
+    "differ repeatedly, use a single GPU or CPU model and call torch.use_deterministic_algorithms(True)"
+)
+"""Explains the cause of different weights that neither a resync nor a restart removes."""
+
 
 class Diverged(ReknitError):
     """Raised when the workers' training states differ and no majority identifies the correct state."""
@@ -100,7 +106,7 @@ def majority_vote(what: Subject, where: str, ballots: Sequence[Ballot]) -> VoteR
         votes = ", ".join(f"{b.worker} {b.digest:016x}" for b in ballots if b.digest)
         raise Diverged(
             f"the workers have different {_PLURAL[what]} {where}, and there is no majority ({votes})",
-            hint="the step was not committed; the run resumes from its latest checkpoint",
+            hint=f"the step was not committed, and the run resumes from its latest checkpoint; {UPDATE_HINT}",
         )
     outvoted = [b for b in ballots if b.digest not in (0, right)]
     return VoteResult(
@@ -210,6 +216,7 @@ class AuditState:
         self.start_step = NEVER  # The first step of the worker that has computed slots for the shortest time.
         self.last_compared = -1  # The latest step in which slots were compared.
         self.caught = ""  # The latest error that the script has caught instead of producing a gradient.
+        self.reported_inexact = False  # This worker has published that the run is not bitwise reproducible.
         self._view = view
         self._data = data
         self._common_errors: set[str] = set()  # All workers have caught these errors, so the data causes them.

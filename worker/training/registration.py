@@ -1,8 +1,8 @@
 """Registers a worker with the job, and reports the run configuration that must match on all workers.
 
 The configuration includes the *numeric contract*: all known settings that affect floating-point results, such as
-library versions and thread counts. Workers with the same settings are expected to compute bitwise identical gradients,
-which is verified by redundant computation and by comparing weight digests.
+library versions and thread counts. Workers with the same settings and deterministic kernels are expected to compute
+bitwise identical gradients, which is verified by redundant computation and by comparing weight digests.
 """
 
 from __future__ import annotations
@@ -51,13 +51,15 @@ class Registration:
     def send(self, last_step: int, address: str) -> None:
         """Register this worker with the job, and report its last completed step and the address for its peers."""
         context, schedule = self._driver.context, self._batches.schedule
+        parameters = [parameter for _, parameter in self._tracked.parameters()]
         terms = self._driver.terms = Terms(
             **dataclasses.asdict(schedule),
             drawn=self._batches.first_order,
             accumulate=self._accumulate,
             block_size=self._driver.state.config.block_size,
             parameters=self._tracked.signature(),
-            numerics=numeric_contract(p for _, p in self._tracked.parameters()),
+            numerics=numeric_contract(parameters),
+            deterministic_kernels=has_deterministic_kernels(parameters),
             verify=context.verify_weights,
             transport=context.transport,
             content=self._content,
@@ -94,20 +96,34 @@ _KERNEL_VARIABLES = (
 """The environment variables with which math libraries select their kernels."""
 
 
+def has_deterministic_kernels(parameters: Iterable[torch.Tensor]) -> bool:
+    """Return whether all processes on the same hardware compute the same gradients for these parameters.
+
+    CPU kernels are deterministic by default. On an accelerator, the script must require deterministic algorithms, and
+    cuDNN must not select kernels by timing them, because each process can select different ones.
+    """
+    return all(parameter.is_cpu for parameter in parameters) or (
+        torch.are_deterministic_algorithms_enabled()
+        and not torch.is_deterministic_algorithms_warn_only_enabled()
+        and not torch.backends.cudnn.benchmark
+    )
+
+
 def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
-    """Return the settings of this process that affect floating-point results and must match on all workers.
+    """Return the settings of this process that affect floating-point results and are compared between workers.
 
     The configured number of intra-op threads affects results, but the number of cores does not. The instruction set,
     the library versions, and the devices and memory formats of the parameters affect them too.
     """
     tensors = list(parameters)
+    devices = {tensor.device for tensor in tensors}
     settings = {
         "torch": str(torch.__version__),
         "threads": str(torch.get_num_threads()),
         "interop": _get_interop_threads(),
         "machine": platform.machine(),
         "cpu_capability": torch.backends.cpu.get_cpu_capability(),
-        "deterministic": str(torch.are_deterministic_algorithms_enabled()),
+        "deterministic": _deterministic_mode(),
         "mkldnn": str(torch.backends.mkldnn.is_available() and torch.backends.mkldnn.enabled),
         "mkldnn_fp32": _mkldnn_precision(),
         "matmul_precision": torch.get_float32_matmul_precision(),
@@ -116,12 +132,19 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
         "nnpack": str(torch.backends.nnpack.is_available()),
         "einsum": _einsum(),
         "memory_format": _memory_format(tensors),
-        "device": "+".join(sorted({_device(t.device) for t in tensors})) or "cpu",
+        "device": "+".join(sorted({device.type for device in devices})) or "cpu",
     }
+    if models := set(filter(None, map(_accelerator_model, devices))):
+        settings["device_model"] = "+".join(sorted(models))
     settings |= {f"env.{name}": os.environ[name] for name in _KERNEL_VARIABLES if os.environ.get(name)}
-    if any(t.device.type == "cuda" for t in tensors):
+    if any(device.type == "cuda" for device in devices):
         settings |= _get_cuda_settings()
     return settings
+
+
+def _deterministic_mode() -> str:
+    enabled = torch.are_deterministic_algorithms_enabled()
+    return "warn_only" if enabled and torch.is_deterministic_algorithms_warn_only_enabled() else str(enabled)
 
 
 def _get_interop_threads() -> str:
@@ -155,14 +178,17 @@ def _memory_format(tensors: list[torch.Tensor]) -> str:
     return f"{len(strided)} of {len(tensors)} not contiguous ({hashlib.sha256(repr(strided).encode()).hexdigest()[:8]})"
 
 
-def _device(device: torch.device) -> str:
-    if device.type == "cuda":
-        return torch.cuda.get_device_name(device)
-    return device.type
+def _accelerator_model(device: torch.device) -> str:
+    """Return the model name of an accelerator, or an empty string for the CPU and for backends that report none."""
+    accelerator = torch.accelerator.current_accelerator()
+    if accelerator is None or device.type != accelerator.type:
+        return ""
+    get_name = getattr(torch.get_device_module(device), "get_device_name", None)
+    return "" if get_name is None else str(get_name(device))
 
 
 def _get_cuda_settings() -> dict[str, str]:
-    """Return the settings that affect results on a GPU."""
+    """Return the settings that affect results with CUDA. ``torch.accelerator`` does not provide them."""
     cudnn, matmul = torch.backends.cudnn, torch.backends.cuda.matmul
     sdp = torch.backends.cuda
     kernels = {

@@ -22,6 +22,7 @@ from reknit.worker.ring import events as ev
 from reknit.worker.ring.driver import RingDriver
 from reknit.worker.ring.ledger_queue import LedgerQueue
 from reknit.worker.ring.tasks import Result, StateCopy
+from reknit.worker.ring.verification import UPDATE_HINT
 from reknit.worker.state import serialization
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
 from reknit.worker.state.serializability_check import SerializabilityCheck
@@ -38,7 +39,7 @@ _MAX_DIVERGENCES = 2
 """A worker is evicted when its script has updated the weights differently from its peers this many times."""
 _DIVERGENCE_HINT = (
     "code after the loop over the micro-batches may depend only on values that all workers share (step.loss, "
-    "step.metrics and tracked state), not on the time, a file, ring.id or a local loss"
+    f"step.metrics and tracked state), not on the time, a file, ring.id or a local loss; {UPDATE_HINT}"
 )
 
 

@@ -44,7 +44,7 @@ from .flat_buffer import FlatLayout, read_summary
 from .hooks import NonFiniteReporter, SampleOrderReporter
 from .job_client import JobClient, JobEventListener
 from .overlap import BackwardOverlap
-from .registration import Registration
+from .registration import Registration, has_deterministic_kernels
 from .replica import Replica, ScriptState, StateDigests
 from .restore import Restorer, reject_tracked_copies
 from .script_checks import ScriptChecks
@@ -203,6 +203,7 @@ class Session:
             data=data,
             evaluate_loss=_loss_of,
             block_size=block_size,
+            deterministic_kernels=has_deterministic_kernels(parameter for _, parameter in tracked.parameters()),
             rolling_hash=transport.rolling_hash,
         )
         batches.owned = driver.state.slots_of

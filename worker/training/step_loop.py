@@ -44,6 +44,7 @@ from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.collective import flat_layout
 from reknit.worker.collective.block_sum import Blocks
 from reknit.worker.collective.means import ordered_means
+from reknit.worker.collective.redundant_computation import NO_GRADIENT
 from reknit.worker.collective.step_agreement import SlotNote
 from reknit.worker.collective.transport import TransportChoice
 from reknit.worker.data import content_digest
@@ -515,7 +516,8 @@ class StepLoop:
 
     def _submit_digests(self, index: int, slot: int, recorder: SlotRecorder, caught: str = "") -> None:
         """Report the data and gradient digests of a micro-batch, and any error that the script caught in it."""
-        gradient = self._flat.gradient_digest(recorder.scale / self._micro_batch)
+        scale = recorder.scale / self._micro_batch
+        gradient = self._flat.gradient_digest(scale) if any(self._flat.has_gradients()) else NO_GRADIENT
         self.driver.send(ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught))
 
     # Further passes over a complete step.

@@ -29,6 +29,10 @@ _DETERMINISM_HINT = (
     "The code after the micro-batch loop must behave identically on all workers, so it must not depend on the "
     "time, local files, ring.id, the worker's local loss or untracked state"
 )
+_MIXED_WORKERS_HINT = (
+    "the weights must still be identical on all workers; if they diverge repeatedly, the optimizer step rounds "
+    "differently on some of them, and the job needs workers with the same hardware and settings"
+)
 _DETECTED_BY = {
     "own": "the worker detected the corruption itself",
     "majority": "it differs from the majority",
@@ -63,18 +67,20 @@ def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
     for node, events in view.incidents.nodes_diverged.items():
         if len(events) >= REPEAT_THRESHOLD:
             steps = ", ".join(str(e.step) for e in events)
-            reason = (
-                f"workers on {node} diverged {len(events)} times in this run (steps {steps}); faulty memory is likely"
-            )
+            reason = f"workers on {node} diverged {len(events)} times in this run (steps {steps})"
             hint = f"run `reknit drain {node}`, and then test the node's memory (memtest86+, edac-util, rasdaemon)"
+            if any(view.status.inexact):  # A worker was admitted despite a difference.
+                hint = f"{_MIXED_WORKERS_HINT}. Otherwise {hint}"
+            else:
+                reason += "; faulty memory is likely"
             yield Finding(AlertType.REPEATED_DIVERGENCE, node, reason, hint)
 
 
 def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
-    """Report that the run is not bitwise reproducible, because of `--numerics relaxed` or a nondeterministic script."""
+    """Report that the run is not bitwise reproducible, because workers differ or gradients are nondeterministic."""
     for worker, difference in view.status.inexact.items():
         reason = f"the run is not bitwise reproducible: {describe_nondeterminism(worker, difference)}"
-        hint = "without --numerics relaxed, this worker would be rejected" if worker else ""
+        hint = _MIXED_WORKERS_HINT if worker else ""
         yield Finding(AlertType.RUN_NONDETERMINISTIC, worker or view.job, reason, hint)
 
 

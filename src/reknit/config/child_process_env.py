@@ -10,7 +10,7 @@ import os
 import signal
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
@@ -89,6 +89,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     transport: str = "tcp"  # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
     verify_weights: bool = False
     """Whether the workers compare their weights at every step. The value is the same on all workers."""
+    numerics: Literal["strict", "relaxed"] = "strict"  # With `relaxed`, different gradients do not evict a worker.
     mode: Mode = "ring"  # The mode at submission.
     ring: bool = False  # `--ring` was given: substitute the ring Trainers, and fail if nothing joins the ring.
     max_restarts: int = 0  # Maximum number of worker restarts after failures, across the whole job.

@@ -168,9 +168,9 @@ class JobSettings:
     verify_weights: bool = _setting(True, "Check in every training step that all workers have identical weights.")
     numerics: Literal["strict", "relaxed"] = _setting(
         "strict",
-        "How to treat a worker whose floating-point results differ from those of the other workers. `strict` "
-        "rejects the worker. `relaxed` admits it and disables --verify-weights, so the run is not bitwise "
-        "reproducible.",
+        "How to treat a worker whose numerical settings or gradients differ from those of the other workers. `strict` "
+        "rejects the worker, but allows different hardware and gradients on GPUs without deterministic algorithms. "
+        "`relaxed` admits it, so the run is not bitwise reproducible. The weights must still be identical.",
         metavar="strict|relaxed",
     )
     transport: Literal["tcp", "nccl", "gloo"] = _setting(

@@ -58,6 +58,8 @@ class Terms(Part, frozen=True):
     parameters: tuple[str, ...] = ()  # `name dtype shape` of each tracked tensor, in reduction order.
     numerics: dict[str, str] = {}
     """The settings that affect numerical results: torch version, intra-op threads, CPU instruction set and flags."""
+    deterministic_kernels: bool = True
+    """False if the model is on an accelerator without deterministic algorithms. The hardware may then differ."""
     verify: bool = False  # Whether the workers compare their weights at every step.
     transport: str = "tcp"  # Name of the all-reduce transport.
     content: Content = Content()  # Fingerprint of the dataset.

@@ -48,7 +48,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     numerics: Literal["strict", "relaxed"] = "strict"
     """How to treat a worker whose numerics differ from those of the other workers.
 
-    `strict` rejects the worker. `relaxed` admits it, and the run is no longer bitwise reproducible.
+    `strict` rejects the worker. `relaxed` admits it, and the run is no longer bitwise reproducible. With
+    nondeterministic kernels, `strict` also admits a worker that differs only in its hardware.
     """
     chaos: bool = False  # Whether workers act on `job.chaos` fault injection requests.
     gossip: Literal["train", "fast", "off"] = "off"
@@ -116,11 +117,11 @@ class JobStopRequested(Event, frozen=True, tag="job.stop"):
 class JobInexact(Event, frozen=True, tag="job.inexact"):
     """The run is no longer bitwise reproducible.
 
-    Either a worker with different numerics was admitted, or the script is not deterministic.
+    Either a worker with different numerics was admitted, or the script or its kernels are not deterministic.
     """
 
     run: str
-    worker: str  # The worker whose numerics differ. Empty if the script's random numbers depend on the worker.
+    worker: str  # The worker whose numerics differ. Empty if redundant computation has found the difference.
     incarnation: int
     node: str
     difference: str  # Description of the first difference.

@@ -39,7 +39,7 @@ class StepsCommitted(Event, frozen=True, tag="shards.committed"):
     accumulated: tuple[int, ...] = ()
     """The steps without an optimizer update, whose gradients were accumulated into the next step."""
     compared: int = 0
-    """The number of micro-batches in these steps that a second worker recomputed as a check, with identical results."""
+    """The number of micro-batches in these steps that a second worker recomputed, and that passed the check."""
     times: dict[int, int] = {}
     """A histogram of step durations, which maps each bucket of `sampling.step_time_histogram` to a number of steps.
 

@@ -50,7 +50,6 @@ _CONVERTED_SETTINGS = (
     "last_call",
     "nproc_per_node",
     "resume",
-    "verify_weights",
 )
 """The settings whose values must be converted before they are stored in the `JobSubmitted` event."""
 
@@ -165,8 +164,6 @@ def build_launch_spec(
         init_from=weights,
         resume=resumes,
         resume_run=checkpointing.resume if resumes and checkpointing.resume != "latest" else "",
-        # With relaxed numerics, the workers' weights are expected to differ.
-        verify_weights=job_settings.verify_weights and job_settings.numerics == "strict",
         chaos=job_settings.allow_chaos,
         autoscale=_autoscale(job_settings.autoscale),
         gossip=job_settings.gossip if job_settings.nnodes.most > 1 else "off",

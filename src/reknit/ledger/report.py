@@ -40,7 +40,7 @@ class Proof:
     lost_steps: int = 0  # Recorded steps that rollbacks discarded. Steps lost before being recorded are not counted.
     generations: int = 0  # Number of generations that contributed committed steps.
     computed_again: int = 0  # Micro-batches that were recomputed because their worker failed.
-    compared: int = 0  # Micro-batches that two workers computed redundantly, with equal inputs and gradients.
+    compared: int = 0  # Micro-batches that two workers computed redundantly, and that passed the comparison.
     duplicates: int = 0  # Steps that were recorded twice with identical contents.
     problems: tuple[str, ...] = ()  # One sentence for each violation that was found.
     missing: str = ""  # Description of the steps that have not run, if any.

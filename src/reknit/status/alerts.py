@@ -233,9 +233,10 @@ class AlertType(enum.Enum):
     RUN_NONDETERMINISTIC = AlertDefinition(
         name="run-nondeterministic",
         severity="warning",
-        description="The run is not bitwise reproducible, because a worker's numerics differ or the script uses "
-        "unseeded randomness.",
-        action="Remove `--numerics relaxed`, or seed the script's random number generators.",
+        description="The run is not bitwise reproducible, because its kernels are nondeterministic, a worker's "
+        "hardware or numerics differ, or the script uses unseeded randomness.",
+        action="This is normal on GPUs. For reproducible results, call `torch.use_deterministic_algorithms(True)`, "
+        "disable `cudnn.benchmark`, remove `--numerics relaxed`, and seed the script's random number generators.",
     )
 
     # Performance and resources

@@ -15,7 +15,7 @@ from .worker_counts import count_spares
 
 
 def describe_nondeterminism(worker: str, difference: str) -> str:
-    """Explain why a run is not bitwise reproducible. An empty `worker` means that the script is the cause."""
+    """Explain why a run is not bitwise reproducible. `worker` is empty if no single worker is the cause."""
     return f"{worker} was admitted although {difference}" if worker else difference
 
 

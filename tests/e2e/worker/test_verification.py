@@ -152,7 +152,9 @@ def test_node_with_different_thread_count_is_admitted_when_numerics_are_relaxed(
     assert "numerics.threads" in events.wait_for("job.inexact", worker="b-0")["difference"]
     events.wait_for("monitor.alert", alert="run-nondeterministic")
     events.wait_for("world.changed", added=["b-0"])
-    assert sandbox.json("status", "--job", JOB)["inexact"].keys() == {"b-0"}
+    assert events.wait_for("worker.registered", worker="b-0")["terms"]["verify"]
+    # The empty key appears if the thread count also changes a gradient.
+    assert sandbox.json("status", "--job", JOB)["inexact"].keys() - {""} == {"b-0"}
     sandbox.open("gate")
     finish(first)
     finish(second)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from reknit.events import Member, RingBroken, WorkerLeaving, WorldChanged
+from reknit.runtime.errors import ReknitError
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective.all_reduce import route
 from reknit.worker.collective.block_sum import SlotSum
@@ -32,6 +33,7 @@ INITIAL_WEIGHTS = 1
 Condition = Callable[[], object]
 Thread = Generator[Condition, None, Any]
 """A simulated thread. It yields the condition under which it can continue."""
+Tamper = Callable[[str, ev.SlotAudited], ev.SlotAudited]
 
 
 def _always() -> bool:
@@ -79,7 +81,7 @@ class Worker:
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster, self.name = cluster, name
-        config = Config(run="run", worker=name, node=name, slots=SLOTS)
+        config = Config(run="run", worker=name, node=name, slots=SLOTS, exact_gradients=cluster.exact_gradients)
         self.state = RingProtocol(config, DataQueries(lambda _: SLOTS), SHAPE, incarnation=1, total=STEPS, now=0)
         self.weights, self.chain = INITIAL_WEIGHTS, 0
         self.outcome = ""
@@ -168,7 +170,7 @@ class Worker:
             case tasks.Compute(step, slot) | tasks.Audit(step, slot):
                 gradient = step, slot, self.weights
                 if self.state.audit.covers(step, slot):
-                    self.send(ev.SlotAudited(step, slot, 1, _digest(gradient)))
+                    self.send(self.cluster.tamper(self.name, ev.SlotAudited(step, slot, 1, _digest(gradient))))
                 if isinstance(task, tasks.Compute):
                     self.cluster.check_compute(self, step, slot)
                     self.send(ev.SlotsComputed(step, SlotSum(slot, slot + 1, gradient), urgent=False))
@@ -376,10 +378,24 @@ class Cluster:
     Args:
         names: The initial members, one letter each, in ring order.
         admits_early: Admit joining workers before they have caught up, as the service does in a paused run.
+        exact_gradients: See `Config`.
+        tamper: Changes the digests that a worker reports for a redundantly computed slot. With this argument, a
+            worker's fatal error ends only that worker instead of the test.
     """
 
-    def __init__(self, names: str, seed: int, *, admits_early: bool = False) -> None:
+    def __init__(
+        self,
+        names: str,
+        seed: int,
+        *,
+        admits_early: bool = False,
+        exact_gradients: bool = True,
+        tamper: Tamper | None = None,
+    ) -> None:
         self._admits_early = admits_early
+        self.exact_gradients = exact_gradients
+        self.tamper: Tamper = tamper or (lambda _worker, digests: digests)
+        self._expected_errors = (ReknitError,) if tamper else ()
         self._agreed_order: dict[int, tuple[int, list[str]]] = {}  # By step: the generation, and the owners.
         self.rng = random.Random(seed)
         self.log: list[Any] = []
@@ -503,7 +519,11 @@ class Cluster:
             return False
         worker, kind = self.rng.choice(runnable)
         thread = worker.threads[kind][0]
-        condition = next(thread, None)
+        try:
+            condition = next(thread, None)
+        except self._expected_errors as error:
+            worker.exit(type(error).__name__)
+            return True
         if worker.threads.get(kind, (None,))[0] is thread:
             if condition is None:
                 del worker.threads[kind]

@@ -50,3 +50,9 @@ def test_agent_receives_no_secret_settings(tmp_path: Path) -> None:
     _, program = prepare(tmp_path)
     assert "hunter2" not in program.env[child_process_env.AGENT]
     assert {"REKNIT_ALERT_WEBHOOK", "REKNIT_ALERT_COMMAND", "REKNIT_NATS_SYSTEM_PASSWORD"} <= set(program.unset)
+
+
+def test_weights_are_still_verified_when_numerics_are_relaxed(tmp_path: Path) -> None:
+    _, program = prepare(tmp_path, numerics="relaxed")
+    agent = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
+    assert (agent.numerics, agent.verify_weights) == ("relaxed", True)

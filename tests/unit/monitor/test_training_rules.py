@@ -282,6 +282,17 @@ def test_repeated_divergence_on_one_node_is_raised_until_run_ends() -> None:
     assert ("repeated-divergence", "n2", "cleared") in job.alert_log()
 
 
+def test_repeated_divergence_names_the_optimizer_when_hardware_differs() -> None:
+    job = MonitoredJob("w1-0", "w2-0", "w3-0")
+    job.advance(5)
+    job.publish(JobInexact(run="r1", worker="w2-0", incarnation=1, node="n2", difference="numerics.device_model"))
+    job.publish(diverged("w2-0", "n2", 41), WorkerCaughtUp(worker="w2-0", incarnation=1, generation=2, step=46))
+    job.publish(diverged("w2-0", "n2", 47))
+    alert = job.alert("repeated-divergence")
+    assert "faulty memory" not in alert.reason
+    assert "the optimizer step rounds differently" in alert.suggestion
+
+
 def test_divergence_caused_by_script_is_not_blamed_on_hardware() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     job.advance(5)

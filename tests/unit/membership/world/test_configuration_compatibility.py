@@ -8,7 +8,11 @@ import msgspec
 import pytest
 
 from reknit.events import Terms
-from reknit.services.membership.compatibility import configuration_difference, numerics_difference
+from reknit.services.membership.compatibility import (
+    configuration_difference,
+    forbidden_numerics_difference,
+    numerics_difference,
+)
 
 JOB = Terms(
     slots=8,
@@ -71,3 +75,34 @@ def test_numerics_differences_are_separate_from_incompatibilities(changes: dict[
     bits = expected.startswith(("numerics.", "this machine"))
     assert configuration_difference(JOB, worker) == ("" if bits else expected)
     assert numerics_difference(JOB, worker) == (expected if bits else "")
+
+
+ON_GPU = {"device": "cuda", "device_model": "A100", "machine": "x86_64", "cpu_capability": "AVX2", "torch": "2.13.0"}
+
+
+@pytest.mark.parametrize(
+    ("deterministic", "changes", "forbidden"),
+    [
+        ((False, False), {"device_model": "H100"}, ""),
+        ((False, False), {"cpu_capability": "SVE256", "machine": "aarch64"}, ""),
+        ((False, False), {"device_model": "H100", "torch": "2.13.1"}, "numerics.torch"),
+        ((True, True), {"device_model": "H100"}, "numerics.device_model"),
+        ((True, True), {"cpu_capability": "AVX512"}, "numerics.cpu_capability"),
+        ((True, False), {"device_model": "H100"}, "numerics.device_model"),
+        ((False, True), {"device_model": "H100"}, "numerics.device_model"),
+    ],
+)
+def test_hardware_may_differ_only_when_kernels_are_nondeterministic(
+    deterministic: tuple[bool, bool], changes: dict[str, str], forbidden: str
+) -> None:
+    job = msgspec.structs.replace(JOB, numerics=ON_GPU, deterministic_kernels=deterministic[0])
+    worker = msgspec.structs.replace(JOB, numerics=ON_GPU | changes, deterministic_kernels=deterministic[1])
+    assert configuration_difference(job, worker) == ""
+    assert forbidden_numerics_difference(job, worker).partition(" ")[0] == forbidden
+    assert numerics_difference(job, worker), "the run must be marked as not bitwise reproducible"
+
+
+@pytest.mark.parametrize("verify", [True, False])
+def test_device_type_must_match_when_weights_are_compared(verify: bool) -> None:
+    job, worker = (msgspec.structs.replace(JOB, numerics={"device": kind}, verify=verify) for kind in ("cuda", "cpu"))
+    assert ("the job has cuda, this worker has cpu" in configuration_difference(job, worker)) == verify

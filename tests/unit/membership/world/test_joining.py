@@ -239,6 +239,19 @@ def test_relaxed_numerics_admit_mismatched_worker_and_report_it_once() -> None:
     assert not cluster.refusals
 
 
+def test_different_gpu_model_is_admitted_and_reported_when_kernels_are_nondeterministic() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=8, last_call=0.5)
+    for worker, model in (("a-0", "A100"), ("b-0", "H100")):
+        terms = msgspec.structs.replace(TERMS, numerics={"device_model": model}, deterministic_kernels=False)
+        cluster.register(worker, terms=terms)
+    cluster.run(2.0)
+    assert cluster.members == ["a-0", "b-0"]
+    (event,) = inexact(cluster)
+    assert event.worker == "b-0"
+    assert event.difference == "numerics.device_model differs: the job has A100, this worker has H100"
+    assert not cluster.refusals
+
+
 def test_incompatible_configuration_is_rejected_with_relaxed_numerics() -> None:
     cluster = ring_of("a-0", numerics="relaxed")
     cluster.register("b-0", terms=msgspec.structs.replace(TERMS, slots=3, numerics={"t": "2"}))

@@ -3,17 +3,29 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import re
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
 import pytest
 
 import reknit.worker
-from reknit.events import CheckpointRequested, CheckpointRestored, Member, RingBroken, RingRepaired, WorldChanged
+from reknit.events import (
+    CheckpointRequested,
+    CheckpointRestored,
+    JobInexact,
+    Member,
+    RingBroken,
+    RingRepaired,
+    WorkerDiverged,
+    WorldChanged,
+)
 from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Shape
+from reknit.worker.collective.redundant_computation import NO_GRADIENT
 from reknit.worker.collective.step_agreement import Settled
 from reknit.worker.ring import events as ev
 from reknit.worker.ring import instructions as op
@@ -22,7 +34,7 @@ from reknit.worker.ring.checkpoint_timing import CheckpointPolicy
 from reknit.worker.ring.protocol import Config, Observations, RingProtocol, Stage
 from reknit.worker.ring.recovery import Report
 from reknit.worker.ring.verification import DataQueries, Mismatch
-from support.ring.protocol_cluster import STEPS, Cluster
+from support.ring.protocol_cluster import STEPS, Cluster, Tamper
 
 # -------------------------------------------------------------------------------------------------- A single machine
 
@@ -274,3 +286,64 @@ def test_cluster_completes_scenario(name: str) -> None:
         assert scenario.breaks in (None, bool(cluster.events(RingBroken)))
         assert bool(cluster.events(RingRepaired)) != cluster.broker_is_up
         assert all(w.state.step == STEPS for w in workers if w.outcome == "done")
+
+
+# ------------------------------------------------------------------------------- Mismatches in redundant computation
+
+
+def differs(workers: str, *, since: int = 0, times: int | None = None, **digests: int | str) -> Callable[[], Tamper]:
+    """These workers report other digests from a step on. By default, each gradient digest is a new one."""
+
+    def create() -> Tamper:
+        calls = itertools.count()
+
+        def tamper(worker: str, event: ev.SlotAudited) -> ev.SlotAudited:
+            if worker not in workers or event.step < since:
+                return event
+            call = next(calls)
+            if times is not None and call >= times:
+                return event
+            return msgspec.structs.replace(event, **(digests or {"gradient": 100 + call}))
+
+        return tamper
+
+    return create
+
+
+ALWAYS, ONCE = differs("abcd"), differs("b", since=2, times=1)
+ONE_PROCESS, HALF_OF_THE_PROCESSES = differs("b", gradient=7), differs("cd", gradient=7)
+OTHER_DATA, SKIPPED = differs("b", since=4, batch=7), differs("b", since=4, gradient=NO_GRADIENT, caught="MemoryError")
+
+MISMATCHES = {
+    # Whether gradients are exact, the differences, the errors by worker, and whether the run is marked as inexact.
+    "no mismatch": (False, [], {}, False),
+    "always": (False, [ALWAYS], {}, True),
+    "once": (False, [ONCE], {}, True),
+    "one process": (False, [ONE_PROCESS], {}, True),
+    "half of the processes": (False, [HALF_OF_THE_PROCESSES], {}, True),
+    "other data after the run was marked": (False, [ALWAYS, OTHER_DATA], {"b": "RefusedByJob"}, True),
+    "skipped slot after the run was marked": (False, [ALWAYS, SKIPPED], {"b": "UsageError"}, True),
+    "always, with exact gradients": (True, [ALWAYS], {}, True),
+    "once, with exact gradients": (True, [ONCE], {"b": "RefusedByJob"}, False),
+    "one process, with exact gradients": (True, [ONE_PROCESS], {"b": "RefusedByJob"}, False),
+}
+
+
+@pytest.mark.parametrize("name", MISMATCHES)
+def test_cluster_handles_mismatch_in_redundant_computation(name: str) -> None:
+    exact, differences, errors, marked = MISMATCHES[name]
+    for seed in range(3):
+        tampers = [create() for create in differences]
+
+        def tamper(worker: str, event: ev.SlotAudited, tampers: list[Tamper] = tampers) -> ev.SlotAudited:
+            for one in tampers:
+                event = one(worker, event)
+            return event
+
+        cluster = Cluster("abcd", seed, exact_gradients=exact, tamper=tamper)
+        cluster.finish()
+        assert {w.name: w.outcome for w in cluster.workers.values() if w.outcome != "done"} == errors, cluster
+        assert {event.worker for event in cluster.events(WorkerDiverged)} <= errors.keys()
+        assert bool(cluster.events(RingBroken)) <= bool(errors)
+        reports = [event.difference for event in cluster.events(JobInexact)]
+        assert ["use_deterministic_algorithms" in report for report in reports] == ([not exact] if marked else [])

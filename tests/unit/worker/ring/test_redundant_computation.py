@@ -8,10 +8,12 @@ from hypothesis import strategies as st
 
 from reknit.events import Range
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.collective import redundant_computation
+from reknit.worker.collective import redundant_computation, step_agreement
 from reknit.worker.collective.redundant_computation import (
     ATTEMPTS,
     INTERVAL,
+    NO_GRADIENT,
+    ORDER,
     Attempt,
     Verdict,
     describe,
@@ -19,7 +21,7 @@ from reknit.worker.collective.redundant_computation import (
     is_audit_due,
     select_checks,
 )
-from reknit.worker.collective.step_agreement import Committed, Settled
+from reknit.worker.collective.step_agreement import Committed, Settled, StepRequests
 from support.ring.exchange import exchange
 
 ABC = ("a", "b", "c")
@@ -28,10 +30,11 @@ ABC = ("a", "b", "c")
 def attempts(**digests: str) -> list[Attempt]:
     """Parse attempts such as `a="x1 x1 x2"`, where the letter is the batch digest and the digit the gradient digest.
 
-    `-` marks a skipped micro-batch, and `+` a worker that joined later and has not been verified yet.
+    The digit 0 means no gradient. `-` marks a skipped micro-batch, and `+` a worker that joined later and has not been
+    verified yet.
     """
     return [
-        Attempt(2, worker, ord(one[0]), ord(one[1]), left_out="-" in one, new="+" in one)
+        Attempt(2, worker, ord(one[0]), int(one[1]) or NO_GRADIENT, left_out="-" in one, new="+" in one)
         for worker, text in digests.items()
         for one in text.split()
     ]
@@ -81,6 +84,70 @@ def test_verdict_identifies_cause_and_faulty_workers(
         assert verdict.right in digests
     if cause not in ("", "contested"):
         assert "slot 2 of step 7 (samples 1, 2)" in describe(verdict, 7, (1, 2))
+
+
+@pytest.mark.parametrize(
+    ("digests", "cause", "wrong"),
+    [
+        ({"a": "x1", "b": "x1"}, "", ()),
+        ({"a": "x1", "b": "x2"}, "kernels", ()),
+        ({"a": "x1 x2"}, "kernels", ()),
+        ({"a": "x1", "b": "x2+", "c": ""}, "kernels", ()),
+        ({"a": "x1", "b": "y2"}, "contested", ()),
+        ({"a": "x1 x2 x3", "b": "y4 y5 y6", "c": "x7 x8 x9"}, "data", ("b",)),
+        ({"a": "y1+ y2+ y3+", "b": "x4 x5 x6"}, "data", ("a",)),
+        ({"a": "x1 y2 z3", "b": "u4 v5 w6"}, "chance", ()),
+        ({"a": "x0-", "b": "x1"}, "contested", ()),
+        ({"a": "x0-", "b": "x0"}, "", ()),
+        ({"a": "x0- x0 x0", "b": "x1 x2 x3"}, "left out", ("a",)),
+        ({"a": "x1 x2 x3", "b": "x0 x0 x0", "c": "x4 x5 x6"}, "machine", ("b",)),
+    ],
+)
+def test_verdict_ignores_only_gradient_values_when_gradients_are_inexact(
+    digests: dict[str, str], cause: str, wrong: tuple[str, ...]
+) -> None:
+    verdict = evaluate(attempts(**digests), tuple(digests), exact_gradients=False)
+    assert (verdict.cause, verdict.wrong) == (cause, wrong)
+    assert verdict.commits == (cause in ("", "chance", "kernels"))
+
+
+@given(st.lists(st.lists(st.integers(1, 3), min_size=1, max_size=4), min_size=1, max_size=8))
+def test_gradient_values_never_prevent_a_commit_when_gradients_are_inexact(gradients: list[list[int]]) -> None:
+    voters = [f"w{number}" for number in range(len(gradients))]
+    tries = [Attempt(0, worker, 1, one) for worker, own in zip(voters, gradients, strict=True) for one in own]
+    verdict = evaluate(tries, voters, exact_gradients=False)
+    assert verdict.cause == ("kernels" if len({attempt.gradient for attempt in tries}) > 1 else "")
+    assert verdict.checked == (len(voters) > 1), "joining workers would remain unproven"
+
+
+def test_inexact_gradients_do_not_hide_different_data_in_the_same_step() -> None:
+    noisy = attempts(a="x1", b="x2")
+    data = [Attempt(5, "a", 1, 1), Attempt(5, "b", 2, 1)]
+    assert evaluate([*noisy, *data], ("a", "b"), exact_gradients=False) == Verdict("contested", 5)
+    order = [Attempt(ORDER, "a", 1, 0), Attempt(ORDER, "b", 2, 0)]
+    assert evaluate([*noisy, *order], ("a", "b"), exact_gradients=False).cause == "data"
+
+
+def test_description_of_inexact_gradients_names_kernels_and_not_random_numbers() -> None:
+    verdict = evaluate(attempts(a="x1", b="x2"), ("a", "b"), exact_gradients=False)
+    description = describe(verdict, 7, (1, 2), ["the script's rng"])
+    for expected in ("slot 2 of step 7", "nondeterministic kernels", "use_deterministic_algorithms(True)", "benchmark"):
+        assert expected in description
+    assert "random" not in description
+    assert "rng" not in description
+
+
+@pytest.mark.parametrize(
+    ("exact", "cause"), [((True, True), "contested"), ((True, False), "kernels"), ((False, True), "kernels")]
+)
+def test_mismatch_is_a_fault_only_when_all_workers_expect_exact_gradients(exact: tuple[bool, bool], cause: str) -> None:
+    first, second = (
+        StepRequests(tries=(attempt,), exact_gradients=own)
+        for attempt, own in zip(attempts(a="x1", b="x2"), exact, strict=True)
+    )
+    requests = step_agreement.merge(step_agreement.decode(step_agreement.encode(first)), second)
+    settled = step_agreement.settle(requests, owned("a", "b"), 8, generation=1, ring=("a", "b"), current=("a", "b"))
+    assert step_agreement.decode(step_agreement.encode(settled)).audit.cause == cause
 
 
 def test_matching_slots_are_counted() -> None:

@@ -1,0 +1,60 @@
+"""Tests for the decision whether workers must compute bitwise identical gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+import torch
+
+from reknit.worker.training.registration import has_deterministic_kernels, numeric_contract
+
+
+@pytest.fixture(autouse=True)
+def _restore_flags() -> Iterator[None]:
+    mode, benchmark = torch.get_deterministic_debug_mode(), torch.backends.cudnn.benchmark
+    yield
+    torch.set_deterministic_debug_mode(mode)
+    torch.backends.cudnn.benchmark = benchmark
+
+
+@pytest.mark.parametrize(
+    ("devices", "mode", "benchmark", "expected"),
+    [
+        ("cpu", "default", True, True),
+        ("meta", "default", False, False),
+        ("cpu meta", "default", False, False),
+        ("meta", "warn", False, False),
+        ("meta", "error", True, False),
+        ("meta", "error", False, True),
+    ],
+)
+def test_kernels_are_deterministic_on_the_cpu_or_on_request(
+    devices: str, mode: str, benchmark: bool, expected: bool
+) -> None:
+    """The meta device stands in for an accelerator. The mode "warn" is `warn_only=True`."""
+    parameters = [torch.empty(1, device=device) for device in devices.split()]
+    torch.set_deterministic_debug_mode(mode)
+    torch.backends.cudnn.benchmark = benchmark
+    assert has_deterministic_kernels(parameters) == expected
+
+
+def test_contract_distinguishes_all_deterministic_modes() -> None:
+    modes = []
+    for mode in ("default", "warn", "error"):
+        torch.set_deterministic_debug_mode(mode)
+        modes.append(numeric_contract()["deterministic"])
+    assert modes == ["False", "warn_only", "True"]
+
+
+def test_contract_separates_the_device_type_from_its_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Backend:
+        @staticmethod
+        def get_device_name(_device: torch.device) -> str:
+            return "Model 7"
+
+    assert "device_model" not in numeric_contract([torch.empty(1)])
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device("meta"))
+    monkeypatch.setattr(torch, "get_device_module", lambda _device: Backend)
+    contract = numeric_contract([torch.empty(1), torch.empty(1, device="meta")])
+    assert (contract["device"], contract["device_model"]) == ("cpu+meta", "Model 7")
