@@ -9,10 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-import xxhash
-
 from reknit.checkpoint import policy
-from reknit.checkpoint.manifest import StoredFile, checkpoint_id, draft_manifest, file_numbers
+from reknit.checkpoint.manifest import StoredFile, checkpoint_id, draft_manifest, file_numbers, measured_checkpoint_id
 from reknit.checkpoint.storage import is_address
 from reknit.events import (
     CheckpointCommitted,
@@ -36,8 +34,7 @@ from .pending_checkpoint import (
     is_complete,
     is_covered_by_ledger,
     is_on_disk,
-    orphaned_files,
-    reassign,
+    lost_writers,
 )
 from .schedule import find_due_checkpoint
 from .state import CheckpointState, apply_event, apply_heartbeat
@@ -137,7 +134,8 @@ def _next_actions(state: CheckpointState, now: float) -> tuple[tuple[Publication
         return (*refusals, publication), (), reason
     fault = _fault(state, pending, now)
     if fault:
-        failure = _failure(pending.checkpoint, fault, pending, superseded=_is_superseded(state, pending))
+        superseded = _is_superseded(state, pending) or _is_taken_again(state, pending)
+        failure = _failure(pending.checkpoint, fault, pending, superseded=superseded)
         return (*refusals, failure), (), f"aborted checkpoint {pending.checkpoint}: {fault}"
     if is_complete(pending) and is_covered_by_ledger(pending, state.ledger):
         return (
@@ -145,15 +143,6 @@ def _next_actions(state: CheckpointState, now: float) -> tuple[tuple[Publication
             (_commit(state, pending),),
             f"{pending.checkpoint}: all files of step {pending.step} are written",
         )
-    if orphaned_files(pending):
-        parts = reassign(pending)
-        gone = ", ".join(sorted(pending.gone & set(pending.writers)))
-        again = CheckpointRequested(
-            checkpoint=pending.checkpoint, at_step=pending.step, reason=f"lost {gone}", reassigned=parts
-        )
-        key = xxhash.xxh3_64_hexdigest(msgpack_codec.pack(sorted(parts.items())))
-        out = Publication(again, id=f"{pending.checkpoint}-{key}", trace=pending.trace)
-        return (*refusals, out), (), f"{pending.checkpoint}: reassigned the files of {gone} to {', '.join(parts)}"
     return refusals, (), ""
 
 
@@ -164,8 +153,8 @@ def _fault(state: CheckpointState, pending: PendingCheckpoint, now: float) -> st
         return ""
     if _is_superseded(state, pending):
         return f"the job stops before step {pending.at_step}"
-    if orphaned_files(pending) and not reassign(pending):
-        return f"all workers with a copy of the state were lost; {describe_missing(pending)}"
+    if lost := lost_writers(pending):
+        return f"lost {', '.join(lost)} during the write; {describe_missing(pending)}"
     timeout = TIMEOUT_AFTER_END if state.over else TIMEOUT
     if state.spec is not None and is_address(state.spec.checkpoint_dir):
         timeout = UPLOAD_TIMEOUT
@@ -188,11 +177,18 @@ def _is_superseded(state: CheckpointState, pending: PendingCheckpoint) -> bool:
     )
 
 
+def _is_taken_again(state: CheckpointState, pending: PendingCheckpoint) -> bool:
+    """Return whether this checkpoint has lost writers, and the remaining writers can replace it with a new one."""
+    # Training has continued, so the state that was evaluated no longer exists.
+    is_evaluated = pending.checkpoint == measured_checkpoint_id(state.run, pending.step, pending.generation)
+    return not pending.fault and not is_evaluated and 0 < len(lost_writers(pending)) < len(pending.writers)
+
+
 def _failure(
     checkpoint: str, reason: str, pending: PendingCheckpoint | None = None, *, superseded: bool = False
 ) -> Publication:
-    step = pending.step if pending else -1
-    failed = CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, superseded=superseded)
+    step, lost = (pending.step, lost_writers(pending)) if pending else (-1, ())
+    failed = CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, superseded=superseded, lost=lost)
     return Publication(failed, id=f"{checkpoint}-failed", trace=pending.trace if pending else "", error=reason)
 
 

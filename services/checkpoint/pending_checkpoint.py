@@ -1,11 +1,11 @@
-"""Tracks a checkpoint that is being written, and reassigns the unwritten files of failed workers."""
+"""Tracks a checkpoint that is being written, and the workers that write its files."""
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, assign, file_numbers
+from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, file_numbers
 from reknit.events import CheckpointHeld, CheckpointWritten
 from reknit.runtime.formatting import format_names
 
@@ -33,7 +33,7 @@ class PendingCheckpoint:
     chain: int = 0
     generation: int = 0
     layout: int = 0
-    writers: tuple[str, ...] = ()  # The workers that hold a copy of the state, in ring order.
+    writers: tuple[str, ...] = ()  # The workers among which the files are divided, in ring order.
     owners: Mapping[int, str] = dataclasses.field(default_factory=dict)  # The worker assigned to each file number.
     files: Mapping[int, StoredFile] = dataclasses.field(default_factory=dict)  # The durable files, by number.
     waits: Mapping[int, StoredFile] = dataclasses.field(default_factory=dict)
@@ -101,17 +101,11 @@ def is_covered_by_ledger(pending: PendingCheckpoint, step: int) -> bool:
     return step >= pending.step
 
 
-def orphaned_files(pending: PendingCheckpoint) -> tuple[int, ...]:
-    """Return the numbers of the unwritten checkpoint files whose assigned worker has failed or left."""
-    return tuple(number for number in missing_files(pending) if pending.owners.get(number, "") in pending.gone)
-
-
-def reassign(pending: PendingCheckpoint) -> dict[str, tuple[int, ...]]:
-    """Distribute the unwritten checkpoint files of failed workers among the remaining workers, if any."""
-    left = [worker for worker in pending.writers if worker not in pending.gone]
-    if not left:
-        return {}
-    return {worker: numbers for worker, numbers in assign(orphaned_files(pending), left).items() if numbers}
+def lost_writers(pending: PendingCheckpoint) -> tuple[str, ...]:
+    """Return the writers that have failed or left, if the checkpoint cannot be completed without them."""
+    if any(pending.owners.get(number, "") in pending.gone for number in missing_files(pending)):
+        return tuple(worker for worker in pending.writers if worker in pending.gone)
+    return ()
 
 
 def describe_missing(pending: PendingCheckpoint) -> str:

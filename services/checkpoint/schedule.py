@@ -21,6 +21,7 @@ class DueCheckpoint:
 def find_due_checkpoint(state: CheckpointState, now: float) -> DueCheckpoint | None:
     """Return the checkpoint to request now, or ``None``.
 
+    * After a checkpoint has lost a writer: immediately.
     * By steps: at multiples of the interval, and at least half an interval after the previous checkpoint. The request
       is made half an interval early, so that the workers can save exactly that step.
     * By time: when the interval has elapsed and a new step has been committed.
@@ -39,7 +40,8 @@ def find_due_checkpoint(state: CheckpointState, now: float) -> DueCheckpoint | N
         due = not state.departing <= state.final
         return DueCheckpoint(state.reached, reason, final=True) if due and state.reached > max(state.saved, 0) else None
     wanted = (
-        _by_steps(state, spec.checkpoint_every_steps)
+        _after_lost_writer(state)
+        or _by_steps(state, spec.checkpoint_every_steps)
         or _by_time(state, spec.checkpoint_every_seconds, now)
         or _by_time(state, interval_for_overhead(state.cost, spec.checkpoint_overhead), now)
     )
@@ -47,6 +49,10 @@ def find_due_checkpoint(state: CheckpointState, now: float) -> DueCheckpoint | N
     if wanted is not None and sample_schedule is not None and wanted.at_step >= sample_schedule.steps:
         return None  # The snapshot is taken during a forward pass, and none follows the last step.
     return wanted
+
+
+def _after_lost_writer(state: CheckpointState) -> DueCheckpoint | None:
+    return DueCheckpoint(state.reached, "the previous checkpoint lost a writer") if state.retry else None
 
 
 def _by_steps(state: CheckpointState, every: int) -> DueCheckpoint | None:

@@ -11,8 +11,9 @@ from reknit.checkpoint.manifest import (
     StoredFile,
     assign,
     file_numbers,
-    last_checkpoint_id,
+    is_last_checkpoint,
     measured_checkpoint_id,
+    run_of,
 )
 from reknit.events import (
     AgentLeft,
@@ -84,6 +85,7 @@ class CheckpointState:
     kept: tuple[str, ...] = ()  # IDs of this run's committed checkpoints that have not been deleted.
     aborted: tuple[str, ...] = ()  # IDs of aborted checkpoints, whose files may need to be deleted.
     refused: tuple[str, ...] = ()  # IDs of requests that arrived while another checkpoint was in progress.
+    retry: bool = False  # Whether the latest checkpoint lost a writer and must be requested again.
     live: bool = False  # False while the event log is being replayed.
 
     @property
@@ -201,7 +203,7 @@ def _world(state: CheckpointState, event: WorldChanged) -> CheckpointState:
 
 
 def _record_exits(state: CheckpointState, workers: set[str]) -> CheckpointState:
-    """Record that workers have exited, so that their checkpoint files can be reassigned.
+    """Record that workers have exited, so that a checkpoint does not wait for their files.
 
     At the end of a run, exits no longer cause membership changes, so they must be tracked separately.
     """
@@ -234,6 +236,7 @@ def _restored(state: CheckpointState, event: CheckpointRestored, now: float) -> 
         mark=event.step,
         marked_at=now,
         saved=event.step if event.checkpoint else -1,
+        retry=False,
         parent=event.checkpoint or state.parent,
         pending=pending,
         last=last,
@@ -242,20 +245,14 @@ def _restored(state: CheckpointState, event: CheckpointRestored, now: float) -> 
 
 def _requested(state: CheckpointState, event: CheckpointRequested, now: float, trace: str) -> CheckpointState:
     pending = state.pending
-    if pending is not None and pending.checkpoint == event.checkpoint:
-        owners = {number: worker for worker, numbers in event.reassigned.items() for number in numbers}
-        if not owners:
-            return state
-        return dataclasses.replace(
-            state, pending=dataclasses.replace(pending, owners={**pending.owners, **owners}, progressed_at=now)
-        )
-    if event.reassigned or event.checkpoint in state.aborted:
+    if (pending is not None and pending.checkpoint == event.checkpoint) or event.checkpoint in state.aborted:
         return state
     if pending is not None:
         return dataclasses.replace(state, refused=(*state.refused, event.checkpoint))
     return dataclasses.replace(
         state,
         request_count=state.request_count + 1,
+        retry=False,
         mark=max(state.mark, event.at_step),
         marked_at=now,
         # If all members leave, this is the last checkpoint. Otherwise the others may still be asked to leave.
@@ -282,7 +279,7 @@ def _on_writer_report(state: CheckpointState, event: CheckpointWritten | Checkpo
     run = state.run
     queue = [candidate for candidate in (state.pending, state.last) if candidate is not None]
     index = next((i for i, candidate in enumerate(queue) if candidate.checkpoint == event.checkpoint), -1)
-    ends = event.checkpoint == last_checkpoint_id(run, event.step, event.generation)
+    ends = run_of(event.checkpoint) == run and is_last_checkpoint(event.checkpoint)
     if index < 0:
         if not ends and event.checkpoint != measured_checkpoint_id(run, event.step, event.generation):
             return state
@@ -391,6 +388,7 @@ def _committed(state: CheckpointState, event: CheckpointCommitted) -> Checkpoint
         state,
         parent=event.checkpoint,
         saved=event.step,
+        retry=False,
         measured={step: value for step, value in state.measured.items() if step > event.step},
         kept=(*(c for c in state.kept if c != event.checkpoint), event.checkpoint),
         aborted=tuple(c for c in state.aborted if c != event.checkpoint),
@@ -409,4 +407,6 @@ def _failed(state: CheckpointState, event: CheckpointFailed) -> CheckpointState:
     if pending.final:
         final = final | state.departing if event.worker else final - state.departing
     aborted = (*state.aborted, event.checkpoint)
-    return dataclasses.replace(state, pending=state.last, last=None, aborted=aborted, final=final)
+    # The workers repeat the last checkpoint of a run without a request.
+    retry = event.superseded and bool(event.lost) and not is_last_checkpoint(event.checkpoint)
+    return dataclasses.replace(state, pending=state.last, last=None, aborted=aborted, final=final, retry=retry)

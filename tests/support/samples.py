@@ -261,9 +261,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         loss=2.5,
         steps=4,
     ),
-    events.CheckpointRequested(
-        checkpoint="c7", at_step=100, reason="every 100 steps", reassigned={"n1-0": (3, 4), "n2-0": ()}
-    ),
+    events.CheckpointRequested(checkpoint="c7", at_step=100, reason="every 100 steps"),
     events.CheckpointWritten(
         checkpoint="c7",
         step=100,

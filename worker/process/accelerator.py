@@ -5,6 +5,7 @@ All functions also accept CPU tensors, so that callers have one code path for al
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Sequence
 
 import torch
@@ -18,6 +19,24 @@ def common_device(tensors: Iterable[torch.Tensor]) -> torch.device:
     """Return the device that holds all of the tensors, or the CPU if they are on different devices."""
     devices = {tensor.device for tensor in tensors}
     return devices.pop() if len(devices) == 1 else HOST
+
+
+def side_streams(tensors: Iterable[torch.Tensor]) -> list[torch.Stream]:
+    """Return a stream for each accelerator that holds one of the tensors, ordered after this thread's queued kernels.
+
+    A background thread that selects these streams can read the tensors without delaying the kernels of the training.
+    """
+    streams = []
+    for device in {tensor.device for tensor in tensors} - {HOST}:
+        stream = _side_stream(device)
+        stream.wait_stream(torch.accelerator.current_stream(device))
+        streams.append(stream)
+    return streams
+
+
+@functools.cache  # The allocator caches memory per stream.
+def _side_stream(device: torch.device) -> torch.Stream:
+    return torch.Stream(device)
 
 
 def checksum(data: torch.Tensor) -> torch.Tensor:

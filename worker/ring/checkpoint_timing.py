@@ -42,8 +42,8 @@ class LeaveCheckpoint:
         self._grace = policy.grace
         self._leave_step = -1
         self._leave_time = 0.0
-        self._requested = self._final = self._latest_ended = ""
-        self._storage_failed = False
+        self._requested = self._final = ""
+        self._ended: dict[str, tuple[str, ...] | None] = {}  # The results of `cancellation`.
 
     def leave_requested(self, now: float, step: int) -> None:
         """Start the grace period of a worker that was asked to leave after `step` committed steps."""
@@ -52,31 +52,35 @@ class LeaveCheckpoint:
 
     def run_finished(self, now: float, step: int, checkpoint: str) -> None:
         """Start to wait for the final checkpoint of a run that has finished with `step` steps."""
-        self._final, self.failed = checkpoint, checkpoint == self._latest_ended
+        self._final, self.failed = checkpoint, checkpoint in self._ended
         if self._leave_step < 0:
             self.leave_requested(now, step)
             self._grace = FINAL_UPLOAD_TIMEOUT if self._policy.uploads else FINAL_WRITE_TIMEOUT
 
-    def was_cancelled(self, checkpoint: str) -> bool:
-        """Return whether a checkpoint has ended without a storage error, so that a new one can be attempted."""
-        return checkpoint == self._latest_ended and not self._storage_failed
+    def cancellation(self, checkpoint: str) -> tuple[str, ...] | None:
+        """Return the lost writers, which may be none, of a checkpoint that has ended and can be attempted again.
+
+        Return None if the checkpoint has not ended, or if it failed with a storage error.
+        """
+        return self._ended.get(checkpoint)
 
     def observe(self, event: Event) -> None:
         """Update the progress of the awaited checkpoint from a requested, committed or failed event."""
-        if isinstance(event, CheckpointFailed | CheckpointCommitted):
-            self._latest_ended = event.checkpoint
-            self._storage_failed = isinstance(event, CheckpointFailed) and bool(event.worker)
+        if isinstance(event, CheckpointCommitted):
+            self._ended.setdefault(event.checkpoint, ())
+        elif isinstance(event, CheckpointFailed):
+            self._ended.setdefault(event.checkpoint, None if event.worker else event.lost)
         match event:
             case CheckpointFailed() if event.checkpoint == self._final:
                 self.failed = True
-            case CheckpointRequested() if self._leave_step >= 0 and not event.reassigned:
+            case CheckpointRequested() if self._leave_step >= 0:
                 self._requested = event.checkpoint
             case CheckpointCommitted():
                 self.saved = max(self.saved, event.step)
                 self._requested = "" if event.checkpoint == self._requested else self._requested
             case CheckpointFailed() if event.checkpoint == self._requested:
                 self._requested = ""
-                self.failed = self._storage_failed  # If only a writer was lost, the service requests it again.
+                self.failed = bool(event.worker)  # If only a writer was lost, the service requests it again.
 
     def is_due(self, now: float, step: int) -> bool:
         """Return whether the leaving worker still waits for the ring to agree on a checkpoint of `step` steps."""

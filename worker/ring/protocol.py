@@ -1174,7 +1174,7 @@ class RingProtocol:
             self._close_checkpoint(event.checkpoint)
             if isinstance(event, CheckpointCommitted):
                 self.offline_schedule.restart(self._now, event.step)
-        elif not event.reassigned:
+        else:
             # The ring may have agreed on the checkpoint before this worker received the request.
             if self.config.checkpoints.enabled and event.checkpoint not in self._closed_checkpoints:
                 self._checkpoint, self._checkpoint_step = event.checkpoint, event.at_step

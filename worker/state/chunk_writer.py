@@ -65,7 +65,7 @@ class Writer:
 
     Args:
         post: Called on the writer's thread for each durable file, and once for each checkpoint that fails.
-        finite: Returns whether a snapshot's weights are finite. Only the writer of the index calls it.
+        finite: Returns whether the weights in a snapshot are finite. The result is reported with the first file.
     """
 
     def __init__(
@@ -107,9 +107,8 @@ class Writer:
         """Queue chunks of a snapshot for writing, and return immediately.
 
         Args:
-            chunks: The chunk numbers; -1 is the index. If another writer fails, this is called again with more chunks.
-            writers: All workers that hold this snapshot, in ring order. The checkpoint service reassigns the chunks of
-                a failed writer among them.
+            chunks: The numbers of chunks that the snapshot contains; -1 is the index.
+            writers: The workers among which the checkpoint's files are divided, in ring order.
             held: Whether to withhold all reports until `release` is called, because the state is not yet verified.
         """
         if not chunks:
@@ -238,7 +237,7 @@ class Writer:
             head, body = index.encode(), memoryview(b"")
         else:
             first, end = chunk_span(total, self.chunk_bytes, chunk)
-            body = snapshot.memory[first:end]
+            body = snapshot.memory[first - snapshot.first : end - snapshot.first]
             head = safetensors_header(
                 len(body), checkpoint=request.checkpoint, step=snapshot.step, chunk=chunk, first=first
             )
@@ -265,7 +264,7 @@ class Writer:
             layout=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([one.size for one in snapshot.layout.entries])),
             seconds=time.monotonic() - started,
             writers=request.writers,
-            finite=chunk != INDEX_NUMBER or self._finite(snapshot),
+            finite=chunk != request.chunks[0] or self._finite(snapshot),
             cost=time.thread_time() - used,
         )
 

@@ -7,19 +7,20 @@ For a tensor on an accelerator, only its checksum is copied to the host and hash
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 import torch
 import xxhash
 
-from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
-from reknit.checkpoint.tensor_layout import Layout
 from reknit.worker.process.accelerator import HOST, Downloads, checksum
 
 from .serialization import capture
 from .tracked import Tracked
 
 Named = tuple[str, torch.Tensor]
+Tensors = Mapping[str, torch.Tensor]
+"""The tensors of a training state, by their names in its layout. Each may be a live tensor or a copy on the host."""
 _Known = tuple[torch.Tensor, int, memoryview]
 """A cache entry for hashing a parameter: the parameter, its last known data pointer, and a view of its bytes."""
 
@@ -96,31 +97,22 @@ class WeightsDigest:
             found[spot] = xxhash.xxh3_64_intdigest(raw[at : at + _SPOT]) & 0xFF
         return int.from_bytes(found) or 1
 
-    def of(self, layout: Layout, memory: memoryview) -> int:
-        """Return the hash of the parameters and buffers in a serialized state, as `take` would after loading it.
+    def reader(self) -> Callable[[Tensors], int]:
+        """Return a function that hashes the weights of a state, as `take` would after loading that state.
 
-        Raises:
-            KeyError: If the state lacks one of the tensors.
+        The function uses the current list of tensors, and raises `KeyError` if the state lacks one of them.
         """
-        return self.reader()(layout, memory)
-
-    def reader(self) -> Callable[[Layout, memoryview], int]:
-        """Return a function that hashes the weights in a serialized state, using the current list of tensors."""
         named = list(zip(self._names, (*self.parameters, *self._buffers()), strict=True))
-        return lambda layout, memory: _digest_of(named, layout, memory)
+        return lambda tensors: _digest_of(named, tensors)
 
 
-def _digest_of(named: Sequence[Named], layout: Layout, memory: memoryview) -> int:
-    entries = {entry.path: entry for entry in layout.entries}
-    flat = torch.frombuffer(memory, dtype=torch.uint8) if layout.total else _empty()
-    hasher = xxhash.xxh3_64()
-    for name, live in named:
-        entry = entries[name]
-        part = flat[entry.offset : entry.offset + entry.size].view(parse_dtype(entry.dtype)).view(entry.shape)
+def _digest_of(named: Sequence[Named], tensors: Tensors) -> int:
+    def summarize(tensor: torch.Tensor, live: torch.Tensor) -> torch.Tensor:
         order = _order(live)
-        data = _flat(part if order is None else part.permute(order).contiguous())
-        hasher.update((data if live.is_cpu else checksum(data)).numpy().data)
-    return hasher.intdigest() or 1
+        data = _flat((tensor if order is None else tensor.permute(order)).contiguous())
+        return data if live.is_cpu else checksum(data)
+
+    return _hash(summarize(tensors[name].detach(), live) for name, live in named)
 
 
 def _view(parameter: torch.Tensor) -> _Known:
@@ -144,29 +136,23 @@ class OptimizerDigest:
         Raises:
             StateError: If the state cannot be serialized.
         """
-        captured, downloads = capture(self._tracked), Downloads()
-        parts = [
-            downloads.start(self._summarize(_flat(tensor.contiguous())))
-            for entry, tensor in zip(captured.layout.entries, captured.tensors, strict=True)
-            if entry.path.startswith(self._prefixes)
-        ]
-        downloads.wait()
-        return _hash(parts)
+        return self.of(capture(self._tracked).by_path())
 
-    def of(self, layout: Layout, memory: memoryview) -> int:
-        """Return the hash of the optimizer tensors in a serialized state, as `take` would after loading it."""
-        flat = torch.frombuffer(memory, dtype=torch.uint8) if layout.total else _empty()
-        entries = (entry for entry in layout.entries if entry.path.startswith(self._prefixes))
-        return _hash(self._summarize(flat[entry.offset : entry.offset + entry.size]) for entry in entries)
-
-    def _summarize(self, data: torch.Tensor) -> torch.Tensor:
-        return checksum(data) if self._uses_checksums else data
+    def of(self, tensors: Tensors) -> int:
+        """Return the hash of the optimizer tensors of a state, as `take` would after loading that state."""
+        parts = (_flat(tensor.contiguous()) for path, tensor in tensors.items() if path.startswith(self._prefixes))
+        return _hash(checksum(part) if self._uses_checksums else part for part in parts)
 
 
 def _hash(parts: Iterable[torch.Tensor]) -> int:
-    hasher = xxhash.xxh3_64()
-    for part in parts:
+    downloads, hasher = Downloads(), xxhash.xxh3_64()
+
+    def update(part: torch.Tensor) -> None:
         hasher.update(part.numpy().data)
+
+    for part in parts:
+        downloads.then(partial(update, downloads.start(part)))
+    downloads.wait()
     return hasher.intdigest() or 1
 
 

@@ -25,8 +25,6 @@ from reknit.worker.process.memory import HEAD, Sealed, free_memory, read_header,
 from .snapshot import SnapshotMemory
 
 _PIECE = 4 * 1024 * 1024  # Bytes that are hashed per call.
-SHARE = 8
-"""A snapshot file may use at most 1/SHARE of the free memory, so a node's two files use at most a quarter."""
 
 
 class MemoryFile(SnapshotMemory):
@@ -69,6 +67,12 @@ class MemoryFile(SnapshotMemory):
     def drop(self) -> None:
         """Do nothing, because a snapshot in shared memory must remain available to the node's other workers."""
 
+    def release(self) -> None:
+        """Invalidate the file's snapshot and free its pages. The file keeps its size, so mappings remain valid."""
+        self.clear()
+        if self._map is not None:
+            self._map.madvise(mmap.MADV_REMOVE)
+
     def clear(self) -> None:
         """Mark the shared memory file as holding no valid snapshot."""
         seal(self._fd, None)
@@ -105,7 +109,7 @@ class MemoryFile(SnapshotMemory):
         wanted = max(HEAD, -(-size // HEAD) * HEAD)
         more = HEAD + wanted - os.fstat(self._fd).st_size
         if more > 0:
-            if more > (free := free_memory()) // SHARE:
+            if more > (free := free_memory()) // 2:  # The node has two files.
                 raise StateError(f"the snapshot needs {more >> 20} MiB, but only {free >> 20} MiB are free")
             os.ftruncate(self._fd, HEAD + wanted)
         self._map = mmap.mmap(self._fd, wanted, offset=HEAD)

@@ -8,9 +8,10 @@
 Parameters and optimizer state are copied on a background thread. Buffers and user objects are copied immediately in
 `begin`, because the forward pass modifies them.
 
-Snapshot memory is faulted in ahead of time (`prepare`) and reused, because a copy into new pages took 6 to 40 times as
-long in our measurements. A snapshot for a joining worker uses separate memory, which is allocated when that worker
-connects (`ready`) and freed afterwards.
+A snapshot for a checkpoint holds only the byte range that this worker writes. If the state is small enough, its memory
+is faulted in ahead of time (`prepare`) and reused, because a copy into new pages took 6 to 40 times as long in our
+measurements. A snapshot for a joining worker uses separate memory, which is allocated when that worker connects
+(`ready`) and freed afterwards.
 """
 
 from __future__ import annotations
@@ -34,9 +35,11 @@ from reknit.checkpoint.tensor_layout import Layout
 from reknit.runtime import log
 from reknit.runtime.errors import StateError
 from reknit.runtime.large_buffers import anonymous
+from reknit.worker.process.accelerator import side_streams
 from reknit.worker.process.memory import free_memory
 
-from .serialization import Capture, capture, write
+from .digest import Tensors
+from .serialization import Capture, as_copied, capture, write
 from .tracked import Tracked
 
 _RESERVE = 64 * 1024 * 1024  # Bytes of memory that must remain free after an allocation.
@@ -113,15 +116,17 @@ class SnapshotMemory:
 
 @dataclasses.dataclass(eq=False, slots=True)
 class Snapshot:
-    """The serialized state after ``step`` committed steps. Its memory is reused when no view of it remains."""
+    """All or part of the serialized state after ``step`` steps. Its memory is reused when no view of it remains."""
 
     step: int  # Number of committed steps, which is also the index of the next step.
     chain: int  # Rolling hash of the results of those steps.
     generation: int  # The generation in which the snapshot was taken.
-    layout: Layout  # The offset of each tensor in `memory`.
-    memory: memoryview  # The serialized state.
+    layout: Layout  # The offset of each tensor in the serialized state.
+    memory: memoryview  # The serialized state, starting at the offset `first`.
     script: bytes = b""  # The serialized position in a stream.
     seconds: float = 0.0  # Seconds that the snapshot cost the training, including the CPU time of the copy.
+    first: int = 0  # The offset of `memory` in the serialized state.
+    digests: tuple[int, int] = (0, 0)  # The digests of the weights and of the optimizer state, or 0 if unknown.
 
 
 class Snapshotter:
@@ -129,8 +134,8 @@ class Snapshotter:
 
     Args:
         spill: The directory to use if memory is short. Defaults to the system's temporary directory.
-        warm: The number of buffers to keep for reuse. Allocating a new buffer is slow.
-        memory: Creates a new buffer. Defaults to anonymous memory.
+        warm_up_to: The size in bytes of the largest state for which a buffer is kept between snapshots.
+        memory: Returns a new buffer for the given number of bytes. Defaults to anonymous memory.
     """
 
     def __init__(
@@ -138,13 +143,13 @@ class Snapshotter:
         tracked: Tracked,
         *,
         spill: Path | None = None,
-        warm: int = 1,
-        memory: Callable[[], SnapshotMemory] | None = None,
+        warm_up_to: int = 0,
+        memory: Callable[[int], SnapshotMemory] | None = None,
     ) -> None:
         self._tracked = tracked
         self._spill = spill
-        self._new = memory or (lambda: SnapshotMemory(spill))
-        self._warm = warm
+        self._new = memory or (lambda _size: SnapshotMemory(spill))
+        self._warm_up_to = warm_up_to
         self._idle: list[SnapshotMemory] = []
         self._ready: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
         self._size = 0
@@ -157,12 +162,14 @@ class Snapshotter:
         self._size = capture(self._tracked).layout.total
         return self._size
 
-    def prepare(self) -> None:
-        """Allocate memory for one snapshot in the background. Call this after the first step."""
-        self.measure()
+    def prepare(self, part: Callable[[int], range] = range) -> None:
+        """Allocate the buffer that is kept between snapshots, if any, in the background. See `begin` for ``part``."""
+        if self.measure() > self._warm_up_to:
+            return
         if self._preparing is not None:
             self._preparing.join()
-        self._preparing = threading.Thread(target=self._touch, args=(self._size,), name="snapshot-memory", daemon=True)
+        size = len(part(self._size))
+        self._preparing = threading.Thread(target=self._touch, args=(size,), name="snapshot-memory", daemon=True)
         self._preparing.start()
 
     def ready(self) -> object:
@@ -177,25 +184,45 @@ class Snapshotter:
             self._ready.add(memory)
         return memory
 
-    def begin(self, step: int, *, chain: int, generation: int, for_joining_workers: bool = False) -> Future[Snapshot]:
+    def begin(
+        self,
+        step: int,
+        *,
+        chain: int,
+        generation: int,
+        part: Callable[[int], range] = range,
+        digest: Callable[[Tensors], tuple[int, int]] | None = None,
+        for_joining_workers: bool = False,
+    ) -> Future[Snapshot]:
         """Start copying the training state to a snapshot buffer in the background.
 
         Args:
+            part: Returns the byte range to copy, given the size of the state. By default the whole state is copied.
+            digest: Computes `Snapshot.digests` from the copy and the rest of the live state, before `wait` returns.
             for_joining_workers: Whether the snapshot is for joining workers. It then uses a separate buffer, which
                 is freed when the snapshot is no longer referenced.
 
         Returns:
-            A future for the snapshot. It raises `StateError` if there is not enough memory.
+            A future for the snapshot. It raises `StateError` if there is not enough memory or the copy is corrupted.
         """
         captured = _clone_volatile(capture(self._tracked))
+        self._size = captured.layout.total
+        span, streams = part(self._size), side_streams(captured.tensors)
         future: Future[Snapshot] = Future()
-        thread = threading.Thread(
-            target=self._copy,
-            args=(captured, future),
-            kwargs={"step": step, "chain": chain, "generation": generation, "for_joining_workers": for_joining_workers},
-            name=f"snapshot-{step}",
-            daemon=True,
-        )
+
+        def copy() -> Snapshot:
+            started = time.thread_time()
+            for stream in streams:
+                torch.accelerator.set_stream(stream)
+            memory = self._reserve(len(span), for_joining_workers=for_joining_workers)
+            write(captured, memory, span)
+            digests = digest(as_copied(captured, memory, span)) if digest is not None else (0, 0)
+            seconds = time.thread_time() - started
+            return Snapshot(
+                step, chain, generation, captured.layout, memory, seconds=seconds, first=span.start, digests=digests
+            )
+
+        thread = threading.Thread(target=_resolve, args=(future, copy), name=f"snapshot-{step}", daemon=True)
         self._running.append(thread)
         thread.start()
         return future
@@ -205,35 +232,17 @@ class Snapshotter:
         while self._running:
             self._running.pop().join()
 
-    def _copy(
-        self,
-        captured: Capture,
-        future: Future[Snapshot],
-        *,
-        step: int,
-        chain: int,
-        generation: int,
-        for_joining_workers: bool,
-    ) -> None:
-        started = time.thread_time()
-        try:
-            self._size = total = captured.layout.total
-            if not for_joining_workers and self._preparing is not None:
-                self._preparing.join()
-            memory = self._take_ready(total) if for_joining_workers else self._take()
-            array = memory.reserve(total)
-            write(captured, array.data)
-        except BaseException as error:  # noqa: BLE001 - the future raises it in the waiting thread
-            future.set_exception(error)
-            return
+    def _reserve(self, size: int, *, for_joining_workers: bool) -> memoryview:
+        if not for_joining_workers and self._preparing is not None:
+            self._preparing.join()
+        memory = self._take_ready(size) if for_joining_workers else self._take(size)
+        array = memory.reserve(size)
         # Each view keeps the array alive, so a snapshot that is still being sent is never overwritten.
         weakref.finalize(array, SnapshotMemory.drop if for_joining_workers else self._keep, memory).atexit = False
-        snapshot = Snapshot(step, chain, generation, captured.layout, array.data, seconds=time.thread_time() - started)
-        del array
-        future.set_result(snapshot)
+        return array.data
 
     def _touch(self, size: int) -> None:
-        memory = self._take()
+        memory = self._take(size)
         try:
             memory.reserve(size)
         except StateError as error:
@@ -241,9 +250,9 @@ class Snapshotter:
             return
         self._keep(memory)
 
-    def _take(self) -> SnapshotMemory:
+    def _take(self, size: int) -> SnapshotMemory:
         with self._lock:
-            return self._idle.pop() if self._idle else self._new()
+            return self._idle.pop() if self._idle else self._new(size)
 
     def _take_ready(self, size: int) -> SnapshotMemory:
         with self._lock:
@@ -254,10 +263,19 @@ class Snapshotter:
 
     def _keep(self, memory: SnapshotMemory) -> None:
         with self._lock:
-            if len(self._idle) < self._warm:
+            if not self._idle and 0 < self._size <= self._warm_up_to:
                 self._idle.append(memory)
             else:
                 memory.drop()
+
+
+def _resolve(future: Future[Snapshot], copy: Callable[[], Snapshot]) -> None:
+    try:
+        snapshot = copy()
+    except BaseException as error:  # noqa: BLE001 - the future raises it in the waiting thread
+        future.set_exception(error)
+    else:
+        future.set_result(snapshot)
 
 
 def _clone_volatile(captured: Capture) -> Capture:

@@ -4,9 +4,10 @@ A background thread copies the state from the start of a step while that step's 
 Checkpoint files are written immediately, but are reported as complete only after the step is committed and the copy has
 been verified against the workers' state digests.
 
-Normally, each worker writes part of a checkpoint, and the checkpoint service commits it. While the broker is
-unreachable, the workers take an *offline checkpoint* instead: the worker that computed the first micro-batch writes all
-files, commits the checkpoint and applies the retention policy.
+Normally, each worker copies and writes only its part of a checkpoint, and the checkpoint service commits it. If a
+writer is lost, the checkpoint fails and a new one is taken. While the broker is unreachable, the workers take an
+*offline checkpoint* instead: the worker that computed the first micro-batch writes all files, commits the checkpoint
+and applies the retention policy.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import delete, remove_directory, remove_leftover_files
@@ -40,12 +42,11 @@ from reknit.checkpoint.manifest import (
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.storage import StoragePath, is_address
-from reknit.checkpoint.tensor_layout import Layout, chunk_count
+from reknit.checkpoint.tensor_layout import chunk_count, chunk_span
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointHeld,
-    CheckpointRequested,
     CheckpointWritten,
     Event,
 )
@@ -58,26 +59,17 @@ from reknit.worker.ring.checkpoint_timing import FINAL_UPLOAD_TIMEOUT
 from reknit.worker.ring.driver import RingDriver
 from reknit.worker.ring.tasks import StateCopy
 from reknit.worker.state.chunk_writer import Writer
-from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
-from reknit.worker.state.serialization import weights_are_finite
+from reknit.worker.state.digest import OptimizerDigest, Tensors, WeightsDigest
+from reknit.worker.state.serialization import views, weights_are_finite
 from reknit.worker.state.snapshot import Snapshot, Snapshotter
 from reknit.worker.state.tracked import Tracked
 
 from .memory_snapshots import MemorySnapshots
 
 STANDBY_WRITERS = 2
-"""The number of workers, besides the first, that report holding a snapshot even if they write no file."""
+"""The number of workers, besides the first, that report a checkpoint even if they write none of its files."""
 _Versions = tuple[dict[int, int], dict[int, int]]
 """The version counters of the parameters and of the buffers, by tensor ID."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class _HeldSnapshot:
-    """A verified snapshot, kept in case files of its checkpoint are reassigned to this worker."""
-
-    snapshot: Snapshot
-    writers: tuple[str, ...]  # The workers that hold the same copy.
-    check: Callable[[], str]  # Returns why the copy is invalid, or an empty string.
 
 
 class Checkpointer:
@@ -114,7 +106,6 @@ class Checkpointer:
         self.stall_seconds = 0.0
         self._digests = digests
         self._export_script = export_script
-        self._readers: dict[int, Callable[[Layout, memoryview], int]] = {}
         self._lock = threading.Lock()
         self._copied: dict[int, tuple[str, Snapshot, tuple[str, ...]]] = {}
         self._agreed_digests: tuple[int, int, int] = (-1, 0, 0)
@@ -140,20 +131,14 @@ class Checkpointer:
             if context.checkpoint_dir
             else None
         )
-        self._held: dict[str, _HeldSnapshot] = {}
         self._warm = False
         self._scheduled: tuple[str, Committed] | None = None
         self.checkpoint_id = ""
 
     def on_event(self, event: Event) -> None:
         """Handle an event of the checkpoint service. This runs on the bus thread."""
-        if isinstance(event, CheckpointRequested):
-            if event.reassigned:
-                self._write_reassigned(event)
-        elif isinstance(event, CheckpointCommitted | CheckpointFailed):
-            if self._writer is not None:
-                self._writer.cancel(event.checkpoint)
-            self._held.pop(event.checkpoint, None)
+        if isinstance(event, CheckpointCommitted | CheckpointFailed) and self._writer is not None:
+            self._writer.cancel(event.checkpoint)
 
     def schedule(self, committed: Committed) -> None:
         """Schedule the checkpoint that the ring agreed to take after a step, if there is one.
@@ -210,26 +195,31 @@ class Checkpointer:
         """
         driver = self._driver
         total, weights = driver.state.total, driver.state.weights
-        final = last_checkpoint_id(driver.context.run, total, last.generation) if last is not None else ""
         offline = last is not None and last.settled.offline
         if last is not None and not offline and self.checkpoint_step != total:
-            self._start_final(last, final)
+            self._start_final(last, last_checkpoint_id(driver.context.run, total, last.generation))
         self.wait()
         self.confirm(total, weights.digest_of(total), weights.state)
-        if not offline and not self._wait_for_final_commit() and last is not None and self.checkpoint_id != final:
-            # When a run stops, the service cancels a checkpoint that it requested earlier, even if it was taken.
-            self._start_final(last, final)
+        # The service cancels the checkpoint if a writer is lost, or if it was requested before the run began to stop.
+        # All workers receive the same cancellations, so they derive the same writers and ID for the next attempt.
+        owners = last.owners if last is not None else ()
+        while not offline and (lost := self._wait_for_final_commit()) is not None and last is not None:
+            owners = tuple(owner for owner in owners if owner.worker not in lost)
+            final = last_checkpoint_id(driver.context.run, total, last.generation, len(last.owners) - len(owners))
+            if not owners or final == self.checkpoint_id:
+                break
+            self._start_final(dataclasses.replace(last, owners=owners), final)
             self.wait()
             self.confirm(total, weights.digest_of(total), weights.state)
-            self._wait_for_final_commit()
         if last is not None and (offline or driver.sink.offline) and driver.state.leave_checkpoint.saved < total:
             self._save_final_offline(last, weights.digest_of(total), weights.state, timeout)
         self.close(timeout)
 
-    def _wait_for_final_commit(self) -> bool:
-        """Wait until the final checkpoint is committed. Return False if the checkpoint service canceled it.
+    def _wait_for_final_commit(self) -> tuple[str, ...] | None:
+        """Wait until the final checkpoint is committed, because this worker must save again if another writer is lost.
 
-        Workers must not exit before then, because they may have to write the files of a failed worker.
+        Returns:
+            The lost writers, which may be none, if the checkpoint service canceled the checkpoint. Otherwise None.
         """
         driver, checkpoint = self._driver, self.checkpoint_id
         with driver.lock:
@@ -237,13 +227,13 @@ class Checkpointer:
             while (
                 self.checkpoint_step == driver.state.total and driver.state.leave_checkpoint.saved < driver.state.total
             ):
-                if driver.state.leave_checkpoint.was_cancelled(checkpoint):
-                    return False
+                if (lost := driver.state.leave_checkpoint.cancellation(checkpoint)) is not None:
+                    return lost
                 remaining = driver.state.leave_checkpoint.remaining(time.monotonic())
                 if remaining <= 0 or driver.sink.offline:
                     break
                 driver.wait(min(remaining, 0.25))
-        return True
+        return None
 
     def _start_final(self, committed: Committed, checkpoint: str) -> None:
         """Start the checkpoint of the final training state, which results from the step ``committed``."""
@@ -272,7 +262,8 @@ class Checkpointer:
             # `SerializabilityCheck` reports an unserializable state, and training continues.
             with contextlib.suppress(StateError):
                 if self._writer is not None:
-                    self._snapshotter.prepare()
+                    expected = [owner.worker for owner in self._driver.state.owners] or [self._worker]
+                    self._snapshotter.prepare(partial(self._assigned_bytes, expected))
                 else:
                     self._snapshotter.measure()
         if self._scheduled is None or self._writer is None:
@@ -292,8 +283,7 @@ class Checkpointer:
         cpu_start = time.thread_time()
         if self._digests is not None:
             self._digests[0].renew()
-            self._readers = {**dict(list(self._readers.items())[-1:]), step: self._digests[0].reader()}
-        future = self._start(step, committed.chain, committed.generation, checkpoint)
+        future = self._start(committed, checkpoint, writers)
         if future is not None:
             script = self._export_script()
             self.stall_seconds = time.thread_time() - cpu_start
@@ -321,9 +311,16 @@ class Checkpointer:
         if self._writer is not None:
             self._writer.close(seconds)
 
-    def _start(self, step: int, chain: int, generation: int, checkpoint: str) -> Future[Snapshot] | None:
+    def _start(self, committed: Committed, checkpoint: str, writers: Sequence[str]) -> Future[Snapshot] | None:
+        step, digests = committed.step + 1, self._digests
         try:
-            return self._snapshotter.begin(step, chain=chain, generation=generation)
+            return self._snapshotter.begin(
+                step,
+                chain=committed.chain,
+                generation=committed.generation,
+                part=partial(self._assigned_bytes, writers),
+                digest=partial(_digests_of, digests[0].reader(), digests[1]) if digests is not None else None,
+            )
         except StateError as error:
             self._post(CheckpointFailed(checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker))
             return None
@@ -336,11 +333,9 @@ class Checkpointer:
             return
         snapshot = done.result()
         snapshot.script = script
-        # Iterate over a copy, because the bus thread also removes entries.
-        for older in set(self._held) - {checkpoint}:
-            self._held.pop(older, None)
         # The files are written while the step that confirms them is computed.
-        self._writer.write(snapshot, checkpoint, self._assigned_files(snapshot, writers), writers=writers, held=True)
+        files = self._assigned_files(writers, snapshot.layout.total)
+        self._writer.write(snapshot, checkpoint, files, writers=writers, held=True)
         with self._lock:
             self._copied[snapshot.step] = (checkpoint, snapshot, tuple(writers))
         self._release_if_confirmed()
@@ -356,7 +351,8 @@ class Checkpointer:
         return parameters, buffers
 
     def _is_finite(self, snapshot: Snapshot) -> bool:
-        return weights_are_finite(snapshot.layout, snapshot.memory, {name for name, _ in self._tracked.parameters()})
+        parameters = {name for name, _ in self._tracked.parameters()}
+        return weights_are_finite(snapshot.layout, snapshot.memory, parameters, snapshot.first)
 
     def confirm(self, step: int, weights: int, state: int) -> None:
         """Record the workers' agreed digests of the state before ``step``, and verify the snapshots against them."""
@@ -365,7 +361,14 @@ class Checkpointer:
         with self._lock:
             self._agreed_digests = (step, weights, state)
         self._release_if_confirmed()
-        self.memory.committed(step, lambda snapshot: self._describe_mismatch(snapshot, weights, 0))
+        self.memory.committed(step, partial(self._check_memory_snapshot, weights))
+
+    def _check_memory_snapshot(self, weights: int, snapshot: Snapshot) -> str:
+        found = 0
+        if weights and self._digests is not None:
+            with contextlib.suppress(KeyError, ValueError):  # The script has replaced layers since the copy was taken.
+                found = self._digests[0].reader()(views(snapshot.layout, snapshot.memory))
+        return self._describe_mismatch(snapshot.step, (found,), (weights,))
 
     def discard(self) -> None:
         """Discard all pending snapshots and fail their checkpoints, because a peer's state was loaded."""
@@ -396,50 +399,43 @@ class Checkpointer:
         if ready is None:
             return
         checkpoint, snapshot, writers = ready
-        self._release(checkpoint, snapshot, writers, lambda: self._describe_mismatch(snapshot, weights, state))
+        check = partial(self._describe_mismatch, step, snapshot.digests, (weights, state))
+        self._release(checkpoint, snapshot, writers, check)
 
-    def _describe_mismatch(self, snapshot: Snapshot, weights: int, state: int) -> str:
-        """Return the reason why a snapshot is invalid, or an empty string. This runs on a background thread."""
-        if snapshot.step == self._torn_at:
+    def _describe_mismatch(self, step: int, found: Sequence[int], agreed: Sequence[int]) -> str:
+        """Return why the snapshot of ``step`` is invalid, or an empty string. A digest of 0 is not compared."""
+        if step == self._torn_at:
             return (
                 "the script modified the weights during the snapshot; later snapshots will block the script until "
                 "they are complete"
             )
-        if self._digests is None:
-            return ""
-        read_weights, optimizer_digest = self._readers.get(snapshot.step, self._digests[0].of), self._digests[1]
-        try:
-            same = (not weights or read_weights(snapshot.layout, snapshot.memory) == weights) and (
-                not state or optimizer_digest.of(snapshot.layout, snapshot.memory) == state
-            )
-        except (KeyError, ValueError):
-            return ""  # The script has replaced layers since the copy was taken, so the names differ.
-        return (
-            ""
-            if same
-            else "its snapshot does not match the digest that the workers agreed on, which may indicate faulty memory"
-        )
+        if any(own and other and own != other for own, other in zip(found, agreed, strict=True)):
+            return "its snapshot does not match the digest that the workers agreed on, which may indicate faulty memory"
+        return ""
 
     def _fail(self, checkpoint: str, step: int, reason: str) -> None:
         reason = f"{self._worker}: {reason}"
         self._post(CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, worker=self._worker))
 
-    def _assigned_files(self, snapshot: Snapshot, writers: Sequence[str]) -> Sequence[int]:
-        """Return the indices of the checkpoint files that this worker must write."""
+    def _assigned_files(self, writers: Sequence[str], total: int) -> Sequence[int]:
+        """Return the numbers of the files that this worker writes for a state of ``total`` bytes."""
         assert self._writer is not None
-        chunks = chunk_count(snapshot.layout.total, self._writer.chunk_bytes)
-        return assign([INDEX_NUMBER, *range(chunks)], writers).get(self._worker, ())
+        return assign(file_numbers(chunk_count(total, self._writer.chunk_bytes)), writers).get(self._worker, ())
 
-    def _release(
-        self, checkpoint: str, snapshot: Snapshot, writers: tuple[str, ...], check: Callable[[], str] = str
-    ) -> None:
+    def _assigned_bytes(self, writers: Sequence[str], total: int) -> range:
+        """Return the byte range of this worker's files, which are consecutive, in a state of ``total`` bytes."""
+        assert self._writer is not None
+        chunks = (number for number in self._assigned_files(writers, total) if number != INDEX_NUMBER)
+        spans = [chunk_span(total, self._writer.chunk_bytes, chunk) for chunk in chunks]
+        return range(spans[0][0], spans[-1][1]) if spans else range(0)
+
+    def _release(self, checkpoint: str, snapshot: Snapshot, writers: tuple[str, ...], check: Callable[[], str]) -> None:
         assert self._writer is not None
         snapshot.seconds += self.stall_seconds
-        self._held[checkpoint] = _HeldSnapshot(snapshot, writers, check)
         self._writer.release(checkpoint, check)
-        if not self._assigned_files(snapshot, writers) and self._worker in writers[: 1 + STANDBY_WRITERS]:
-            # The first worker writes a small state alone. If it dies, the service must know which other workers have a
-            # copy.
+        if not self._assigned_files(writers, snapshot.layout.total) and self._worker in writers[: 1 + STANDBY_WRITERS]:
+            # The first worker writes a small state alone. If it dies before its first report, the service learns from
+            # this event that the checkpoint has lost a writer.
             self._driver.sink.post(
                 CheckpointHeld(
                     checkpoint=checkpoint,
@@ -452,13 +448,6 @@ class Checkpointer:
                 )
             )
 
-    def _write_reassigned(self, event: CheckpointRequested) -> None:
-        copy = self._held.get(event.checkpoint)
-        files = event.reassigned.get(self._worker, ())
-        if copy is not None and files and self._writer is not None:
-            self._writer.release(event.checkpoint, copy.check)
-            self._writer.write(copy.snapshot, event.checkpoint, files, writers=copy.writers, held=True)
-
     def _serve_copy(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:
         error = done.exception()
         if error is not None:  # The joining workers then try a different source.
@@ -470,6 +459,13 @@ class Checkpointer:
                 StateCopy(snapshot.step, snapshot.chain, snapshot.layout.encode(), snapshot.memory, ledger, script)
             )
         )
+
+
+def _digests_of(weights: Callable[[Tensors], int], optimizers: OptimizerDigest, tensors: Tensors) -> tuple[int, int]:
+    try:
+        return weights(tensors), optimizers.of(tensors)
+    except KeyError:  # The script has replaced layers, so the names differ.
+        return 0, 0
 
 
 _STORAGE_ERRORS = (CheckpointError, StoreUnreachable, OSError)

@@ -20,7 +20,7 @@ from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import StateError
 from reknit.worker.collective.step_agreement import Committed
 from reknit.worker.process.cpu_priority import lower_thread_priority
-from reknit.worker.process.memory import Sealed
+from reknit.worker.process.memory import Sealed, largest_resident_state, total_memory
 from reknit.worker.state import memory_file, serialization
 from reknit.worker.state.memory_file import MemoryFile
 from reknit.worker.state.serialization import weights_are_finite
@@ -55,7 +55,8 @@ class MemorySnapshots:
         self._run, self._tracked = context.run, tracked
         self._export_ledger, self._export_script = export_ledger, export_script
         self._files = memory_file.open_files(context.memory)
-        self._snapshotter = Snapshotter(tracked, warm=0, memory=self._select_file)
+        self._max_size = largest_resident_state(total_memory(), context.snapshot_memory)
+        self._snapshotter = Snapshotter(tracked, memory=self._select_file)
         self._preparing: threading.Thread | None = None
         self._pending: tuple[int, Future[Snapshot], bytes] | None = None
         self._lock = threading.Lock()  # Held while a snapshot is sealed or discarded.
@@ -158,13 +159,22 @@ class MemorySnapshots:
     def _prepare(self, size: int) -> None:
         lower_thread_priority()
         try:
+            self._check_size(size)
             for file in self._files:
                 file.prepare(size)
         except (StateError, OSError) as error:
             self._disable(error)
 
-    def _select_file(self) -> MemoryFile:
+    def _check_size(self, size: int) -> None:
+        if size > self._max_size:
+            raise StateError(
+                f"the training state has {size >> 20} MiB, but the memory budget for snapshots allows at most "
+                f"{self._max_size >> 20} MiB; set --snapshot-memory to more than three times the size of the state"
+            )
+
+    def _select_file(self, size: int) -> MemoryFile:
         """Return the in-memory file to use for the next snapshot, so that the latest snapshot is not overwritten."""
+        self._check_size(size)  # The state grows when an optimizer takes its first step.
         self._target = next(file for file in self._files if file is not memory_file.latest(self._files))
         return self._target
 
@@ -196,4 +206,7 @@ class MemorySnapshots:
 
     def _disable(self, error: Exception) -> None:
         _log.warning("in-memory snapshots are disabled", reason=str(error))
-        self._files = ()
+        files, self._files = self._files, ()
+        for file in files:
+            with contextlib.suppress(OSError):
+                file.release()

@@ -20,6 +20,7 @@ from reknit.worker.data import random_generators
 from reknit.worker.data.batches import Batches
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Left, failure
+from reknit.worker.process.memory import largest_resident_state, total_memory
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.driver import RingDriver
@@ -188,7 +189,7 @@ class Session:
         script_state = ScriptState(batches, untracked)
         flat = FlatLayout(tracked, slots=schedule.slots)
         digests = StateDigests(tracked, flat)
-        snapshotter = Snapshotter(tracked, warm=2)
+        snapshotter = Snapshotter(tracked, warm_up_to=largest_resident_state(total_memory(), context.snapshot_memory))
 
         # The ring protocol.
         transport = TransportChoice(context.transport, [parameter for _, parameter in tracked.trained()])

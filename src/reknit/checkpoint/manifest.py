@@ -150,13 +150,18 @@ def checkpoint_id(run: str, number: int) -> str:
     return f"{run}-{number}"
 
 
-def last_checkpoint_id(run: str, step: int, generation: int) -> str:
+def last_checkpoint_id(run: str, step: int, generation: int, lost: int = 0) -> str:
     """Return the ID of the final checkpoint, which the workers save when they all stop at `step`.
 
     The ID includes the generation (a counter of membership changes), because a run can reach the same step again after
-    all of its workers have failed.
+    all of its workers have failed. `lost` counts the writers that were lost in earlier attempts to save this step.
     """
-    return f"{run}-end{step}g{generation}"
+    return f"{run}-end{step}g{generation}" + (f"x{lost}" if lost else "")
+
+
+def is_last_checkpoint(checkpoint: str) -> bool:
+    """Return whether a checkpoint ID is a result of `last_checkpoint_id`."""
+    return checkpoint.rpartition("-")[2].startswith("end")
 
 
 def measured_checkpoint_id(run: str, step: int, generation: int) -> str:

@@ -77,6 +77,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     keep_best: str = ""  # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.
     checkpoint_keep: int = 3  # Number of object store checkpoints to keep in the node's local cache.
     upload_limit: float = 0.0  # Upload bandwidth limit per node in MiB/s. 0 means no limit.
+    snapshot_memory: int = 0  # MiB per node for the copies of the state that ring mode keeps. 0 uses 10% of the memory.
     resume: bool = False
     """Whether the run may start from a checkpoint of an earlier run if no worker holds the training state."""
     resume_run: str = ""  # Last run of the resumed lineage. Empty selects the run of the job's latest checkpoint.

@@ -287,6 +287,12 @@ class NodeSettings:
         "Average rate limit in MiB/s for this node's checkpoint uploads to an object store. 0 means no limit.",
         metavar="MIB",
     )
+    snapshot_memory: NonNegativeInt = _setting(
+        0,
+        "Host memory in MiB that this node may keep for snapshots, which need three times the size of the training "
+        "state. If they need more, in-memory snapshots are disabled. 0 uses 10% of the memory. Ring mode only.",
+        metavar="MIB",
+    )
     grace: NonNegativeFloat = _setting(
         30.0,
         "Seconds that workers have to exit after a stop signal before they are killed.",

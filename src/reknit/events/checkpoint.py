@@ -11,8 +11,6 @@ class CheckpointRequested(Event, frozen=True, tag="checkpoint.requested"):
     checkpoint: str  # Checkpoint ID, unique within the job.
     at_step: int = 0  # Minimum number of committed steps that the checkpoint must contain.
     reason: str = ""
-    reassigned: dict[str, tuple[int, ...]] = {}
-    """The checkpoint files that each worker must write in place of a failed worker. If set, only these are written."""
     final: bool = False  # The workers are about to stop or leave, and wait for this checkpoint.
 
 
@@ -31,18 +29,17 @@ class CheckpointWritten(Event, frozen=True, tag="checkpoint.written"):
     chain: int = 0
     seconds: float = 0.0
     writers: tuple[str, ...] = ()
-    """The workers that hold a copy of the training state and share the work of writing the checkpoint, in ring order.
-    """
-    finite: bool = True  # False if any weight is NaN or Inf. Set by the worker that writes the index.
+    """The workers among which the files of the checkpoint are divided, in ring order."""
+    finite: bool = True  # False in one of a writer's reports if any of its files has a weight that is NaN or Inf.
     cost: float = 0.0  # Seconds of training time that the write cost this worker (main thread and CPU time).
     waits: bool = False  # True if the file is only on the node's disk. The event is repeated after the upload.
     layout: int = 0  # Digest of the writer's tensor layout, which must be equal for all files of a checkpoint.
 
 
 class CheckpointHeld(Event, frozen=True, tag="checkpoint.held"):
-    """Reports that a worker has a copy of the state being checkpointed, and can take over from a failed writer.
+    """Reports that the workers have taken a checkpoint, and that this worker was assigned none of its files.
 
-    Only workers that were assigned no checkpoint file publish this event.
+    The service needs this event to notice the loss of a writer that has not reported any file.
     """
 
     checkpoint: str
@@ -51,7 +48,7 @@ class CheckpointHeld(Event, frozen=True, tag="checkpoint.held"):
     chunks: int  # Total number of chunks in the checkpoint.
     generation: int = 0
     chain: int = 0
-    writers: tuple[str, ...] = ()  # The workers that hold a copy of the state, in ring order.
+    writers: tuple[str, ...] = ()  # The workers among which the files are divided, in ring order.
 
 
 class CheckpointCommitted(Event, frozen=True, tag="checkpoint.committed"):
@@ -72,7 +69,8 @@ class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
     reason: str
     step: int = -1
     worker: str = ""
-    superseded: bool = False  # The job stops before the requested step, so the final checkpoint replaces this one.
+    superseded: bool = False  # Another checkpoint replaces this one, because the job stops or a writer was lost.
+    lost: tuple[str, ...] = ()  # The writers that were lost, if that is why the checkpoint failed.
 
 
 class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):

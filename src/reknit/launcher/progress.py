@@ -186,8 +186,7 @@ def line_of(  # noqa: PLR0911 - one return per event type
         case RingRepaired(without=dead):
             return f"recovered at step {event.step} without {', '.join(dead)}", "yellow"
         case CheckpointWritten(waits=True, chunk=manifest.INDEX_NUMBER):
-            last = manifest.last_checkpoint_id(manifest.run_of(event.checkpoint), event.step, event.generation)
-            return ("uploading the final checkpoint", "") if event.checkpoint == last else None
+            return ("uploading the final checkpoint", "") if manifest.is_last_checkpoint(event.checkpoint) else None
         case CheckpointCommitted():
             return f"saved a checkpoint at step {event.step}: {event.path}", ""
         case CheckpointFailed():

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Iterator
 
-from reknit.checkpoint.manifest import last_checkpoint_id, run_of
+from reknit.checkpoint.manifest import is_last_checkpoint
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -257,8 +257,7 @@ def _saving(
                 saving, in_flight=event.checkpoint, begun=saving.begun and saving.in_flight == event.checkpoint
             )
         case CheckpointWritten():
-            last = last_checkpoint_id(run_of(event.checkpoint), event.step, event.generation)
-            if event.checkpoint == last != saving.checkpoint:
+            if is_last_checkpoint(event.checkpoint) and event.checkpoint != saving.checkpoint:
                 # The final checkpoint is written without a request.
                 return dataclasses.replace(saving, in_flight=event.checkpoint, begun=True)
             begun = saving.begun or event.checkpoint == saving.in_flight
@@ -269,7 +268,7 @@ def _saving(
             return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
         case CheckpointFailed():
             in_flight = "" if saving.in_flight == event.checkpoint else saving.in_flight
-            # A checkpoint that the final checkpoint superseded does not count as a failure.
+            # A checkpoint that another checkpoint replaces does not count as a failure.
             counts = not event.superseded
             return dataclasses.replace(
                 saving,

@@ -26,7 +26,7 @@ from reknit.events import (
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.buses import joined, until
-from support.checkpoints import CHUNK, JOB, Model, latest_verified, manifest_of, snapshot, write_files
+from support.checkpoints import JOB, Model, latest_verified, manifest_of, write_files
 from support.services.history import member, registered, world
 from support.services.service_process import ServiceProcess, ready
 
@@ -45,7 +45,7 @@ class EventRecorder:
         return [r.event for r in self.received if isinstance(r.event, kind)]
 
     def requested(self) -> list[str]:
-        return [r.checkpoint for r in self.of(CheckpointRequested) if not r.reassigned]
+        return [r.checkpoint for r in self.of(CheckpointRequested)]
 
     def committed(self) -> list[str]:
         return [c.checkpoint for c in self.of(CheckpointCommitted)]
@@ -152,7 +152,7 @@ async def test_unannounced_manifest_is_announced_after_restart(endpoint: Endpoin
 
 
 # https://github.com/google/orbax/issues/605: a failed save was treated as an existing checkpoint.
-async def test_chunks_are_reassigned_when_writer_dies(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_checkpoint_is_requested_again_when_writer_dies(endpoint: Endpoint, tmp_path: Path) -> None:
     root = tmp_path / "checkpoints"
     async with joined(endpoint) as bus:
         log = await start_job(bus, root)
@@ -166,26 +166,11 @@ async def test_chunks_are_reassigned_when_writer_dies(endpoint: Endpoint, tmp_pa
             for path in root.rglob("*-b.safetensors"):
                 path.unlink()
             await bus.publish(JOB, world(2, member("a"), member("c"), run=RUN, removed=("b",)))
-            await until(lambda: any(r.reassigned for r in log.of(CheckpointRequested)), "the reassignment")
-            again = next(r for r in log.of(CheckpointRequested) if r.reassigned)
-            assert again.checkpoint == "r1-1"
-            wanted = sorted(w.chunk for w in written if w.worker == "b")
-            assert sorted(n for part in again.reassigned.values() for n in part) == wanted
-            for worker, part in again.reassigned.items():
-                for w in take_over(root, worker, part):
-                    await bus.publish(JOB, w)
-            await until(lambda: log.committed() == ["r1-1"], "the commit")
+            await until(lambda: log.requested() == ["r1-1", "r1-2"], "the second request")
+            for w in files_of(root, 10, "r1-2", ("a", "c")):
+                await bus.publish(JOB, w)
+            await until(lambda: log.committed() == ["r1-2"], "the commit")
         assert state_of(root) == 10
-
-
-def take_over(root: Path, worker: str, part: Sequence[int]) -> list[CheckpointWritten]:
-    from reknit.worker.state.chunk_writer import Writer
-
-    reported: list[CheckpointWritten] = []
-    writer = Writer(worker, job=JOB, checkpoint_dir=root, post=reported.append, chunk_bytes=CHUNK)
-    writer.write(snapshot(10), "r1-1", part, writers=WORKERS)
-    assert writer.close(30)
-    return reported
 
 
 async def test_failed_checkpoint_is_removed_and_previous_is_intact(endpoint: Endpoint, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tests for the checkpoint service's reducer: committing, reassigning chunks and aborting checkpoints."""
+"""Tests for the checkpoint service's reducer: committing, aborting and repeating checkpoints."""
 
 from __future__ import annotations
 
@@ -38,13 +38,17 @@ def test_object_store_checkpoint_is_committed_after_upload() -> None:
         "the local copy may already be complete"
     )
     assert harness.commits() == []
-    harness.publish(written("r1-1", -1, "a"), WorkerDying(worker="a", incarnation=1, node="a", pid=1))
-    assert harness.requests()[-1].reassigned.keys() == {"b", "c"}, "files that were not uploaded must be written again"
     harness.tick(2 * TIMEOUT)
     assert harness.failures() == [], "a slow upload must not time out"
-    for chunk in range(4):
-        harness.publish(written("r1-1", chunk, "b"))
-    assert {stored.worker for stored in harness.commits()[0].chunks} == {"b"}
+    harness.write_all("r1-1")
+    assert len(harness.commits()) == 1
+
+
+def test_checkpoint_fails_when_writer_dies_before_its_upload() -> None:
+    harness = service(checkpoint_dir="s3://b/x")
+    harness.publish(steps(0, 19), *(msgspec.structs.replace(written("r1-1", n, "a"), waits=True) for n in (-1, 0, 1)))
+    harness.publish(WorkerDying(worker="a", incarnation=1, node="a", pid=1))
+    assert [f.lost for f in harness.failures()] == [("a",)]
 
 
 # -------------------------------------------------------------------------------------------------------- assembly
@@ -112,22 +116,26 @@ def test_inconsistent_files_fail_checkpoint(inconsistent: CheckpointWritten, tex
     assert harness.commits() == []
 
 
-def test_files_of_dead_writer_are_reassigned() -> None:
+def test_checkpoint_is_requested_again_when_writer_dies() -> None:
     harness = service()
-    harness.publish(steps(0, 19), written("r1-1", -1, "a"), written("r1-1", 0, "a"))
+    harness.publish(steps(0, 21), written("r1-1", -1, "a"), written("r1-1", 0, "a"))
     harness.publish(world(2, member("a"), member("c"), removed=("b",)))
-    again = harness.requests()[-1]
-    assert (again.checkpoint, again.at_step, again.reassigned) == ("r1-1", 20, {"a": (2,)})
-    assert again.reason == "lost b"
+    assert [(f.checkpoint, f.lost, f.superseded) for f in harness.failures()] == [("r1-1", ("b",), True)]
     harness.tick(1)
-    assert len(harness.requests()) == 2
-    for chunk, worker in [(1, "a"), (2, "a"), (3, "c")]:
-        harness.publish(written("r1-1", chunk, worker))
-    assert [c.worker for c in harness.commits()[0].chunks] == ["a", "a", "a", "c"]
+    assert [(r.checkpoint, r.at_step) for r in harness.requests()[1:]] == [("r1-2", 22)]
+    harness.write_all("r1-2", 23, writers="ac")
+    assert [c.worker for c in harness.commits()[0].chunks] == ["a", "a", "c", "c"]
+
+
+def test_checkpoint_continues_when_writer_dies_after_its_last_file() -> None:
+    harness = service()
+    harness.publish(steps(0, 19), written("r1-1", 2, "b"), world(2, member("a"), member("c"), removed=("b",)))
+    harness.write_all("r1-1")
+    assert (harness.failures(), len(harness.commits())) == ([], 1)
 
 
 @pytest.mark.parametrize("held_first", [True, False])
-def test_files_of_only_writer_are_reassigned_to_snapshot_holders(held_first: bool) -> None:
+def test_loss_of_only_writer_is_noticed_before_its_first_report(held_first: bool) -> None:
     harness = service()
     harness.publish(steps(0, 21))
     held = [
@@ -137,34 +145,31 @@ def test_files_of_only_writer_are_reassigned_to_snapshot_holders(held_first: boo
     death = world(2, member("b"), member("c"), removed=("a",))
     for event in (held[0], death, held[1]) if held_first else (death, *held):
         harness.publish(event)
-    assert harness.requests()[-1].reassigned == {"b": (-1, 0)}
+    assert [f.lost for f in harness.failures()] == [("a",)]
 
 
-def test_chunks_are_reassigned_when_writer_dies_before_first_chunk() -> None:
+def test_checkpoint_fails_when_writer_dies_before_first_chunk() -> None:
     harness = service()
     harness.publish(steps(0, 19), world(2, member("a"), member("b"), removed=("c",)))
     assert len(harness.requests()) == 1
     harness.publish(written("r1-1", 0, "a"))
-    assert harness.requests()[-1].reassigned == {"a": (3,)}
+    assert [f.lost for f in harness.failures()] == [("c",)]
 
 
-def test_restarted_worker_is_not_assigned_chunks() -> None:
+def test_restarted_writer_counts_as_lost() -> None:
     harness = service()
     harness.publish(steps(0, 19), written("r1-1", 0, "a"))
     harness.publish(world(2, member("a"), member("b", 2), member("c")))
-    assert harness.requests()[-1].reassigned == {"a": (2,)}
+    assert [f.lost for f in harness.failures()] == [("b",)]
 
 
-def test_chunks_are_reassigned_again_when_replacement_dies() -> None:
+def test_checkpoint_is_not_replaced_when_all_writers_are_lost() -> None:
     harness = service()
-    harness.publish(steps(0, 19), written("r1-1", 0, "a"))
-    harness.publish(world(2, member("a"), member("c"), removed=("b",)))
-    harness.publish(world(3, member("c"), removed=("a",)))
-    assert harness.requests()[-1].reassigned == {"c": (-1, 1, 2)}
-    harness.publish(world(4, status="paused", removed=("c",)))
-    assert [f.checkpoint for f in harness.failures()] == ["r1-1"]
-    assert "all workers with a copy of the state were lost" in harness.failures()[0].reason
-    assert "the index and chunks 1, 2, 3 from c" in harness.failures()[0].reason
+    harness.publish(steps(0, 19), written("r1-1", 0, "a"), world(2, status="paused", removed=("a", "b", "c")))
+    (failure,) = harness.failures()
+    assert failure.reason.startswith("lost a, b, c during the write; missing: the index and chunk 1 from a")
+    assert not failure.superseded
+    assert not harness.state.retry
 
 
 def test_worker_loss_after_last_file_does_not_fail_checkpoint() -> None:
@@ -272,7 +277,7 @@ def test_timeout_is_shorter_after_run_ends() -> None:
 
 
 @pytest.mark.parametrize("trigger", ["membership change", "agent report", "node loss"])
-def test_final_checkpoint_is_reassigned_when_writer_dies_at_end_of_run(trigger: str) -> None:
+def test_final_checkpoint_is_written_by_survivors_when_writer_dies_at_end_of_run(trigger: str) -> None:
     """Once the first worker has finished, a worker failure no longer causes a membership change."""
     harness = service(checkpoint_every_steps=0)
     harness.publish(world(2, *(member(worker, node=worker) for worker in "abc")), steps(0, 19))
@@ -284,20 +289,20 @@ def test_final_checkpoint_is_reassigned_when_writer_dies_at_end_of_run(trigger: 
         "node loss": AgentLeft(node="a", swept=True),
     }
     harness.publish(loss_events[trigger])
-    again = harness.requests()[-1]
-    assert again.checkpoint == last
-    assert sorted(number for part in again.reassigned.values() for number in part) == [-1, 0, 1]
-    assert "a" not in again.reassigned
+    assert [(f.checkpoint, f.lost) for f in harness.failures()] == [(last, ("a",))]
+    again = last_checkpoint_id("r1", 20, 1, lost=1)
+    harness.write_all(again, writers="bc")
+    assert ([m.checkpoint for m in harness.commits()], harness.requests()) == ([again], [])
 
 
-def test_worker_restarted_before_final_checkpoint_is_not_assigned_chunks() -> None:
+def test_worker_restarted_before_final_checkpoint_counts_as_lost() -> None:
     harness = service(checkpoint_every_steps=0)
     harness.publish(
         steps(0, 19), world(2, member("a"), member("b")), world(3, member("a"), member("b"), member("c", 2))
     )
     last = last_checkpoint_id("r1", 20, 1)
     harness.publish(written(last, 2, "b"))
-    assert sorted(n for part in harness.requests()[-1].reassigned.values() for n in part) == [3]
+    assert [f.lost for f in harness.failures()] == [("c",)]
 
 
 def test_final_checkpoint_has_new_id_when_run_finishes_again() -> None:

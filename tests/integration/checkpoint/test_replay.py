@@ -89,12 +89,10 @@ def check_log(log: list[tuple[Event, str]]) -> None:
     ended: set[str] = set()
     for event, _ in log:
         match event:
-            case CheckpointRequested() if not event.reassigned:
+            case CheckpointRequested():
                 assert open_now == "", "two checkpoints are pending at once"
                 assert event.checkpoint not in ended
                 open_now = event.checkpoint
-            case CheckpointRequested():
-                assert event.checkpoint == open_now
             case CheckpointCommitted() | CheckpointFailed():
                 assert event.checkpoint == open_now
                 ended.add(open_now)

@@ -40,7 +40,7 @@ class Process:
         self.settled: set[str] = set()
         self.taken, self.taken_at = "", -1
         self.copied: Copy | None = None
-        self.held: dict[str, Copy] = {}
+        self.lost_writers: set[str] = set()  # The writers that the run's last checkpoint has lost.
         self.writing = 0
         self.out_of_loop = self.gone = self.killed = False
 

@@ -105,10 +105,6 @@ class Workers(FakeCluster):
                 process.stopping = True
                 process.stays_until = self.now + (0.0 if event.at_once else LAST_CHECKPOINT_TIMEOUT)
                 self._leave(process)
-            case CheckpointRequested() if event.reassigned:
-                copy = process.held.get(event.checkpoint)
-                if copy is not None:
-                    self._write(process, copy, event.reassigned.get(process.name, ()))
             case CheckpointRequested():
                 if event.checkpoint not in process.settled:
                     process.asked, process.asked_from = event.checkpoint, event.at_step
@@ -116,7 +112,6 @@ class Workers(FakeCluster):
                     process.stays_until = 0.0
             case CheckpointCommitted() | CheckpointFailed():
                 self._mark_settled(process, event.checkpoint)
-                process.held.pop(event.checkpoint, None)
 
     def _mark_settled(self, process: Process, checkpoint: str) -> None:
         process.settled.add(checkpoint)
@@ -149,7 +144,6 @@ class Workers(FakeCluster):
         super().caught_up(worker)
 
     def _write(self, process: Process, copy: Copy, numbers: Sequence[int]) -> None:
-        process.held[copy.checkpoint] = copy
         for number in numbers:
             file = CheckpointWritten(
                 checkpoint=copy.checkpoint,
@@ -196,12 +190,16 @@ class Workers(FakeCluster):
         if process.gone:
             return
         last, first = process.last, not process.out_of_loop
-        own = last_checkpoint_id(process.run, last.step, last.generation) if last is not None else ""
-        lost = process.last_save.saved < process.total and process.last_save.was_cancelled(process.taken)
-        again = lost and process.taken != own
-        process.out_of_loop = True
-        if last is not None and last.step == process.total and (again or process.taken_at != process.total):
-            process.taken, process.taken_at, process.copied = own, last.step, dataclasses.replace(last, checkpoint=own)
+        lost = process.last_save.cancellation(process.taken) if process.taken_at == process.total else None
+        process.lost_writers.update(lost or ())
+        process.out_of_loop, again = True, False
+        if last is not None and last.step == process.total:
+            writers = tuple(writer for writer in last.writers if writer not in process.lost_writers)
+            own = last_checkpoint_id(process.run, last.step, last.generation, len(last.writers) - len(writers))
+            again = lost is not None and process.last_save.saved < process.total and process.taken != own
+            if writers and (again or process.taken_at != process.total):
+                process.taken, process.taken_at = own, last.step
+                process.copied = dataclasses.replace(last, checkpoint=own, writers=writers)
         if first or again:
             self._write_snapshot(process)
             process.last_save.run_finished(self.now, process.total, process.taken)

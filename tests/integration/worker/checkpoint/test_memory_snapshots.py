@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import itertools
 
 import pytest
 import torch
@@ -138,3 +139,17 @@ def test_lineage_excludes_steps_abandoned_by_restore(generation: int, step: int,
     state = Sealed(run="r", step=step, chain=7, generation=generation, size=0, rest=0, hash=b"")
     assert is_in_lineage(last, state) is expected
     assert is_in_lineage(None, state)
+
+
+def test_snapshots_are_disabled_when_state_outgrows_the_budget(
+    memory: NodeMemory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory_snapshots, "total_memory", lambda: 30 * 20_000)  # Only the weights fit.
+    worker, steps = Worker(memory, 1), itertools.count(1)
+
+    def is_disabled() -> bool:
+        worker.train(next(steps))
+        return not worker.snapshots._files
+
+    wait_until(is_disabled, what="the snapshots are disabled")
+    assert worker.snapshots.latest() is None

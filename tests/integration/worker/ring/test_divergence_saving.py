@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
-from reknit.events import CheckpointFailed, CheckpointWritten, Range
+from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten, Range
 from reknit.worker.collective.step_agreement import Committed, Settled
+from reknit.worker.ring import events as ev
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
+from reknit.worker.state.serialization import capture, write
 from reknit.worker.state.snapshot import Snapshotter
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.checkpointing import Checkpointer
@@ -23,23 +27,27 @@ OWNERS = (Range(worker="w", first=0, end=2), Range(worker="v", first=2, end=4))
 class Harness:
     """A model, its optimizer after one step, and a checkpointer for both."""
 
-    def __init__(self, directory: Path, *, verify: bool = True) -> None:
+    def __init__(self, directory: Path, *, verify: bool = True, worker: str = "w") -> None:
         torch.manual_seed(0)
         self.model = torch.nn.Sequential(torch.nn.Linear(5, 7), torch.nn.BatchNorm1d(7))
         self.optimizer = torch.optim.AdamW(self.model.parameters())
         self.model(torch.randn(4, 5)).square().sum().backward()
         self.optimizer.step()
-        tracked = Tracked(model=self.model, optimizer=self.optimizer)
+        self.tracked = tracked = Tracked(model=self.model, optimizer=self.optimizer)
         names = [name for name, _ in tracked.buffers()]
         self.weights = WeightsDigest(tracked.parameters(), names, lambda: [t for _, t in tracked.buffers()])
         self.optimizers = OptimizerDigest(tracked)
         self.agreed = (self.weights.take(), self.optimizers.take())
         sink = Memory()
         self.published = sink.events
-        driver = exchange("w", sink=sink, slots=4, total=10, checkpoint_dir=str(directory))
+        self.driver = driver = exchange(worker, sink=sink, slots=4, total=10, checkpoint_dir=str(directory))
         self.saving = Checkpointer(
-            driver, tracked, Snapshotter(tracked, warm=2), (self.weights, self.optimizers) if verify else None
+            driver, tracked, Snapshotter(tracked), (self.weights, self.optimizers) if verify else None
         )
+
+    def use_small_chunks(self) -> None:
+        assert self.saving._writer is not None
+        self.saving._writer.chunk_bytes = 64
 
     def take(self) -> None:
         """Request a checkpoint in step 0, start step 1, and wait for the state to be copied."""
@@ -127,3 +135,39 @@ def test_optimizer_digest_covers_every_state_tensor(harness: Harness) -> None:
             digests.add(harness.optimizers.take())
             raw[-1] ^= 1
     assert len(digests) == 1 + 3 * len(harness.optimizer.state)
+
+
+def assert_files_hold_state(directory: Path, harness: Harness) -> None:
+    captured = capture(harness.tracked)
+    write(captured, expected := bytearray(captured.layout.total))
+    assert b"".join(load_file(file)["flat"].numpy().tobytes() for file in sorted(directory.glob("chunk-*"))) == expected
+
+
+@pytest.mark.parametrize("finite", [True, False])
+def test_parts_of_two_writers_form_the_state(tmp_path: Path, finite: bool) -> None:
+    written = []
+    for worker in "wv":
+        harness = Harness(tmp_path, worker=worker)
+        harness.use_small_chunks()
+        harness.model[1].running_var[0] = 1.0 if finite else float("nan")
+        harness.take()
+        harness.saving.confirm(1, harness.weights.take(), harness.optimizers.take())
+        harness.saving.close(10.0)
+        assert harness.written()
+        written += harness.written()
+    assert len(written) == written[0].chunks + 1
+    assert all(file.finite for file in written) is finite
+    assert_files_hold_state(tmp_path / "job/step-00000001-c1", harness)
+
+
+def test_survivor_writes_whole_final_checkpoint_when_other_writer_is_lost(harness: Harness, tmp_path: Path) -> None:
+    harness.use_small_chunks()
+    failed = CheckpointFailed(checkpoint="run-end10g1", reason="lost v", superseded=True, lost=("v",))
+    committed = CheckpointCommitted(checkpoint="run-end10g1x1", step=10, path="", bytes=0, seconds=0.0)
+    harness.driver.send(ev.CheckpointEventReceived(failed))
+    with ThreadPoolExecutor(1) as pool:
+        saved = pool.submit(harness.saving.save_final, Committed(9, 1, OWNERS, Settled(owners=()), 77, 0), 10.0)
+        wait_until(lambda: harness.saving.checkpoint_id == committed.checkpoint, what="the second attempt has started")
+        harness.driver.send(ev.CheckpointEventReceived(committed))
+        saved.result()
+    assert_files_hold_state(tmp_path / "job/step-00000010-run-end10g1x1", harness)

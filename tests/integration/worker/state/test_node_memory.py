@@ -59,6 +59,15 @@ def test_prepare_preserves_existing_snapshot() -> None:
     assert bytes(file.read()[1]) == bytes([9]) * SIZE
 
 
+def test_release_frees_the_memory() -> None:
+    memory = NodeMemory()
+    file, _ = open_files(memory.paths)
+    put(file, 9)
+    file.release()
+    assert file.sealed() is None
+    assert memory.heartbeat_fields()["copied_bytes"] < SIZE
+
+
 def test_corrupted_snapshot_is_detected() -> None:
     file, _ = open_files(NodeMemory().paths)
     put(file, 3)
@@ -89,7 +98,7 @@ def test_write_lock_excludes_readers_and_other_writers() -> None:
 def test_insufficient_memory_raises_and_keeps_previous_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     one, two = open_files(NodeMemory().paths)
     put(one, 3)
-    monkeypatch.setattr("reknit.worker.state.memory_file.free_memory", lambda: 8 * SIZE)
+    monkeypatch.setattr("reknit.worker.state.memory_file.free_memory", lambda: 2 * SIZE)
     with pytest.raises(StateError, match="MiB are free"):
         two.reserve(SIZE + 8192)
     assert latest((one, two)) is one

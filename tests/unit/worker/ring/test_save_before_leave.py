@@ -56,7 +56,7 @@ def test_only_cancellation_by_service_allows_retry(worker: str, cancelled: bool)
     last_save = LeaveCheckpoint(CheckpointPolicy(enabled=True, grace=30.0))
     last_save.observe(failed("c", worker))
     last_save.run_finished(1.0, 8, "c")
-    assert (last_save.was_cancelled("c"), last_save.remaining(1.0)) == (cancelled, 0.0)
+    assert (last_save.cancellation("c") is not None, last_save.remaining(1.0)) == (cancelled, 0.0)
     last_save.run_finished(1.0, 8, "d")
     assert 0.0 < last_save.remaining(1.0) <= FINAL_WRITE_TIMEOUT
     last_save.observe(failed("d"))

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from reknit.runtime.errors import StateError
 from reknit.worker.state.digest import WeightsDigest
+from reknit.worker.state.serialization import as_copied, capture, views, write
 from reknit.worker.state.tracked import Tracked
 from support.worker import flat_state
 
@@ -81,10 +84,10 @@ def test_serialized_state_has_same_digest_as_live_state() -> None:
     layout = flat_state.describe(tracked)
     memory = bytearray(layout.total)
     flat_state.copy_out(tracked, layout, memory)
-    assert weights.of(layout, memoryview(memory)) == weights.take()
+    assert weights.reader()(views(layout, memory)) == weights.take()
     entry = next(e for e in layout.entries if e.path == "model.image")
     memory[entry.offset + 17] ^= 4
-    assert weights.of(layout, memoryview(memory)) != weights.take()
+    assert weights.reader()(views(layout, memory)) != weights.take()
 
 
 def test_digest_follows_reassigned_parameter_data() -> None:
@@ -114,3 +117,25 @@ def test_any_bit_flip_changes_digest(index: int, bit: int) -> None:
     before = weights.take()
     flip(model.weight, index, bit)
     assert weights.take() != before
+
+
+@pytest.mark.parametrize("size", [64, 192, 4096])
+def test_partial_copies_form_the_state_and_have_its_digest(size: int) -> None:
+    tracked = Tracked(model=MixedTensors())
+    captured, weights = capture(tracked), digest_of(tracked)
+    whole = bytearray(captured.layout.total)
+    write(captured, whole)
+    for first in range(0, len(whole), size):
+        part = range(first, min(first + size, len(whole)))
+        memory = bytearray(b"\xff" * len(part))
+        write(captured, memory, part)
+        assert memory == whole[part.start : part.stop]
+        assert weights.reader()(as_copied(captured, memory, part)) == weights.take()
+
+
+def test_corrupted_copy_of_part_of_a_tensor_is_detected() -> None:
+    captured, memory = capture(Tracked(model=torch.nn.Linear(40, 40))), bytearray(4096)
+    write(captured, memory, range(64, 4160))
+    memory[17] ^= 4
+    with pytest.raises(StateError, match=r"model\.weight changed while"):
+        as_copied(captured, memory, range(64, 4160))

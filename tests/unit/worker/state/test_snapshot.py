@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from reknit.runtime.errors import StateError
+from reknit.worker.process.memory import largest_resident_state, total_memory
 from reknit.worker.state import snapshot as module
 from reknit.worker.state.serialization import load
 from reknit.worker.state.snapshot import Snapshot, SnapshotMemory, Snapshotter, free_memory
@@ -94,7 +95,7 @@ def address(snapshot: Snapshot) -> int:
 
 def test_memory_is_reused_only_when_unreferenced() -> None:
     model = Model(1)
-    snapshotter = Snapshotter(Tracked(model=model))
+    snapshotter = Snapshotter(Tracked(model=model), warm_up_to=2**20)
     first = take(snapshotter, 1)
     model.set(2)
     second = take(snapshotter, 2)
@@ -113,7 +114,7 @@ def test_memory_is_reused_only_when_unreferenced() -> None:
 
 def test_memory_is_not_reused_while_slice_is_referenced() -> None:
     model = Model(1)
-    snapshotter = Snapshotter(Tracked(model=model))
+    snapshotter = Snapshotter(Tracked(model=model), warm_up_to=2**20)
     snapshot = take(snapshotter, 1)
     place, sent = address(snapshot), snapshot.memory[10:20]
     del snapshot
@@ -127,12 +128,25 @@ def test_memory_is_not_reused_while_slice_is_referenced() -> None:
 
 
 def test_prepared_memory_is_used() -> None:
-    snapshotter = Snapshotter(Tracked(model=Model(1)))
+    snapshotter = Snapshotter(Tracked(model=Model(1)), warm_up_to=2**20)
     snapshotter.prepare()
     snapshotter.prepare()
     snapshot = take(snapshotter, 1)
     assert restored(snapshot) == 1
     assert len(snapshotter._idle) == 0
+
+
+def test_no_buffer_is_kept_when_state_is_too_large() -> None:
+    snapshotter = Snapshotter(Tracked(model=Model(1)), warm_up_to=1000)
+    snapshotter.prepare()
+    assert restored(take(snapshotter, 1)) == 1
+    assert snapshotter._idle == []
+
+
+def test_partial_snapshot_holds_only_its_byte_range() -> None:
+    snapshotter = Snapshotter(Tracked(model=Model(1)))
+    part = snapshotter.begin(1, chain=1, generation=2, part=lambda total: range(4096, total)).result(30)
+    assert (part.first, bytes(part.memory)) == (4096, bytes(take(snapshotter, 1).memory[4096:]))
 
 
 def test_copy_for_joining_worker_uses_and_releases_reserved_memory() -> None:
@@ -215,3 +229,18 @@ def test_future_fails_without_memory_or_disk_and_next_snapshot_works(
 
 def test_free_memory_is_plausible() -> None:
     assert 0 < free_memory() < 1 << 50
+
+
+@pytest.mark.parametrize(
+    ("total_gib", "setting_mib", "kept"), [(24, 0, False), (32, 0, True), (24, 3072, True), (512, 1, False)]
+)
+def test_copies_of_one_gib_are_kept_only_within_the_budget(total_gib: int, setting_mib: int, kept: bool) -> None:
+    assert (largest_resident_state(total_gib * 2**30, setting_mib) >= 2**30) is kept
+
+
+def test_total_memory_is_limited_by_parent_cgroup(tmp_path: Path) -> None:
+    (tmp_path / "pod/worker").mkdir(parents=True)
+    (tmp_path / "own").write_text("0::/pod/worker\n")
+    (tmp_path / "pod/memory.max").write_text("1000000\n")
+    (tmp_path / "pod/worker/memory.max").write_text("max\n")
+    assert total_memory(tmp_path, tmp_path / "own") == 1_000_000
