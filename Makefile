@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-tensorflow lint format docs bench bench-peers coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-tensorflow lint format docs bench bench-peers coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -64,6 +64,14 @@ test-slow: setup  ## Run only the tests marked slow
 
 test-all: setup  ## Run all tests, including those marked slow
 	$(BIN)/pytest -m '' -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
+
+# Without two GPUs, the cases that need them are skipped, and the same tests run on the CPU and on a fake device.
+GPU_REPORT := build/gpu-report.txt
+test-gpu: setup  ## Test both modes with kills on this machine's GPUs, and write a report
+	@mkdir -p build
+	@$(BIN)/python -m torch.utils.collect_env > $(GPU_REPORT)
+	@$(BIN)/pytest -m '' -v tests/integration/worker/collective/test_devices.py tests/e2e/restart/test_devices.py \
+		>> $(GPU_REPORT); code=$$?; cat $(GPU_REPORT); echo "Attach $(GPU_REPORT) to an issue."; exit $$code
 
 # TensorFlow gets a separate environment, because it restricts the versions of packages that reknit also uses.
 TENSORFLOW := build/tensorflow
