@@ -132,9 +132,7 @@ class Reduction:
     take: Callable[[Shape], Buffer] = Shape.empty  # Allocates a buffer.
     announce_shape: bool = False  # Place 0 sends the shape even if it has not changed.
     on_device: torch.Tensor | None = None  # The gradients of the result, if the transport leaves them on the device.
-    open_block: Buffer | None = (
-        None  # A buffer from `take` for a block that is divided among workers, if it was needed.
-    )
+    open_block: Buffer | None = None  # A buffer from `take` for a block that is divided among workers.
     chunks: tuple[Chunk, ...] = ()
     _in_shared_memory: bool = dataclasses.field(default=False, init=False)
     _sent: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)

@@ -35,9 +35,7 @@ class SlotSum:
     first: int
     end: int
     buffer: Buffer  # A flat buffer in host memory. Its gradient sections are unused if `on_device` is set.
-    on_device: torch.Tensor | None = (
-        None  # The bytes of the gradient sections, for a transport that reduces them there.
-    )
+    on_device: torch.Tensor | None = None  # The bytes of the gradient sections, if the transport reduces them there.
 
     @property
     def slots(self) -> range:
