@@ -95,6 +95,8 @@ class SlotSums:
             self._flat.add_gradients(sums[-1].buffer.views, scale)
             sums[-1].slots = range(sums[-1].slots.start, slots.stop)
         else:
+            if sums and sums[-1].slots.start > 0:  # Only a sum that starts with slot 0 can still grow.
+                self._move_to_host(sums[-1], shape)
             sums.append(_Sum(slots, into or self.allocate(shape)))
             self._flat.copy_gradients(sums[-1].buffer.views, scale, copied)
         if into is None and len(sums) > 1 and blocks.can_merge(sums[-2].slots, sums[-1].slots):
@@ -105,6 +107,14 @@ class SlotSums:
             total.slots = range(total.slots.start, block.slots.stop)
             self.release(block.buffer)
 
+    def _move_to_host(self, item: _Sum, shape: Shape) -> None:
+        """Start to download a complete sum and free its device memory, unless the all-reduce can read it in place."""
+        if item.buffer.host is None:
+            host = self._pool.take(shape)
+            gradients = torch.from_numpy(host[: shape.gradient_bytes])
+            self._downloads.start_into(gradients, item.buffer.gradients)
+            item.buffer = GradientBuffer(host, gradients, [])
+
     def set_trailer(self, slot: int, trailer: Buffer) -> None:
         """Store the module buffers, the counts and the loss of a micro-batch."""
         self._trailers[slot] = trailer
@@ -113,10 +123,7 @@ class SlotSums:
         """Wait for the device, and return and forget all sums."""
         sums, self._sums = self._sums, []
         for item in sums:
-            if item.buffer.host is None:
-                item.buffer.host = self._pool.take(shape)
-                target = torch.from_numpy(item.buffer.host[: shape.gradient_bytes])
-                self._downloads.start_into(target, item.buffer.gradients)
+            self._move_to_host(item, shape)
         self._downloads.wait()
         finished = [self.as_slot_sum(item.slots, item.buffer) for item in sums]
         for item in finished:
