@@ -141,7 +141,7 @@ TLS = mutual_tls.MutualTls(str(KEY), "j")
 ((AUTHORITY, OWN_CREDENTIALS),) = TLS._credentials().items()
 OFFER = mutual_tls._Handshake(OWN_CREDENTIALS, server=False).step(b"")
 HELLO = peer_authentication.Hello("j", "ring", 1, "a", 1, "b")
-SHAPE = flat_layout.Shape((flat_layout.Section("f4", 0, 8, 4),), b"a").encode()
+SHAPE = flat_layout.Shape((flat_layout.Section("f4", 0, 8, gradients=True),), b"a").encode()
 
 
 def records(data: bytes) -> None:

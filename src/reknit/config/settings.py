@@ -264,7 +264,7 @@ class NodeSettings:
     trust_network: bool = _setting(
         False,
         "In a secured cluster, allow features that use PyTorch's unauthenticated connections: restart mode "
-        "across hosts, and --transport nccl. reknit's own connections stay authenticated and encrypted.",
+        "across hosts, and --transport nccl or gloo. reknit's own connections stay authenticated and encrypted.",
     )
     overlap: bool = _setting(
         False,

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import importlib
 import itertools
-import sys
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -15,7 +13,6 @@ from torch.utils.data import TensorDataset
 
 from support.cases import sha
 
-WORKLOADS = Path(__file__).parents[3] / "bench" / "workloads"
 FAULT_STEP = 4
 """A step with redundant computation. It follows the first steps, in which a noisy run is marked as inexact."""
 
@@ -57,8 +54,7 @@ def train(
             "optimizer" computes a different update.
     """
     if device == "fake":  # The import registers the device for the whole process, so only workers may perform it.
-        sys.path.append(str(WORKLOADS))
-        importlib.import_module("fake_device")
+        importlib.import_module("support.fake_device")
     torch.use_deterministic_algorithms(deterministic)
     torch.backends.cudnn.benchmark = benchmark
     torch.manual_seed(0)

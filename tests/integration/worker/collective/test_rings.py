@@ -176,7 +176,9 @@ def test_result_is_identical_under_random_membership_changes(rings, seed):
     assert got == {expected}, "\n".join([*history, *(w.diagnostics() for w in rings.workers.values())])
 
 
-def test_membership_changes_leak_no_threads_or_descriptors(rings):
+def test_membership_changes_leak_no_threads_or_descriptors(rings, monkeypatch):
+    # gloo cannot abort an operation, so the threads of an abandoned group can remain until it times out.
+    monkeypatch.setattr(group_transport, "EXCHANGE_TIMEOUT", 10.0)
     for n in ("a", "b", "c"):
         rings.add(worker(n, total=100_000))
 

@@ -14,7 +14,7 @@ import torch
 from reknit.worker.data.random_generators import preserve_rng, seed_all
 
 seed_all(1)  # A worker is seeded before its script registers the device.
-import fake_device
+import support.fake_device
 
 seeds = []
 torch.fake.manual_seed_all = seeds.append
@@ -26,4 +26,4 @@ assert seeds == [3], seeds
 
 @pytest.mark.slow
 def test_fake_device_is_seeded_when_it_is_registered_late() -> None:
-    subprocess.run([sys.executable, "-c", SCRIPT], cwd=ROOT / "bench" / "workloads", check=True)
+    subprocess.run([sys.executable, "-c", SCRIPT], cwd=ROOT / "tests", check=True)

@@ -16,7 +16,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 
-from reknit.checkpoint.formats.non_tensor_codec import Encoder, decode
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, WireError
 
@@ -268,3 +268,14 @@ def test_excessive_nesting_is_rejected() -> None:
 def test_corrupt_encoding_raises_typed_error(coded: Any) -> None:
     with pytest.raises((WireError, StateError)):
         decode(coded, lambda number: [torch.zeros(8, dtype=torch.uint8)][number])
+
+
+def test_tensor_subclass_is_accepted_only_when_its_elements_are_its_whole_state() -> None:
+    class Tagged(torch.Tensor):
+        pass
+
+    tensor = torch.ones(2).as_subclass(Tagged)
+    check_tensor(tensor, "weight")
+    tensor.scale = 0.5
+    with pytest.raises(StateError, match="only plain tensors"):
+        check_tensor(tensor, "weight")

@@ -84,16 +84,16 @@ def nan(model: nn.Module, step: int) -> None:
 @pytest.mark.parametrize(
     ("make", "script", "early"),
     [
-        (tower, plain, 3),
-        (partial(tower, torch.bfloat16), plain, 3),
-        (partial(tower, torch.complex64), plain, 6),
+        (tower, plain, 4),
+        (partial(tower, torch.bfloat16), plain, 4),
+        (partial(tower, torch.complex64), plain, 7),
         (partial(tower, torch.float64), plain, 0),
-        (tower, twice, 3),
-        (tower, nan, 3),
-        (Tied, plain, 3),
-        (partial(Complicated, sparse=False), plain, 5),
+        (tower, twice, 4),
+        (tower, nan, 4),
+        (Tied, plain, 4),
+        (partial(Complicated, sparse=False), plain, 6),
         (partial(Complicated, sparse=True), plain, 1),
-        (partial(nn.Linear, WIDTH, WIDTH), plain, 0),
+        (partial(nn.Linear, WIDTH, WIDTH), plain, 1),
     ],
     ids=["float", "bfloat16", "complex", "double", "two-backwards", "nan", "tied", "mixed", "sparse", "small"],
 )
@@ -109,7 +109,7 @@ def test_overlap_gives_identical_bytes_and_early_chunks(make, script, early):
     assert harness.early_chunks[:WARMUP_SLOTS] == [0] * WARMUP_SLOTS, "no chunk may be early during the warm-up"
     assert harness.early_chunks[WARMUP_SLOTS:] == [early] * 3
     assert all(early_chunks < len(harness.cut) for early_chunks in harness.early_chunks), (
-        "the last chunks must wait until the slot is submitted"
+        "the trailer must wait until the slot is submitted"
     )
     assert harness.broken == []
 

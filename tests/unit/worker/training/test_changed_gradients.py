@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.links.link import LinkBroken
 from support.worker.hooked_model import WARMUP_SLOTS, WIDTH, OverlapHarness, expected, plain, tower, twice
 
@@ -94,7 +95,11 @@ def test_change_after_early_chunks_breaks_ring_and_disables_overlap(script):
         else:
             plain(model, step)
 
+    def take_first_chunk(_parameter: torch.Tensor) -> None:
+        taken.extend(harness.shared.partial_slot.ready(0))
+
     changes: list[bool] = []
+    taken: list[SlotSum] = []
     harness = OverlapHarness(tower())
     for step, reference in enumerate(expected(tower(), sometimes, steps)):
         harness.begin()
@@ -102,11 +107,10 @@ def test_change_after_early_chunks_breaks_ring_and_disables_overlap(script):
             assert harness.slot(sometimes).tobytes() == reference
             continue
         # The ring thread takes chunks during the backward pass, as soon as they are ready.
-        hook = harness.model[0].weight.register_post_accumulate_grad_hook(harness.poll_hook)
-        held = harness.shared.partial_slot._buffer
+        hook = harness.model[0].weight.register_post_accumulate_grad_hook(take_first_chunk)
         submitted = harness.slot(sometimes)
         hook.remove()
-        assert submitted is not held
+        assert submitted is not taken[0].buffer, "the ring thread may still be sending that buffer"
         assert submitted.tobytes() == reference, "the resubmitted buffer must be correct"
         assert harness.broken == [7], "the links of the reduction's generation must be aborted"
         assert "after backward has finished it" in harness.shared.partial_slot.invalidated
