@@ -89,6 +89,7 @@ class WorkerGroup:
         self.worlds: list[WorldChanged] = []
         self._endpoint = endpoint
         self.transport = "tcp"
+        self.overlap = False
         self.verifies = False
         self.numerics: Literal["strict", "relaxed"] = "strict"
         self._incarnations: dict[str, int] = {}
@@ -131,6 +132,7 @@ class WorkerGroup:
                 secret="secret",
                 checkpoint_dir=str(self.directory / "checkpoints") if self.options.get("checkpoints") else "",
                 transport=self.transport,
+                overlap=self.overlap,
                 verify_weights=self.verifies,
                 numerics=self.numerics,
             )

@@ -1,0 +1,117 @@
+"""Tests that the gloo transport loses no step when a worker process dies or hangs in any phase of an all-reduce."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from reknit.config.child_process_env import Endpoint
+from reknit.events import RingLinked
+from support.scripts.on_device import plain_loop
+from support.worker_group import WorkerGroup, until
+
+pytestmark = pytest.mark.slow
+
+WORKERS = ("w0", "w1", "w2")
+BLOCK_SIZE = 4
+"""The workers own 3, 3 and 2 slots, so both blocks are divided between two workers."""
+STEP = 9
+"""A step with eight full micro-batches, after the warm-up of overlap."""
+EACH_FAULT = pytest.mark.parametrize("fault", ["dies", "hangs"])
+
+
+@pytest.fixture
+def group(endpoint: Endpoint, tmp_path: Path) -> Iterator[WorkerGroup]:
+    script = "support.scripts.transport_phases:train"
+    with WorkerGroup(endpoint, tmp_path, script, device="cpu", block_size=BLOCK_SIZE, hold_step=STEP) as group:
+        group.transport, group.verifies = "gloo", True
+        yield group
+
+
+def others(victim: str) -> list[str]:
+    return [worker for worker in WORKERS if worker != victim]
+
+
+def fail_and_evict(group: WorkerGroup, victim: str, fault: str) -> None:
+    """Kill or stop a worker. A stopped worker keeps its connections open until the end of the test."""
+    if fault == "dies":
+        group.kill(victim)
+    else:
+        os.kill(group.processes[victim].pid, signal.SIGSTOP)
+    group.world(*others(victim))
+
+
+def assert_matches_plain_loop(group: WorkerGroup, workers: Sequence[str]) -> None:
+    assert group.finish(*workers) == dict.fromkeys(workers, plain_loop(group.options["device"], BLOCK_SIZE))
+
+
+@EACH_FAULT
+@pytest.mark.parametrize(
+    ("phase", "step", "victim"),
+    [
+        ("assemble", STEP, "w1"),
+        ("rendezvous", 0, "w0"),  # A ring creates its process group in its first step.
+        ("connect", 0, "w1"),
+        ("partial_sums", STEP, "w1"),
+        ("reduced_buckets", STEP, "w2"),
+        ("trailer", STEP, "w0"),
+    ],
+)
+def test_survivors_match_plain_loop_when_a_peer_fails(
+    group: WorkerGroup, phase: str, step: int, victim: str, fault: str
+) -> None:
+    """Only the victim blocks. The survivors report that they have entered the phase, and then wait for the victim."""
+    group.want(*WORKERS, point=phase)
+    group.go(*others(victim), point=phase)
+    group.start(*WORKERS, hold_step=step)
+    group.world(*WORKERS)
+    group.held(*WORKERS, point=phase)
+    fail_and_evict(group, victim, fault)
+    assert_matches_plain_loop(group, others(victim))
+
+
+@EACH_FAULT
+def test_result_is_resent_when_a_peer_fails_before_forwarding_the_control_message(
+    group: WorkerGroup, fault: str
+) -> None:
+    """The decision passes from w2 through w0 to w1, so only w2 commits the step."""
+    group.want("w0", point="control_message")
+    group.start(*WORKERS)
+    group.world(*WORKERS)
+    group.held("w0", point="control_message")
+    fail_and_evict(group, "w0", fault)
+    assert_matches_plain_loop(group, others("w0"))
+    resent = f"w2 resends the result of step {STEP} to w1"
+    until(lambda: any(resent in event.decision for event in group.of(RingLinked)), group.diagnostics)
+
+
+def transfer_bucket_during_backward(group: WorkerGroup) -> None:
+    """Start training with overlap, and wait until a bucket was transferred while all backward passes are blocked."""
+    group.overlap = True
+    group.want(*WORKERS, point="backward")
+    group.want(*WORKERS, point="partial_sums")
+    group.go(*WORKERS, point="partial_sums")
+    group.start(*WORKERS)
+    group.world(*WORKERS)
+    group.held(*WORKERS, point="backward")
+    group.held(*WORKERS, point="partial_sums")
+
+
+@pytest.mark.parametrize("device", ["cpu", "fake"])
+def test_overlapped_buckets_match_plain_loop(group: WorkerGroup, device: str) -> None:
+    group.options["device"] = device
+    transfer_bucket_during_backward(group)
+    group.go(*WORKERS, point="backward")
+    assert_matches_plain_loop(group, WORKERS)
+
+
+@EACH_FAULT
+def test_survivors_match_plain_loop_when_a_peer_fails_during_overlap(group: WorkerGroup, fault: str) -> None:
+    transfer_bucket_during_backward(group)
+    fail_and_evict(group, "w1", fault)
+    group.go(*others("w1"), point="backward")
+    assert_matches_plain_loop(group, others("w1"))
