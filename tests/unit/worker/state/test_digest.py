@@ -8,7 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reknit.runtime.errors import StateError
-from reknit.worker.state.digest import WeightsDigest
+from reknit.worker.ring.verification import Ballot, majority_vote
+from reknit.worker.state.digest import SPOTS, WeightsDigest
 from reknit.worker.state.serialization import as_copied, capture, views, write
 from reknit.worker.state.tracked import Tracked
 from support.worker import flat_state
@@ -76,6 +77,30 @@ def test_digest_covers_every_element() -> None:
                 flip(tensor, index, bit)
         assert weights.take() == expected
     assert len(seen) > sum(t.numel() for t in tensors)
+
+
+class AcceleratorParameter(torch.nn.Parameter):
+    """A parameter that is hashed through its checksum, like a parameter on an accelerator."""
+
+    is_cpu = False
+
+
+@pytest.mark.parametrize("kind", [torch.nn.Parameter, AcceleratorParameter])
+def test_sketch_distinguishes_a_flipped_bit_from_a_different_update(kind: type[torch.nn.Parameter]) -> None:
+    torch.manual_seed(0)
+    parameters = [kind(torch.randn(64, 64)) for _ in range(SPOTS)]
+    weights = WeightsDigest([(str(number), parameter) for number, parameter in enumerate(parameters)])
+
+    def ballot(worker: str) -> Ballot:
+        return Ballot(worker, weights.take(), sketch=weights.sketch())
+
+    majority = [ballot("a"), ballot("b")]
+    flip(parameters[0], 0, 0)
+    (flipped,) = majority_vote("weights", "in step 5", [*majority, ballot("c")]).wrong
+    for parameter in parameters:
+        parameter.detach().mul_(0.999)
+    (updated,) = majority_vote("weights", "in step 5", [*majority, ballot("c")]).wrong
+    assert (flipped.by, updated.by) == ("majority", "script")
 
 
 def test_serialized_state_has_same_digest_as_live_state() -> None:

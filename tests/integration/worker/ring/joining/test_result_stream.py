@@ -239,6 +239,14 @@ def test_backlog_limit_always_allows_two_results():
     assert BacklogLimit(1 << 40, max_results=5).exceeded(6, 1)
 
 
+@pytest.mark.parametrize("make_limit", [feed_module.server_backlog_limit, feed_module.client_backlog_limit])
+def test_backlog_limit_grows_with_free_memory(monkeypatch, make_limit):
+    """A model with a billion parameters has results of 4 GiB, so a fixed size would allow only two of them."""
+    monkeypatch.setattr(feed_module, "free_memory", lambda: 256 << 30)
+    assert not make_limit().exceeded(16, 4 << 30)
+    assert make_limit().exceeded(17, 4 << 30)
+
+
 @pytest.mark.parametrize(
     "noise",
     [b"", b"\x00", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, b"\x01\x00\x00\x00\xc0", b"\x03\x00\x00\x00\x93\x01\x02",

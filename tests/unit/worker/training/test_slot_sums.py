@@ -1,0 +1,46 @@
+"""Tests that the memory for a worker's gradients does not grow with its number of micro-batches."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from unittest import mock
+
+import pytest
+import torch
+
+from reknit.worker.collective.block_sum import Blocks
+from reknit.worker.collective.flat_layout import Shape
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.ring.buffer_pool import BufferPool
+from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.flat_buffer import FlatLayout
+from reknit.worker.training.slot_sums import GradientBuffer, SlotSums
+
+
+@pytest.mark.parametrize("keep_on_device", [False, True])
+@pytest.mark.parametrize(("block_size", "buffers"), [(1, 1), (4, 2)])
+def test_worker_needs_at_most_two_buffers_when_it_owns_all_slots(
+    monkeypatch: pytest.MonkeyPatch, block_size: int, buffers: int, keep_on_device: bool
+) -> None:
+    model = torch.nn.Linear(4, 4)
+    flat = FlatLayout(Tracked(model=model))
+    pool = BufferPool(flat.shape, threading.Condition())
+    sums = SlotSums(flat, pool, Downloads(), keep_on_device=keep_on_device)
+    allocate = sums.allocate
+    allocated: list[weakref.ref[torch.Tensor]] = []
+    live: list[int] = []
+
+    def allocate_and_count(shape: Shape) -> GradientBuffer:
+        buffer = allocate(shape)
+        allocated.append(weakref.ref(buffer.gradients))
+        live.append(sum(reference() is not None for reference in allocated))
+        return buffer
+
+    monkeypatch.setattr(sums, "allocate", allocate_and_count)
+    with mock.patch.object(Shape, "empty", autospec=True, side_effect=Shape.empty) as allocate_on_host:
+        for slot in range(32):
+            model(torch.ones(4)).sum().backward()
+            sums.add(slot, Blocks(block_size, 32), flat.shape, 1.0)
+    assert max(live) == buffers
+    assert allocate_on_host.call_count == buffers
