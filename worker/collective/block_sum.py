@@ -66,6 +66,10 @@ class Blocks:
             return left.start == 0 and self.is_boundary(right.stop)
         return self.is_boundary(left.start) and len(right) == 1
 
+    def can_grow(self, slots: range) -> bool:
+        """Return whether the canonical order can add later slots directly to the sum of `slots`."""
+        return slots.start == 0 or self.can_merge(slots, range(slots.stop, slots.stop + 1))
+
     def add(
         self, total: T | None, open_block: T | None, terms: Iterable[tuple[range, T]], add: Callable[[T, T, Target], T]
     ) -> tuple[T | None, T | None]:

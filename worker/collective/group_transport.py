@@ -307,7 +307,7 @@ class GroupTransport:
         except (LinkBroken, MembershipChangedError):
             self._destroy_group()
             raise
-        except ReknitError:  # This worker's own slots have caused the error.
+        except (ReknitError, torch.OutOfMemoryError):  # The cause is on this worker, and not in the network.
             raise
         except Exception as failed:  # noqa: BLE001 - Backends raise arbitrary exception types.
             self._diagnose(failed)

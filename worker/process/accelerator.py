@@ -9,6 +9,7 @@ import functools
 from collections.abc import Callable, Iterable, Sequence
 
 import torch
+import xxhash
 
 HOST = torch.device("cpu")
 _ROW_WORDS = 256
@@ -108,3 +109,16 @@ class Downloads:
         callbacks, self._callbacks = self._callbacks, []
         for callback in callbacks:
             callback()
+
+
+def hash_bytes(parts: Iterable[torch.Tensor]) -> int:
+    """Return a nonzero hash of contiguous ``uint8`` tensors. Those on accelerators share one synchronization."""
+    downloads, hasher = Downloads(), xxhash.xxh3_64()
+
+    def update(part: torch.Tensor) -> None:
+        hasher.update(part.numpy().data)
+
+    for part in parts:
+        downloads.then(functools.partial(update, downloads.start(part)))
+    downloads.wait()
+    return hasher.intdigest() or 1

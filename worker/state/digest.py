@@ -7,13 +7,12 @@ For a tensor on an accelerator, only its checksum is copied to the host and hash
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 import xxhash
 
-from reknit.worker.process.accelerator import HOST, Downloads, checksum
+from reknit.worker.process.accelerator import HOST, Downloads, checksum, hash_bytes
 
 from .serialization import capture
 from .tracked import Tracked
@@ -112,7 +111,7 @@ def _digest_of(named: Sequence[Named], tensors: Tensors) -> int:
         data = _flat((tensor if order is None else tensor.permute(order)).contiguous())
         return data if live.is_cpu else checksum(data)
 
-    return _hash(summarize(tensors[name].detach(), live) for name, live in named)
+    return hash_bytes(summarize(tensors[name].detach(), live) for name, live in named)
 
 
 def _view(parameter: torch.Tensor) -> _Known:
@@ -141,19 +140,7 @@ class OptimizerDigest:
     def of(self, tensors: Tensors) -> int:
         """Return the hash of the optimizer tensors of a state, as `take` would after loading that state."""
         parts = (_flat(tensor.contiguous()) for path, tensor in tensors.items() if path.startswith(self._prefixes))
-        return _hash(checksum(part) if self._uses_checksums else part for part in parts)
-
-
-def _hash(parts: Iterable[torch.Tensor]) -> int:
-    downloads, hasher = Downloads(), xxhash.xxh3_64()
-
-    def update(part: torch.Tensor) -> None:
-        hasher.update(part.numpy().data)
-
-    for part in parts:
-        downloads.then(partial(update, downloads.start(part)))
-    downloads.wait()
-    return hasher.intdigest() or 1
+        return hash_bytes(checksum(part) if self._uses_checksums else part for part in parts)
 
 
 def _raw(tensor: torch.Tensor) -> memoryview:

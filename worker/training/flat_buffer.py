@@ -25,7 +25,6 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 import numpy as np
 import torch
-import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import dtype_name
 from reknit.runtime import _torch_compat
@@ -276,13 +275,10 @@ class FlatLayout:
 
     def gradient_digest(self, scale: float) -> int:
         """Return a nonzero digest of the gradients. It waits for the device, which only sends their checksums."""
-        downloads, hasher = Downloads(), xxhash.xxh3_64(bytes(p.grad is None for p in self._parameters))
-        for grad in self.scaled_gradients(scale):
-            data = grad.contiguous().view(-1).view(torch.uint8)
-            data = data if data.device == HOST else downloads.start(accelerator.checksum(data))
-            downloads.then(lambda data=data: hasher.update(data.numpy().data))  # type: ignore[misc]
-        downloads.wait()
-        return hasher.intdigest() or 1
+        missing = torch.tensor([p.grad is None for p in self._parameters], dtype=torch.uint8, device=HOST)
+        parts = (grad.contiguous().view(-1).view(torch.uint8) for grad in self.scaled_gradients(scale))
+        summaries = (part if part.device == HOST else accelerator.checksum(part) for part in parts)
+        return accelerator.hash_bytes(itertools.chain([missing], summaries))
 
     def check_finite(self, downloads: Downloads) -> Callable[[], bool]:
         """Start to check the gradients for NaN and Inf. The function returns the result after the downloads."""
@@ -301,10 +297,12 @@ class FlatLayout:
         ``copied`` tells for each gradient whether it is in its view already, without the factor.
         """
         targets, sources = [], []
-        for view, grad, is_copied in itertools.zip_longest(views, self._current_gradients(), copied):
-            if grad is None and not is_copied:
+        for view, grad, is_copied in zip(views, self._current_gradients(), copied or [False] * len(views), strict=True):
+            if is_copied:
+                continue
+            if grad is None:
                 view.zero_()
-            elif not is_copied:
+            else:
                 targets.append(view)
                 sources.append(grad)
         if targets:

@@ -147,7 +147,7 @@ class Session:
                 f"done must be between 0 and the run's total of {batches.schedule.steps} steps, got done={done}",
                 hint="set done to the number of completed steps, or increase epochs",
             )
-        if not isinstance(block_size, int) or block_size < 1:
+        if type(block_size) is not int or block_size < 1:
             raise UsageError(
                 f"block_size must be a positive integer, got {block_size!r}",
                 hint="pass the number of micro-batches that each worker usually computes in a step, or omit block_size",

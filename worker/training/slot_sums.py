@@ -6,6 +6,7 @@ No method waits for the device, so the sums are only complete after the caller h
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 from collections.abc import Sequence
 
@@ -51,7 +52,7 @@ class SlotSums:
         self._pool = pool
         self._downloads = downloads
         self._keep_on_device = keep_on_device
-        self._sums: list[_Sum] = []
+        self._sums: list[_Sum] = []  # In the order of their slots.
         self._trailers: dict[int, Buffer] = {}
 
     def __bool__(self) -> bool:
@@ -91,16 +92,19 @@ class SlotSums:
             copied: For each parameter, whether its gradient is in that buffer.
         """
         sums, slots = self._sums, range(slot, slot + 1)
-        if into is None and sums and blocks.can_merge(sums[-1].slots, slots):
-            self._flat.add_gradients(sums[-1].buffer.views, scale)
-            sums[-1].slots = range(sums[-1].slots.start, slots.stop)
+        place = bisect.bisect(sums, slot, key=lambda item: item.slots.start)  # A recovery can add earlier slots.
+        if into is None and place and blocks.can_merge(sums[place - 1].slots, slots):
+            place -= 1
+            self._flat.add_gradients(sums[place].buffer.views, scale)
+            sums[place].slots = range(sums[place].slots.start, slots.stop)
         else:
-            if sums and sums[-1].slots.start > 0:  # Only a sum that starts with slot 0 can still grow.
-                self._move_to_host(sums[-1], shape)
-            sums.append(_Sum(slots, into or self.allocate(shape)))
-            self._flat.copy_gradients(sums[-1].buffer.views, scale, copied)
-        if into is None and len(sums) > 1 and blocks.can_merge(sums[-2].slots, sums[-1].slots):
-            total, block = sums[-2], sums.pop()
+            for item in sums:
+                if not blocks.can_grow(item.slots):
+                    self._move_to_host(item, shape)
+            sums.insert(place, _Sum(slots, into or self.allocate(shape)))
+            self._flat.copy_gradients(sums[place].buffer.views, scale, copied)
+        if into is None and place and blocks.can_merge(sums[place - 1].slots, sums[place].slots):
+            total, block = sums[place - 1], sums.pop(place)
             sections = self._flat.sections(total.buffer.gradients), self._flat.sections(block.buffer.gradients)
             for left, right in zip(*sections, strict=True):
                 left.add_(right)
@@ -129,7 +133,9 @@ class SlotSums:
         for item in finished:
             trailers = [(range(slot, slot + 1), self._trailers.pop(slot)) for slot in item.slots]
             total, open_block = blocks.add(None, None, trailers, lambda a, b, _: flat_layout.add_trailers(shape, a, b))
-            item.buffer[shape.gradient_bytes :] = open_block if total is None else total
+            trailer = open_block if total is None else total
+            assert trailer is not None
+            item.buffer[shape.gradient_bytes :] = trailer
         return finished
 
     def as_slot_sum(self, slots: range, buffer: GradientBuffer) -> SlotSum:

@@ -280,14 +280,16 @@ class StepLoop:
                     assert_never(never)
 
     def _wait_for_task(self) -> Task:
-        """Return the next task. Unless it is another slot, first pass the sums of the computed slots to the ring."""
+        """Return the next task. Unless more slots follow, first pass the sums of the computed slots to the ring."""
         task = self.driver.poll_task()
         if task is None:
             self._submit_sums()
             task = self.driver.next_task()
         if isinstance(task, Verify):
             self.replica.start_digest(self.downloads)  # The digest and the sums share one wait for the device.
-        if not isinstance(task, Compute):
+        if isinstance(task, Copy | Verify) and self.driver.has_free_slot():
+            self.downloads.wait()  # The sums stay open, because each remaining slot would need a buffer otherwise.
+        elif not isinstance(task, Compute):
             self._submit_sums(digest_follows=isinstance(task, Verify))
         return task
 
@@ -549,8 +551,9 @@ class StepLoop:
                 recorder = self._end_slot(step, index)
                 contributed |= recorder.weight > 0 and (recorder.has_loss or any(flat.has_gradients()))
                 self._add_slot(index, recorder, SlotNote(slot))
-        except GeneratorExit:
+        except BaseException:
             self._sums.discard()
+            self._notes.clear()
             step.broken = contributed or any(parameter.grad is not None for parameter in flat.parameters)
             flat.set_gradients(previous)
             raise

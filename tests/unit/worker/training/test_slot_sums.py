@@ -6,6 +6,7 @@ import threading
 import weakref
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 
@@ -44,3 +45,17 @@ def test_worker_needs_at_most_two_buffers_when_it_owns_all_slots(
             sums.add(slot, Blocks(block_size, 32), flat.shape, 1.0)
     assert max(live) == buffers
     assert allocate_on_host.call_count == buffers
+
+
+def test_open_block_is_continued_when_a_recovery_adds_earlier_slots() -> None:
+    model = torch.nn.Linear(4, 4)
+    flat = FlatLayout(Tracked(model=model))
+    sums = SlotSums(flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False)
+    blocks = Blocks(4, 8)
+    for slot in (4, 5, 0, 1, 2, 3, 6, 7):
+        model(torch.ones(4)).sum().backward()
+        sums.add(slot, blocks, flat.shape, 1.0)
+        sums.set_trailer(slot, np.zeros(flat.shape.nbytes - flat.shape.gradient_bytes, np.uint8))
+    (total,) = sums.finish(blocks, flat.shape)
+    assert total.slots == range(8)
+    assert (total.buffer[: flat.shape.gradient_bytes].view("f4") == 8).all()
