@@ -96,11 +96,11 @@ class GradientSum:
 
 def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
     """Return the sum of the squares of all elements, computed in fp64 and in a fixed order."""
-    total: torch.Tensor | float = 0.0
+    total = torch.zeros((), dtype=torch.float64, device="cpu")
     for tensor in tensors:
         for part in tensor.reshape(-1).split(_NORM_CHUNK):
             wide = part.double()
-            total = total + (wide * wide).sum()
+            total = (wide * wide).sum().add(total.to(wide.device))
     return float(total)
 
 

@@ -67,9 +67,9 @@ def has_custom_storage(tensor: torch.Tensor) -> bool:
     )
 
 
-def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], *, non_blocking: bool = False) -> None:
+def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
     """Copy each tensor in ``sources`` into the corresponding tensor in ``targets``, using ``torch._foreach_copy_``."""
-    sys.modules["torch"]._foreach_copy_(targets, sources, non_blocking=non_blocking)
+    sys.modules["torch"]._foreach_copy_(targets, sources)
 
 
 def loss_reduction(node: Any) -> int | None:
