@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from reknit.checkpoint import policy
-from reknit.checkpoint.manifest import StoredFile, checkpoint_id, draft_manifest, file_numbers, measured_checkpoint_id
+from reknit.checkpoint.manifest import StoredFile, checkpoint_id, draft_manifest, file_numbers
 from reknit.checkpoint.storage import is_address
 from reknit.events import (
     CheckpointCommitted,
@@ -134,8 +134,7 @@ def _next_actions(state: CheckpointState, now: float) -> tuple[tuple[Publication
         return (*refusals, publication), (), reason
     fault = _fault(state, pending, now)
     if fault:
-        superseded = _is_superseded(state, pending) or _is_taken_again(state, pending)
-        failure = _failure(pending.checkpoint, fault, pending, superseded=superseded)
+        failure = _failure(pending.checkpoint, fault, pending, superseded=_is_superseded(state, pending))
         return (*refusals, failure), (), f"aborted checkpoint {pending.checkpoint}: {fault}"
     if is_complete(pending) and is_covered_by_ledger(pending, state.ledger):
         return (
@@ -175,13 +174,6 @@ def _is_superseded(state: CheckpointState, pending: PendingCheckpoint) -> bool:
         and pending.step < 0
         and state.reached < pending.at_step
     )
-
-
-def _is_taken_again(state: CheckpointState, pending: PendingCheckpoint) -> bool:
-    """Return whether this checkpoint has lost writers, and the remaining writers can replace it with a new one."""
-    # Training has continued, so the state that was evaluated no longer exists.
-    is_evaluated = pending.checkpoint == measured_checkpoint_id(state.run, pending.step, pending.generation)
-    return not pending.fault and not is_evaluated and 0 < len(lost_writers(pending)) < len(pending.writers)
 
 
 def _failure(

@@ -21,7 +21,7 @@ class DueCheckpoint:
 def find_due_checkpoint(state: CheckpointState, now: float) -> DueCheckpoint | None:
     """Return the checkpoint to request now, or ``None``.
 
-    * After a checkpoint has lost a writer: immediately.
+    * After a checkpoint has lost a writer: immediately, or when a paused job runs again.
     * By steps: at multiples of the interval, and at least half an interval after the previous checkpoint. The request
       is made half an interval early, so that the workers can save exactly that step.
     * By time: when the interval has elapsed and a new step has been committed.

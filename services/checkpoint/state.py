@@ -407,6 +407,8 @@ def _failed(state: CheckpointState, event: CheckpointFailed) -> CheckpointState:
     if pending.final:
         final = final | state.departing if event.worker else final - state.departing
     aborted = (*state.aborted, event.checkpoint)
-    # The workers repeat the last checkpoint of a run without a request.
-    retry = event.superseded and bool(event.lost) and not is_last_checkpoint(event.checkpoint)
+    # The workers repeat the last checkpoint of a run without a request, and an evaluated state no longer exists.
+    is_evaluated = event.checkpoint == measured_checkpoint_id(state.run, pending.step, pending.generation)
+    was_requested = not is_last_checkpoint(event.checkpoint) and not is_evaluated
+    retry = was_requested and 0 < len(event.lost) < len(pending.writers)
     return dataclasses.replace(state, pending=state.last, last=None, aborted=aborted, final=final, retry=retry)

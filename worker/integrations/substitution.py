@@ -18,7 +18,7 @@ from typing import Any
 
 import wrapt
 
-from reknit.config.child_process_env import RANK, WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime.errors import UnsupportedInRingMode
 from reknit.worker.process import device_lease, mode
 from reknit.worker.training import current_session
@@ -60,7 +60,7 @@ def select_ring(reason: str) -> None:
     Args:
         reason: What the script did, for messages.
     """
-    if RANK in os.environ:  # A process that started as a ring worker already sees only its own GPU.
+    if os.environ.get(WORKER):
         device_lease.hide_other_gpus_late(from_env(WORKER, WorkerContext).device)
     mode.select_ring(reason)
     if os.environ.get(WORKER):

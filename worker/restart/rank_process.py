@@ -156,11 +156,7 @@ class _Rank:
                 f"the script {reason} after torch.distributed.init_process_group(), but a job cannot use both modes",
                 hint="remove the process group to use ring mode, or remove the ring API to use restart mode",
             )
-        if device_lease.is_too_late():
-            raise mode.MixedModesError(
-                f"the script {reason} after it had used an accelerator, so the workers cannot get separate devices",
-                hint="pass --ring to `reknit run`, which assigns the devices before the script starts",
-            )
+        mode.check_devices_are_unused(reason)
         self._reporter.stop()
         channel.send(self._agent, channel.Select("ring", reason))
         channel.receive(self._agent)  # If the job is in restart mode, it fails, and the agent stops this process.

@@ -43,7 +43,8 @@ class LeaveCheckpoint:
         self._leave_step = -1
         self._leave_time = 0.0
         self._requested = self._final = ""
-        self._ended: dict[str, tuple[str, ...] | None] = {}  # The results of `cancellation`.
+        self._failed_ids: set[str] = set()  # The checkpoints that have failed for any reason.
+        self._cancelled: dict[str, tuple[str, ...]] = {}  # The lost writers of those that the service has canceled.
 
     def leave_requested(self, now: float, step: int) -> None:
         """Start the grace period of a worker that was asked to leave after `step` committed steps."""
@@ -52,24 +53,25 @@ class LeaveCheckpoint:
 
     def run_finished(self, now: float, step: int, checkpoint: str) -> None:
         """Start to wait for the final checkpoint of a run that has finished with `step` steps."""
-        self._final, self.failed = checkpoint, checkpoint in self._ended
+        self._final, self.failed = checkpoint, checkpoint in self._failed_ids
         if self._leave_step < 0:
             self.leave_requested(now, step)
             self._grace = FINAL_UPLOAD_TIMEOUT if self._policy.uploads else FINAL_WRITE_TIMEOUT
 
     def cancellation(self, checkpoint: str) -> tuple[str, ...] | None:
-        """Return the lost writers, which may be none, of a checkpoint that has ended and can be attempted again.
+        """Return the lost writers, which may be none, of a checkpoint that the checkpoint service has canceled.
 
-        Return None if the checkpoint has not ended, or if it failed with a storage error.
+        Return None if the checkpoint has not failed, or if a worker reported the failure, such as a storage error.
         """
-        return self._ended.get(checkpoint)
+        return self._cancelled.get(checkpoint)
 
     def observe(self, event: Event) -> None:
         """Update the progress of the awaited checkpoint from a requested, committed or failed event."""
-        if isinstance(event, CheckpointCommitted):
-            self._ended.setdefault(event.checkpoint, ())
-        elif isinstance(event, CheckpointFailed):
-            self._ended.setdefault(event.checkpoint, None if event.worker else event.lost)
+        # Only the first failure counts, so that all workers make the same decision about another attempt.
+        if isinstance(event, CheckpointFailed) and event.checkpoint not in self._failed_ids:
+            self._failed_ids.add(event.checkpoint)
+            if not event.worker:
+                self._cancelled[event.checkpoint] = event.lost
         match event:
             case CheckpointFailed() if event.checkpoint == self._final:
                 self.failed = True

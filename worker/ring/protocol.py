@@ -1170,15 +1170,15 @@ class RingProtocol:
     def _on_checkpoint_event_received(self, received: ev.CheckpointEventReceived) -> None:
         event = received.event
         self.leave_checkpoint.observe(event)
-        if not isinstance(event, CheckpointRequested):
-            self._close_checkpoint(event.checkpoint)
-            if isinstance(event, CheckpointCommitted):
-                self.offline_schedule.restart(self._now, event.step)
-        else:
+        if isinstance(event, CheckpointRequested):
             # The ring may have agreed on the checkpoint before this worker received the request.
             if self.config.checkpoints.enabled and event.checkpoint not in self._closed_checkpoints:
                 self._checkpoint, self._checkpoint_step = event.checkpoint, event.at_step
             self._stay_until = 0.0  # If the run is stopping, this is the last checkpoint that it was waiting for.
+        else:
+            self._close_checkpoint(event.checkpoint)
+            if isinstance(event, CheckpointCommitted):
+                self.offline_schedule.restart(self._now, event.step)
 
     def _close_checkpoint(self, checkpoint: str) -> None:
         self._closed_checkpoints.append(checkpoint)

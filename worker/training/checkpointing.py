@@ -84,7 +84,7 @@ class Checkpointer:
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
 
     Attributes:
-        checkpoint_id: The latest checkpoint that the ring agreed on, or an empty string.
+        checkpoint_id: The ID of the latest checkpoint, or an empty string.
         checkpoint_step: The step before which the latest checkpoint is taken, or -1.
         stall_seconds: The CPU time that the training thread has spent on that checkpoint.
         memory: The snapshots in the node's memory.
@@ -134,6 +134,7 @@ class Checkpointer:
         self._warm = False
         self._scheduled: tuple[str, Committed] | None = None
         self.checkpoint_id = ""
+        self._agreed_id = ""  # The latest checkpoint that the ring agreed on.
 
     def on_event(self, event: Event) -> None:
         """Handle an event of the checkpoint service. This runs on the bus thread."""
@@ -146,10 +147,13 @@ class Checkpointer:
         The ring can agree on the same ID twice if a worker received the request late. The second time is ignored.
         """
         checkpoint = committed.settled.checkpoint
-        if checkpoint and checkpoint != self.checkpoint_id:
-            self.checkpoint_id = checkpoint
-            self._scheduled = (checkpoint, committed)
-            self.checkpoint_step = committed.step + 1
+        if checkpoint and checkpoint != self._agreed_id:
+            self._agreed_id = checkpoint
+            self._schedule(committed, checkpoint)
+
+    def _schedule(self, committed: Committed, checkpoint: str) -> None:
+        self._scheduled = (checkpoint, committed)
+        self.checkpoint_id, self.checkpoint_step = checkpoint, committed.step + 1
 
     def begin_step(self, step: int, last: Committed | None) -> None:
         """Start a checkpoint or an in-memory snapshot of the state before ``step``, if either is due.
@@ -180,8 +184,7 @@ class Checkpointer:
         """Take a checkpoint of the state that was just evaluated, because it may be the best so far."""
         step = committed.step + 1
         if self._writer is not None and self.checkpoint_step != step:
-            self._scheduled = measured_checkpoint_id(self._driver.context.run, step, committed.generation), committed
-            self.checkpoint_step = step
+            self._schedule(committed, measured_checkpoint_id(self._driver.context.run, step, committed.generation))
             if next_step_started:
                 self.start_checkpoint(step)
         self.wait()  # The script can modify the weights before its micro-batch loop.
@@ -193,27 +196,35 @@ class Checkpointer:
             last: The last step of the run, or None if this worker did not apply it.
             timeout: The time in seconds to wait for the files.
         """
-        driver = self._driver
-        total, weights = driver.state.total, driver.state.weights
-        offline = last is not None and last.settled.offline
-        if last is not None and not offline and self.checkpoint_step != total:
+        if last is None:
+            self._confirm_final()
+            self._wait_for_final_commit()
+            self.close(timeout)
+            return
+        driver, offline = self._driver, last.settled.offline
+        total = driver.state.total
+        if not offline and self.checkpoint_step != total:
             self._start_final(last, last_checkpoint_id(driver.context.run, total, last.generation))
-        self.wait()
-        self.confirm(total, weights.digest_of(total), weights.state)
+        self._confirm_final()
         # The service cancels the checkpoint if a writer is lost, or if it was requested before the run began to stop.
         # All workers receive the same cancellations, so they derive the same writers and ID for the next attempt.
-        owners = last.owners if last is not None else ()
-        while not offline and (lost := self._wait_for_final_commit()) is not None and last is not None:
+        owners = last.owners
+        while not offline and (lost := self._wait_for_final_commit()) is not None:
             owners = tuple(owner for owner in owners if owner.worker not in lost)
             final = last_checkpoint_id(driver.context.run, total, last.generation, len(last.owners) - len(owners))
             if not owners or final == self.checkpoint_id:
                 break
             self._start_final(dataclasses.replace(last, owners=owners), final)
-            self.wait()
-            self.confirm(total, weights.digest_of(total), weights.state)
-        if last is not None and (offline or driver.sink.offline) and driver.state.leave_checkpoint.saved < total:
-            self._save_final_offline(last, weights.digest_of(total), weights.state, timeout)
+            self._confirm_final()
+        if (offline or driver.sink.offline) and driver.state.leave_checkpoint.saved < total:
+            self._save_final_offline(last, timeout)
         self.close(timeout)
+
+    def _confirm_final(self) -> None:
+        """Wait for the copy of the final state, and verify it against the digests that all workers agreed on."""
+        self.wait()
+        state = self._driver.state
+        self.confirm(state.total, state.weights.digest_of(state.total), state.weights.state)
 
     def _wait_for_final_commit(self) -> tuple[str, ...] | None:
         """Wait until the final checkpoint is committed, because this worker must save again if another writer is lost.
@@ -238,20 +249,15 @@ class Checkpointer:
     def _start_final(self, committed: Committed, checkpoint: str) -> None:
         """Start the checkpoint of the final training state, which results from the step ``committed``."""
         if self._writer is not None:
-            self.checkpoint_id, self._scheduled = checkpoint, (checkpoint, committed)
-            self.checkpoint_step = committed.step + 1
+            self._schedule(committed, checkpoint)
             self.start_checkpoint(self.checkpoint_step)
 
-    def _save_final_offline(self, committed: Committed, weights: int, state: int, timeout: float) -> None:
-        """Save the run's last state without the checkpoint service, and wait for the commit.
-
-        ``weights`` and ``state`` are the digests that all workers agreed on after ``committed``.
-        """
+    def _save_final_offline(self, committed: Committed, timeout: float) -> None:
+        """Save the run's last state without the checkpoint service, and wait for the commit."""
         context, step = self._driver.context, committed.step + 1
         if not (is_offline_checkpoint(self.checkpoint_id) and self.checkpoint_step == step):
             self._start_final(committed, offline_checkpoint_id(context.run, step, committed.generation))
-        self.wait()
-        self.confirm(step, weights, state)
+        self._confirm_final()
         self._offline.wait(FINAL_UPLOAD_TIMEOUT if is_address(context.checkpoint_dir) else timeout)
 
     def start_checkpoint(self, step: int) -> None:

@@ -29,6 +29,7 @@ from reknit.worker.data.initial_seed import seed_generators
 from reknit.worker.process import (
     cpu_priority,
     device_lease,
+    mode,
     packages_to_preload,
     script_runner,
     script_snapshot,
@@ -62,8 +63,11 @@ def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
     become_ring_worker(order, stdout, stderr)
     context = from_env(WORKER, WorkerContext)
     process_title.set_title(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
-    device_lease.hide_other_gpus(context.device)
-    device_lease.make_current(context.device)  # This covers the accelerators that cannot be hidden.
+    if context.ring:
+        device_lease.hide_other_gpus(context.device)
+        device_lease.make_current(context.device)  # This covers the accelerators that cannot be hidden.
+    else:
+        mode.on_select_ring(_use_leased_device)
     seed_generators(context)
     _use_source_snapshot()
     packages_to_preload.record_baseline()
@@ -126,6 +130,12 @@ def _flush(session: current_session.ActiveSession) -> None:
     """Send the session's pending events, because this process exits without the interpreter's finalization."""
     if session.bus is not None:
         session.bus.close(_REPORT_SECONDS)
+
+
+def _use_leased_device(reason: str) -> None:
+    """Take the leased device at the point of the script at which the job's first workers took theirs."""
+    mode.check_devices_are_unused(reason)
+    device_lease.make_current(from_env(WORKER, WorkerContext).device)
 
 
 def _use_source_snapshot() -> None:

@@ -69,7 +69,7 @@ class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
     reason: str
     step: int = -1
     worker: str = ""
-    superseded: bool = False  # Another checkpoint replaces this one, because the job stops or a writer was lost.
+    superseded: bool = False  # The job stops before the requested step, so the final checkpoint replaces this one.
     lost: tuple[str, ...] = ()  # The writers that were lost, if that is why the checkpoint failed.
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from reknit.checkpoint.manifest import file_numbers, last_checkpoint_id
+from reknit.checkpoint.manifest import file_numbers, last_checkpoint_id, measured_checkpoint_id
 from reknit.events import (
     AgentLeft,
     CheckpointDeleted,
@@ -120,11 +120,29 @@ def test_checkpoint_is_requested_again_when_writer_dies() -> None:
     harness = service()
     harness.publish(steps(0, 21), written("r1-1", -1, "a"), written("r1-1", 0, "a"))
     harness.publish(world(2, member("a"), member("c"), removed=("b",)))
-    assert [(f.checkpoint, f.lost, f.superseded) for f in harness.failures()] == [("r1-1", ("b",), True)]
+    assert [(f.checkpoint, f.lost, f.superseded) for f in harness.failures()] == [("r1-1", ("b",), False)]
     harness.tick(1)
     assert [(r.checkpoint, r.at_step) for r in harness.requests()[1:]] == [("r1-2", 22)]
     harness.write_all("r1-2", 23, writers="ac")
     assert [c.worker for c in harness.commits()[0].chunks] == ["a", "a", "c", "c"]
+
+
+def test_checkpoint_is_requested_again_after_pause_when_writer_loss_pauses_job() -> None:
+    harness = service()
+    harness.publish(steps(0, 21), written("r1-1", 0, "a"))
+    harness.publish(world(2, member("a"), member("c"), status="paused", removed=("b",)))
+    harness.tick(1)
+    assert [(f.lost, f.superseded) for f in harness.failures()] == [(("b",), False)]
+    assert len(harness.requests()) == 1
+    harness.publish(world(3, member("a"), member("b", 2), member("c")))
+    assert [(r.checkpoint, r.at_step) for r in harness.requests()[1:]] == [("r1-2", 22)]
+
+
+def test_evaluated_checkpoint_is_not_requested_again_when_writer_dies() -> None:
+    harness = service(checkpoint_every_steps=0)
+    harness.publish(steps(0, 21), written(measured_checkpoint_id("r1", 20, 1), 0, "a"))
+    harness.publish(world(2, member("a"), member("c"), removed=("b",)))
+    assert ([f.lost for f in harness.failures()], harness.requests()) == ([("b",)], [])
 
 
 def test_checkpoint_continues_when_writer_dies_after_its_last_file() -> None:

@@ -160,14 +160,29 @@ def test_parts_of_two_writers_form_the_state(tmp_path: Path, finite: bool) -> No
     assert_files_hold_state(tmp_path / "job/step-00000001-c1", harness)
 
 
-def test_survivor_writes_whole_final_checkpoint_when_other_writer_is_lost(harness: Harness, tmp_path: Path) -> None:
+@pytest.mark.parametrize("first_attempt", ["run-end10g1", "run-measured10g1"])
+def test_survivor_writes_whole_final_checkpoint_when_other_writer_is_lost(
+    harness: Harness, tmp_path: Path, first_attempt: str
+) -> None:
+    """With early stopping, the checkpoint of the evaluated state is the final one."""
     harness.use_small_chunks()
-    failed = CheckpointFailed(checkpoint="run-end10g1", reason="lost v", superseded=True, lost=("v",))
+    last = Committed(9, 1, OWNERS, Settled(owners=()), 77, 0)
+    if first_attempt == "run-measured10g1":
+        harness.saving.save_evaluated(last, next_step_started=True)
+    failed = CheckpointFailed(checkpoint=first_attempt, reason="lost v", lost=("v",))
     committed = CheckpointCommitted(checkpoint="run-end10g1x1", step=10, path="", bytes=0, seconds=0.0)
     harness.driver.send(ev.CheckpointEventReceived(failed))
     with ThreadPoolExecutor(1) as pool:
-        saved = pool.submit(harness.saving.save_final, Committed(9, 1, OWNERS, Settled(owners=()), 77, 0), 10.0)
+        saved = pool.submit(harness.saving.save_final, last, 10.0)
         wait_until(lambda: harness.saving.checkpoint_id == committed.checkpoint, what="the second attempt has started")
         harness.driver.send(ev.CheckpointEventReceived(committed))
         saved.result()
     assert_files_hold_state(tmp_path / "job/step-00000010-run-end10g1x1", harness)
+
+
+def test_repeated_agreement_is_ignored_when_an_evaluation_was_saved_in_between(harness: Harness) -> None:
+    agreed = Settled(owners=OWNERS, checkpoint="c1")
+    harness.saving.schedule(Committed(0, 1, OWNERS, agreed, 77, 0))
+    harness.saving.save_evaluated(Committed(1, 1, OWNERS, Settled(owners=OWNERS), 77, 0), next_step_started=False)
+    harness.saving.schedule(Committed(2, 1, OWNERS, agreed, 77, 0))
+    assert (harness.saving.checkpoint_id, harness.saving.checkpoint_step) == ("run-measured2g1", 2)

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import reknit
-from reknit.worker.process import device_lease
+from reknit.worker.process import device_lease, mode
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
@@ -100,3 +100,12 @@ def test_hiding_gpus_is_too_late_when_driver_has_read_the_variable(gpus: Gpus, a
         gpus.is_available()
     device_lease.hide_other_gpus_late(2)
     assert device_lease.is_too_late() == asked_driver
+
+
+def test_only_first_selection_of_ring_mode_changes_current_device(gpus: Gpus, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mode, "_callback", lambda _reason: device_lease.make_current(2))
+    mode.select_ring("called reknit.join()")
+    assert gpus.current == 2
+    gpus.set_device_index(3)
+    mode.select_ring("called reknit.lease()")
+    assert gpus.current == 3

@@ -61,3 +61,11 @@ def test_only_cancellation_by_service_allows_retry(worker: str, cancelled: bool)
     assert 0.0 < last_save.remaining(1.0) <= FINAL_WRITE_TIMEOUT
     last_save.observe(failed("d"))
     assert last_save.remaining(1.0) == 0.0
+
+
+@pytest.mark.parametrize("events", [(saved("c", 7),), (failed("c", "b"), failed("c"))])
+def test_checkpoint_is_not_canceled_when_it_was_committed_or_a_worker_failed_first(events: tuple[Event, ...]) -> None:
+    last_save = LeaveCheckpoint(CheckpointPolicy(enabled=True, grace=30.0))
+    for event in events:
+        last_save.observe(event)
+    assert last_save.cancellation("c") is None
