@@ -85,7 +85,7 @@ def latest_checkpoint_step(sandbox: Sandbox, job: str) -> int:
 
 def wait_for_scripts(run: Command, count: int = 1) -> None:
     """Wait until a launcher has started ``GATED`` this many times."""
-    _wait_for_output(run, lambda: sum(STARTED in line for line in run.out) >= count)
+    _wait_for_output(run, lambda: sum(line.count(STARTED) for line in run.out) >= count)
 
 
 def steps_done(run: Command) -> int:
