@@ -50,7 +50,7 @@ WINDOW = 8
 _TAIL = 16 << 10
 """Small chunks within this many bytes of the end are sent in one system call with the control message."""
 _ALL = sys.maxsize
-"""A chunk index beyond the end of any buffer."""
+"""A byte offset or a chunk index beyond the end of any buffer."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -86,22 +86,22 @@ def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
 class GradientChunkSource(Protocol):
     """Provides this worker's gradients to the all-reduce chunk by chunk, as the backward pass finishes them.
 
-    A chunk index beyond the last chunk requests the complete gradients.
+    `end` is the number of leading bytes that the all-reduce needs. A value beyond the buffer requests all of them.
     """
 
     @property
     def partial(self) -> bool:
         """Whether the backward pass may finish some gradient chunks before the whole micro-batch is done."""
 
-    def ready(self, chunk: int) -> Sequence[SlotSum] | None:
-        """Return the sums of this worker's micro-batches, or None if this chunk is not ready yet.
+    def ready(self, end: int) -> Sequence[SlotSum] | None:
+        """Return the sums of this worker's micro-batches, or None if these bytes are not ready yet.
 
         Raises:
             ReknitError: The membership has changed, or chunks that were returned earlier were wrong.
         """
 
-    def wait(self, chunk: int) -> None:
-        """Block until a gradient chunk is ready or `partial` changes. Raises the same errors as `ready`."""
+    def wait(self, end: int) -> None:
+        """Block until these bytes are ready or `partial` changes. Raises the same errors as `ready`."""
 
     def fileno(self) -> int:
         """Return a file descriptor that becomes readable when more gradient chunks may be ready."""
@@ -146,13 +146,13 @@ class Reduction:
 
     def __post_init__(self) -> None:
         """Split the gradient buffer into the chunks that are sent around the ring."""
-        self.chunks = self.shape.chunks()
+        self.chunks = self.shape.ring_chunks(self.route.size)
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def run(self) -> tuple[Settled, int]:
         """Run the all-reduce, and return the workers' decision for the step and the new rolling hash."""
         if self.route.place == 0:
-            self._local_buffers(0, blocking=True)
+            self.local_sums(1)
             announced = self._shape_announcement()
             if announced:
                 self._send(Kind.SHAPE, 0, 0, announced)
@@ -168,7 +168,7 @@ class Reduction:
         """Switch the all-reduce to a buffer layout, and return whether it differs from the current layout."""
         if shape.matches(self.shape):
             return False
-        self.shape, self.chunks, self.result = shape, shape.chunks(), self.take(shape)
+        self.shape, self.chunks, self.result = shape, shape.ring_chunks(self.route.size), self.take(shape)
         return True
 
     def _receive_shape(self, header: Header) -> None:
@@ -202,7 +202,7 @@ class Reduction:
         Raises:
             SchemaMismatch: If this worker's buffers contain different tensors than those of the first worker.
         """
-        own = self.local_sums(0)
+        own = self.local_sums(1)
         announced = self._shape_announcement() if self.route.place == 0 else b""
         announced, *_ = all_gather(self.route.place, self.route.size, self.previous, self.following, announced)
         if announced and self.route.place > 0:
@@ -210,9 +210,9 @@ class Reduction:
         if own:
             self._check_shape()
 
-    def local_sums(self, chunk: int) -> Sequence[SlotSum]:
-        """Wait until this worker's gradients are complete up to and including a chunk, and return their sums."""
-        own = self._local_buffers(chunk, blocking=True)
+    def local_sums(self, end: int) -> Sequence[SlotSum]:
+        """Wait until the first `end` bytes of this worker's gradients are complete, and return their sums."""
+        own = self._local_buffers(end, blocking=True)
         assert own is not None
         return own
 
@@ -268,13 +268,18 @@ class Reduction:
             results = route.place != route.last and frames[Kind.FINAL] < self._reduced
             if results and route.place == 0 and self._is_congested():
                 return None
-            own = self._local_buffers(self._reduced, blocking=not results and summed > end)
+            own = self._local_buffers(self._next_end, blocking=not results and summed > end)
             if own is not None or self._link_is_readable():
                 return own
         return None
 
-    def _local_buffers(self, chunk: int, *, blocking: bool) -> Sequence[SlotSum] | None:
-        """Return this worker's gradient buffers once a chunk is ready. Without `blocking`, this may return None."""
+    @property
+    def _next_end(self) -> int:
+        """The end of the next chunk to reduce. The control message needs the complete gradients."""
+        return self.chunks[self._reduced].end if self._reduced < len(self.chunks) else _ALL
+
+    def _local_buffers(self, end: int, *, blocking: bool) -> Sequence[SlotSum] | None:
+        """Return this worker's sums once `end` bytes are ready. Without `blocking`, this may return None."""
         arrivals = self.arrivals
         if arrivals is None and self._complete_slots is None:
             self._complete_slots = self.own()
@@ -282,11 +287,11 @@ class Reduction:
             assert arrivals is not None
             self._complete_slots = arrivals.ready(_ALL)
             if self._complete_slots is None and arrivals.partial:
-                own = arrivals.ready(chunk)
+                own = arrivals.ready(end)
                 if own is not None or not blocking:
                     return own
             if self._complete_slots is None:
-                arrivals.wait(chunk)
+                arrivals.wait(end)
         return self._complete_slots
 
     def _is_congested(self) -> bool:
@@ -321,7 +326,7 @@ class Reduction:
         elif is_control:
             self._incoming_requests = self.previous.receive_payload(header)
         else:
-            own = self._local_buffers(header.piece, blocking=False) if header.piece == self._reduced else None
+            own = self._local_buffers(self._next_end, blocking=False) if header.piece == self._reduced else None
             if own is None:
                 self._receive(self.chunks[header.piece])
             else:
@@ -340,9 +345,7 @@ class Reduction:
         out = self._reserve_buffer(mine) if reserves else mine
         total = None if route.place == 0 else mine if link is None else link.payload(mine)
         open_block = self._open_block(chunk) if self.receives_open_block else None
-        for received in (open_block, total):
-            if received is not None:
-                self._received.update(received.data)
+        _hash_transfers(self._received, self.previous, open_block, total)
 
         def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
             return flat_layout.add(chunk.dtype, left, right, out if target == "total" else self._open_block(chunk))
@@ -356,10 +359,12 @@ class Reduction:
         if link is not None:
             link.release()
         coverage = self.slots if final else route.before + route.own
+        if final:
+            digest.update(total.data)
+        else:
+            _hash_transfers(self._sent, self.following, open_block, total)
         if open_block is not None:
-            self._sent.update(open_block.data)
             self._forward(Kind.OPEN_BLOCK, number, coverage, open_block)
-        (digest if final else self._sent).update(total.data)
         self._forward(Kind.FINAL if final else Kind.REDUCE, number, coverage, total)
         self._reduced += 1
 
@@ -464,6 +469,13 @@ class Reduction:
                 f"protocol error: received {header}, expected step {self.step}, chunk {want}, coverage {covered}, "
                 f"{size} bytes",
             )
+
+
+def _hash_transfers(digest: xxhash.xxh3_64, link: Link | None, *partial_sums: Buffer | None) -> None:
+    """Add the partial sums that cross a link's socket to a digest. Shared memory involves no transfer to verify."""
+    for values in partial_sums:
+        if link is not None and values is not None and not link.uses_shared_memory(values.nbytes):
+            digest.update(values.data)
 
 
 def _readable(milliseconds: int | None, *sources: Link | GradientChunkSource) -> list[int]:

@@ -71,6 +71,11 @@ class Shape:
         """Split the buffer into chunks of at most `size` bytes (a multiple of 8, chosen automatically if 0)."""
         return _split(self.sections, size or (PIECE if self.nbytes < LARGE else LARGE_PIECE))
 
+    def ring_chunks(self, workers: int) -> tuple[Chunk, ...]:
+        """Split the buffer for a ring all-reduce. A small ring needs fewer chunks to keep all of its links busy."""
+        transfers = 2 * max(1, workers - 1)  # The number of links that each chunk crosses.
+        return self.chunks(LARGE_PIECE if self.nbytes >= 2 * transfers * LARGE_PIECE else 0)
+
     def matches(self, other: Shape) -> bool:
         """Return whether two buffer layouts place the same tensors at the same offsets."""
         return self is other or (self.sections == other.sections and self.schema == other.schema)

@@ -12,7 +12,6 @@ script's own groups.
 
 from __future__ import annotations
 
-import bisect
 import contextlib
 import functools
 import os
@@ -183,7 +182,6 @@ class OrderedReduce:
         self._work = work
         size = work.shape.gradient_bytes
         self._buckets = [bucket for bucket in work.shape.chunks(BUCKET_BYTES) if bucket.end <= size]
-        self._chunk_ends = [chunk.end for chunk in work.chunks]
         self.total = torch.empty(size, dtype=torch.uint8, device=device)
         is_divided = work.receives_open_block or work.sends_open_block
         self._open_block = torch.empty(size if is_divided else 0, dtype=torch.uint8, device=device)
@@ -201,7 +199,7 @@ class OrderedReduce:
         for tick in range(count + route.last + route.size - 1):
             number = tick - route.place
             if route.place <= route.last and 0 <= number < count:
-                own = work.local_sums(bisect.bisect_left(self._chunk_ends, self._buckets[number].end))
+                own = work.local_sums(self._buckets[number].end)
                 await_backward()
                 self._add(self._buckets[number], own)
             out = self._transfers(tick, route.place, open_block=work.sends_open_block)

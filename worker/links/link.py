@@ -107,6 +107,10 @@ class Link:
         """Whether TLS has buffered received data, which polling `fileno()` does not report."""
         return isinstance(self._sock, TlsSocket) and self._sock.has_buffered_input
 
+    def uses_shared_memory(self, size: int) -> bool:
+        """Return whether a payload of `size` bytes is passed through shared memory. Both ends give the same answer."""
+        return (self._outgoing is not None or self._incoming is not None) and shared_memory.fits(size)
+
     # ------------------------------------------------------------------------------------------------ sending
 
     def send(self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview | bytes = b"") -> int:

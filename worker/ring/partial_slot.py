@@ -1,6 +1,6 @@
 """Lets the all-reduce start on the first gradient chunks of a micro-batch slot during its backward pass.
 
-    training thread:  begin(step, slot_sum), advance(chunks) repeatedly, send `SlotsComputed`, end()
+    training thread:  begin(step, slot_sum), advance(end) repeatedly, send `SlotsComputed`, end()
     ring thread:      start_all_reduce(generation), then the methods of `all_reduce.GradientChunkSource`
 
 Only a worker's last slot can be partial, because a chunk is needed from all of its slots at once. A chunk that was
@@ -38,7 +38,7 @@ class PartialSlot:
         self._abort_links = abort_links
         self._step = self._slot = -1
         self._sum: SlotSum | None = None
-        self._chunks = 0
+        self._ready_bytes = 0
         self._generation = 0
         self._handed_out = False
         self._eventfd: io.FileIO | None = None
@@ -55,14 +55,14 @@ class PartialSlot:
                 return False
             if self._eventfd is None:
                 self._eventfd = io.FileIO(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b")
-            self._step, self._slot, self._sum, self._chunks = step, slot, partial, 0
+            self._step, self._slot, self._sum, self._ready_bytes = step, slot, partial, 0
             self._signal()
             return True
 
-    def advance(self, chunks: int) -> None:
-        """Mark the first `chunks` gradient chunks of the current micro-batch as ready for the all-reduce."""
+    def advance(self, end: int) -> None:
+        """Mark the first `end` bytes of the current micro-batch's gradients as ready for the all-reduce."""
         with self._lock:
-            self._chunks = chunks
+            self._ready_bytes = end
             self._signal()
 
     def invalidate(self, reason: str) -> bool:
@@ -116,20 +116,20 @@ class PartialSlot:
         with self._lock:
             return self._slot >= 0 and self._step == self._state.step
 
-    def ready(self, chunk: int) -> Sequence[SlotSum] | None:
-        """Return the gradient sums of this worker's micro-batches, or None if this chunk is not ready yet."""
+    def ready(self, end: int) -> Sequence[SlotSum] | None:
+        """Return the gradient sums of this worker's micro-batches, or None until `end` bytes are ready."""
         with self._lock:
             if self._signaled and self._eventfd is not None:
                 with contextlib.suppress(BlockingIOError):
                     os.eventfd_read(self._eventfd.fileno())
                 self._signaled = False
-            return self._ready(chunk)
+            return self._ready(end)
 
-    def wait(self, chunk: int) -> None:
-        """Block until a gradient chunk is ready for the all-reduce, or until `partial` changes."""
+    def wait(self, end: int) -> None:
+        """Block until `end` bytes of the gradients are ready for the all-reduce, or until `partial` changes."""
         with self._lock:
             before = self.partial
-            while self._ready(chunk) is None and self.partial == before:
+            while self._ready(end) is None and self.partial == before:
                 self._lock.wait()
 
     def fileno(self) -> int:
@@ -137,7 +137,7 @@ class PartialSlot:
         assert self._eventfd is not None
         return self._eventfd.fileno()
 
-    def _ready(self, chunk: int) -> Sequence[SlotSum] | None:
+    def _ready(self, end: int) -> Sequence[SlotSum] | None:
         state = self._state
         if state.interrupted:
             raise MembershipChangedError("the membership changed while slots were being computed")
@@ -146,7 +146,7 @@ class PartialSlot:
         if (buffers := state.computed_slots()) is not None:
             return buffers
         slots = state.own_slots()
-        usable = self._step == state.step and chunk < self._chunks and state.training_at_step
+        usable = self._step == state.step and end <= self._ready_bytes and state.training_at_step
         if not usable or any(slot not in state.computed and slot != self._slot for slot in slots):
             return None
         assert self._sum is not None

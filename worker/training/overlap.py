@@ -11,6 +11,7 @@ hook of the script, or ``p.grad.data.mul_``, which no version counter detects. T
 
 from __future__ import annotations
 
+import bisect
 import weakref
 from collections.abc import Callable
 
@@ -49,7 +50,7 @@ class BackwardOverlap:
         self.overlapped_slots = 0  # The number of slots that released chunks before their backward pass ended.
         self._enabled = enabled
         self._prefix = 0
-        self._chunks_released = 0
+        self._released = 0  # The number of bytes that the all-reduce may read.
         self._views: list[torch.Tensor] = []
         self._buffer: GradientBuffer | None = None
         self._sending = self._full = False
@@ -59,7 +60,7 @@ class BackwardOverlap:
     def _reset(self) -> None:
         """Restart the warm-up that checks whether overlap is safe, for the current flat buffer layout."""
         flat = self._flat
-        self._chunks_complete = _chunks_complete(flat.shape.chunks(), flat.gradient_offsets())
+        self._releasable = _round_down_to_chunks(flat.gradient_offsets(), flat.shape.chunks())
         self._dry_runs = 0
         self._stable_slots = 0
         self._expected_calls: list[int] = []
@@ -100,7 +101,7 @@ class BackwardOverlap:
             return
         self._views = self._buffer.views
         self._copied = [False] * len(self._copied)
-        self._prefix = self._chunks_released = 0
+        self._prefix = self._released = 0
         for position, times in enumerate(self._expected_calls):
             if not times:  # This parameter received no gradient in the previous slots.
                 self._views[position].zero_()
@@ -126,7 +127,7 @@ class BackwardOverlap:
         if buffer is None:
             return None, []
         sending, self._sending = self._sending, False
-        self.overlapped_slots += bool(sending and self._chunks_released)
+        self.overlapped_slots += bool(sending and self._released)
         if scaled and self._full:
             reason = "the script passes a weight to step.backward"
         else:
@@ -203,9 +204,9 @@ class BackwardOverlap:
     def _advance(self) -> None:
         while self._prefix < len(self._copied) and self._copied[self._prefix]:
             self._prefix += 1
-        released = self._chunks_complete[self._prefix]
-        if self._sending and released > self._chunks_released:
-            self._chunks_released = released
+        released = self._releasable[self._prefix]
+        if self._sending and released > self._released:
+            self._released = released
             self._early.advance(released)
 
     def _first_mismatch(self) -> int | None:
@@ -232,12 +233,7 @@ def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
 _BITS = {torch.float32: torch.int32, torch.float64: torch.int64}
 
 
-def _chunks_complete(chunks: tuple[Chunk, ...], ends: list[int]) -> list[int]:
-    """Return, for each byte offset in ``ends``, the number of chunks that end at or before it."""
-    counts = []
-    complete = 0
-    for end in ends:
-        while complete < len(chunks) and chunks[complete].end <= end:
-            complete += 1
-        counts.append(complete)
-    return counts
+def _round_down_to_chunks(offsets: list[int], chunks: tuple[Chunk, ...]) -> list[int]:
+    """Round byte offsets down to chunk boundaries, so that the ring thread is not woken for every small gradient."""
+    boundaries = [0, *(chunk.end for chunk in chunks)]
+    return [boundaries[bisect.bisect(boundaries, offset) - 1] for offset in offsets]

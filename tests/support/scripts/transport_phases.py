@@ -55,7 +55,7 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
     def before_assemble(work: Reduction) -> None:
         nonlocal reducing
         reducing = work.step
-        work.local_sums(0)
+        work.local_sums(1)
         reach("assemble", reducing)
 
     def before_transfers(tick: int, _place: int, route: Route, buckets: int) -> None:
@@ -65,7 +65,7 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
             reach("reduced_buckets", reducing)
 
     group_transport.BUCKET_BYTES = PIECE
-    _wrap(PartialSlot, "advance", after=lambda slot, _chunks: reach("backward", slot._step))
+    _wrap(PartialSlot, "advance", after=lambda slot, _end: reach("backward", slot._step))
     _wrap(Reduction, "assemble", before=before_assemble)
     _wrap(
         group_transport,

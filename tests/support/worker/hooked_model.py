@@ -86,7 +86,7 @@ class OverlapHarness:
     def ready_chunks(self) -> int:
         """Return the number of chunks that are ready for the ring thread, or -1 if they were invalidated."""
         try:
-            return sum(self.shared.partial_slot.ready(n) is not None for n in range(len(self.cut)))
+            return sum(self.shared.partial_slot.ready(chunk.end) is not None for chunk in self.cut)
         except LinkBroken:
             return -1
 

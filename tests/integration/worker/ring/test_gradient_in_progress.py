@@ -24,7 +24,7 @@ EARLY = 4 * FLOATS // SIZE
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch):
     cut = Shape.chunks
-    monkeypatch.setattr(Shape, "chunks", lambda self, size=SIZE: cut(self, size))
+    monkeypatch.setattr(Shape, "chunks", lambda self, size=0: cut(self, size or SIZE))
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ class EarlyWorker(FakeWorker):
         for pieces in range(1, EARLY + 1):
             if not is_wrong:
                 buffer[(pieces - 1) * SIZE : pieces * SIZE] = right[(pieces - 1) * SIZE : pieces * SIZE]
-            self.driver.partial_slot.advance(pieces)
+            self.driver.partial_slot.advance(pieces * SIZE)
             self.between(step, slot, pieces)
         if is_wrong:
             self.wrong_steps.discard(step)
