@@ -6,6 +6,7 @@ The exit code is 1 unless the weights are bitwise identical.
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -28,7 +29,7 @@ def kill_a_rank(launcher: int) -> None:
 
 
 def train(launcher: list[str], home: str, *, kill: bool) -> str:
-    """Run the script with three ranks, and return the line with the digest of its weights."""
+    """Run the script with three ranks, and return the digest of its weights as the script prints it."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("REKNIT_", "PET_"))}
     environment |= {"REKNIT_HOME": home, "OMP_NUM_THREADS": "1"}
     lines = []
@@ -48,7 +49,8 @@ def train(launcher: list[str], home: str, *, kill: bool) -> str:
             raise
     if run.returncode:
         raise SystemExit(f"demo failed:\n{''.join(lines[-30:])}")
-    return next(line.strip() for line in reversed(lines) if line.startswith("weights"))
+    # Ranks write unbuffered, so a message of the launcher can come between the digest and its newline.
+    return str(re.findall(r"weights: [0-9a-f]{32}", "".join(lines))[-1])
 
 
 def main() -> int:

@@ -32,10 +32,10 @@ def slurm() -> Iterator[Slurm]:
         yield made
 
 
-def script(slurm: Slurm, epochs: int, name: str = "steps") -> tuple[StepLog, list[object]]:
+def script(slurm: Slurm, epochs: int, name: str = "steps", pace: float = 0.04) -> tuple[StepLog, list[object]]:
     (slurm.directory / name).mkdir()
     (slurm.directory / name).chmod(0o777)
-    return StepLog(slurm.directory / name), ["train.py", name, 0.04, epochs, -1]
+    return StepLog(slurm.directory / name), ["train.py", name, pace, epochs, -1]
 
 
 def events(slurm: Slurm, kind: str) -> list[dict[str, Any]]:
@@ -88,7 +88,7 @@ def test_node_leaves_gracefully_at_its_time_limit_and_when_cancelled(slurm: Slur
 
 @pytest.mark.parametrize("how", ["preempted", "requeued"])
 def test_multi_node_job_resumes_when_it_is_requeued(slurm: Slurm, tmp_path: Path, how: str) -> None:
-    notes, train = script(slurm, 20)
+    notes, train = script(slurm, 20, pace=0.25)  # This leaves Slurm two minutes to interrupt the run.
     job = slurm("sbatch", "--parsable", "-Jt", "-N3", FILES / "nodes.sbatch", "--last-call=120", *train).strip()
     wait_until_training_together(notes, 3)
     slurm(*(["sbatch", "-phigh", "--wrap=true"] if how == "preempted" else ["scontrol", "requeue", job]))

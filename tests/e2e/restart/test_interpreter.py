@@ -40,8 +40,8 @@ if __name__ == "__main__":
     never_closed = open("text", "w")
     never_closed.write("flushed at exit")
     atexit.register(lambda: print("atexit", len(pickle.dumps(Result()))))
-    threading.Thread(target=late).start()
     sys.stdout.write("no newline")
+    threading.Thread(target=late).start()
 """
 
 

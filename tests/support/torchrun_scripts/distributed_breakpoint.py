@@ -34,5 +34,5 @@ for epoch in range(3):
         if step == BREAK_AT:
             dist.breakpoint(rank=0)
 if rank == 0:
-    print(result(model.module), f"steps={step}")
+    print(f"{result(model.module)} steps={step}\n", end="")  # One write, because other processes share the terminal.
 dist.destroy_process_group()

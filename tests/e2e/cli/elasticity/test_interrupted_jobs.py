@@ -10,14 +10,17 @@ from support.agents import until
 from support.launchers import Sandbox
 from support.runs.jobs import Job
 from support.runs.probes import TIMEOUT, latest_checkpoint_step, poll
+from support.runs.step_notes import SCRIPT
 
 pytestmark = pytest.mark.timeout(600)
 
 FLAGS = ("--ring", "--nnodes", "2:3")
+SLOW_SCRIPT = SCRIPT.replace("time.sleep(pace)", "time.sleep(5 * pace)")
+"""Without ``Job.go``, 60 epochs take over two minutes, so the run does not complete before it is interrupted."""
 
 
 def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(sandbox: Sandbox) -> None:
-    job = Job(sandbox, "j", epochs=60)
+    job = Job(sandbox, "j", script=SLOW_SCRIPT, epochs=60)
     job.up()
     for node in "abc":
         job.node(node, *FLAGS)
