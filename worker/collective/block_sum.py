@@ -23,7 +23,7 @@ from reknit.runtime.large_buffers import Buffer
 if TYPE_CHECKING:
     import torch
 
-T = TypeVar("T")
+T = TypeVar("T", Buffer, "torch.Tensor")
 Target = Literal["total", "open"]
 """The partial sum that an addition updates: the total of the preceding blocks, or the sum of the open block."""
 

@@ -14,7 +14,7 @@ import torch
 
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import flat_layout
-from reknit.worker.collective.block_sum import Blocks, SlotSum
+from reknit.worker.collective.block_sum import Blocks, SlotSum, Target
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.process.accelerator import HOST, Downloads
 from reknit.worker.ring.buffer_pool import BufferPool
@@ -61,6 +61,7 @@ class SlotSums:
     def allocate(self, shape: Shape) -> GradientBuffer:
         """Return an uninitialized buffer with the current layout, of which ``shape`` is the transport's version."""
         device = self._flat.device
+        host: Buffer | None
         if device == HOST and not self._keep_on_device:
             host = self._pool.take(shape)
             gradients = torch.from_numpy(host[: shape.gradient_bytes])
@@ -130,13 +131,19 @@ class SlotSums:
             self._move_to_host(item, shape)
         self._downloads.wait()
         finished = [self.as_slot_sum(item.slots, item.buffer) for item in sums]
-        for item in finished:
-            trailers = [(range(slot, slot + 1), self._trailers.pop(slot)) for slot in item.slots]
-            total, open_block = blocks.add(None, None, trailers, lambda a, b, _: flat_layout.add_trailers(shape, a, b))
-            trailer = open_block if total is None else total
-            assert trailer is not None
-            item.buffer[shape.gradient_bytes :] = trailer
+        for slot_sum in finished:
+            slot_sum.buffer[shape.gradient_bytes :] = self._sum_of_trailers(slot_sum.slots, blocks, shape)
         return finished
+
+    def _sum_of_trailers(self, slots: range, blocks: Blocks, shape: Shape) -> Buffer:
+        def add(left: Buffer, right: Buffer, _target: Target) -> Buffer:
+            return flat_layout.add_trailers(shape, left, right)
+
+        trailers = [(range(slot, slot + 1), self._trailers.pop(slot)) for slot in slots]
+        total, open_block = blocks.add(None, None, trailers, add)
+        result = open_block if total is None else total
+        assert result is not None
+        return result
 
     def as_slot_sum(self, slots: range, buffer: GradientBuffer) -> SlotSum:
         """Return the form of a buffer that the all-reduce reads. Its gradients must not need a download."""
