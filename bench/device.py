@@ -7,7 +7,7 @@ higher value of the two workers. DDP copies one gradient size each way over gloo
 The device transport uses gloo in place of NCCL. With each transport, a further run survives a killed worker, a join, a
 stop and a resume. All runs must end with the weights of a single process on the CPU.
 
-The exit status is 1 if the weights differ or the traffic exceeds its limit.
+The exit status is 1 if the weights differ or a value exceeds its limit.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ from reknit.events import CheckpointRestored, RingRecovered
 
 SCRIPT = "on_device.py"
 TRANSPORTS = {"tcp": "tcp", "device": "gloo"}
-LIMITS = {"tcp": 1.1, "device": 0.05}
-"""The greatest traffic in each direction, in gradient sizes per step and worker."""
+LIMITS = {
+    "tcp": {"to_host": 1.1, "to_device": 1.1, "syncs": 1},
+    "device": {"to_host": 0.05, "to_device": 0.05, "syncs": 2},  # The ring thread also waits, for the all-reduce.
+}
 Result = dict[str, Any]
 
 
@@ -94,9 +96,9 @@ def measure() -> dict[str, Any]:
 
 def misses(report: dict[str, Any]) -> list[str]:
     found = [] if report["identical"] else ["the weights differ from those of the CPU run"]
-    for name, limit in LIMITS.items():
-        over = [direction for direction in ("to_host", "to_device") if report[name][direction] > limit]
-        found += [f"{name}: {direction} is {report[name][direction]}, more than {limit}" for direction in over]
+    for name, limits in LIMITS.items():
+        over = [key for key, limit in limits.items() if report[name][key] > limit]
+        found += [f"{name}: {key} is {report[name][key]}, more than {limits[key]}" for key in over]
     return found
 
 

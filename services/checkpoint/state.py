@@ -285,8 +285,9 @@ def _on_writer_report(state: CheckpointState, event: CheckpointWritten | Checkpo
             return state
         if event.checkpoint in (*state.kept, *state.aborted):
             return state
-        if not ends and len(queue) > 1:
-            return dataclasses.replace(state, aborted=(*state.aborted, event.checkpoint))
+        if not ends and len(queue) > 1:  # The workers are told, because this may be the last state of the run.
+            aborted, refused = (*state.aborted, event.checkpoint), (*state.refused, event.checkpoint)
+            return dataclasses.replace(state, aborted=aborted, refused=refused)
         # A checkpoint requested for a later step is dropped if the run has ended, and otherwise queued.
         later = [candidate for candidate in queue if candidate.step < 0]
         queue = [candidate for candidate in queue if candidate.step >= 0][:1]

@@ -80,6 +80,7 @@ def test_invariants_hold_when_broker_fails_during_fault(fault: str, outage: int)
 
 @pytest.mark.parametrize("jump", ["-3600", "3600"])
 @pytest.mark.parametrize("after", ["0.3", "2", "5"])
+@pytest.mark.slow
 def test_invariants_hold_when_node_reboots_with_different_wall_clock(jump: str, after: str) -> None:
     run_scenario(f"nodes 20\nat 3 jump 20 {jump}\nat 4 restart 2 power for {after}")
 

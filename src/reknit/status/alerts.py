@@ -181,7 +181,7 @@ class AlertType(enum.Enum):
         name="checkpoint-failed",
         severity="warning",
         description="The latest checkpoint could not be written.",
-        action="Check the free space and the permissions of the checkpoint storage.",
+        action="Unless a writer was lost, check the free space and the permissions of the checkpoint storage.",
     )
     CHECKPOINT_OVERDUE = AlertDefinition(
         name="checkpoint-overdue",

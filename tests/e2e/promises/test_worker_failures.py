@@ -211,6 +211,7 @@ def test_ring_is_rebuilt_with_the_same_members_when_a_link_breaks(job: RingJob) 
     job.assert_nothing_lost(since, workers)
 
 
+@pytest.mark.slow
 def test_members_do_not_wait_for_a_joining_worker_that_is_killed(job: RingJob) -> None:
     *survivors, victim = job.wait_for_ring(3)
     since = job.mark()

@@ -257,6 +257,7 @@ async def test_two_services_produce_single_checkpoint_sequence(endpoint: Endpoin
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
+@pytest.mark.slow
 async def test_service_survives_random_kills(endpoint: Endpoint, tmp_path: Path, seed: int) -> None:
     root = tmp_path / "checkpoints"
     rng = random.Random(seed)

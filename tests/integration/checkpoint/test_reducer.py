@@ -145,6 +145,16 @@ def test_evaluated_checkpoint_is_not_requested_again_when_writer_dies() -> None:
     assert ([f.lost for f in harness.failures()], harness.requests()) == ([("b",)], [])
 
 
+def test_evaluated_checkpoint_fails_when_two_others_are_in_progress() -> None:
+    """After early stopping, the workers wait for the outcome of this checkpoint."""
+    harness = service(checkpoint_every_steps=0)
+    evaluated = [measured_checkpoint_id("r1", step, 1) for step in (18, 19, 20)]
+    harness.publish(steps(0, 21))
+    for step, checkpoint in zip((18, 19, 20), evaluated, strict=True):
+        harness.publish(msgspec.structs.replace(written(checkpoint, 0, "a"), step=step))
+    assert [failure.checkpoint for failure in harness.failures()] == evaluated[2:]
+
+
 def test_checkpoint_continues_when_writer_dies_after_its_last_file() -> None:
     harness = service()
     harness.publish(steps(0, 19), written("r1-1", 2, "b"), world(2, member("a"), member("c"), removed=("b",)))

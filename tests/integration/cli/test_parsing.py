@@ -97,6 +97,7 @@ def rejected(*args: str, code: int = 2) -> str:
         ([], "Missing argument"),
     ],
 )
+@pytest.mark.slow
 def test_run_rejects_invalid_arguments(tmp_path: Path, args: list[str], message: str) -> None:
     (tmp_path / "fine.py").write_text("")
     (tmp_path / "broken.py").write_text("def broken(\n")

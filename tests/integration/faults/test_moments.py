@@ -140,6 +140,7 @@ def run_with_two_faults(first: str, key: Key, second: str) -> bool:
 
 @pytest.mark.parametrize("first", FIRST)
 @pytest.mark.parametrize("second", SECOND)
+@pytest.mark.slow
 def test_ring_recovers_from_second_fault_during_recovery(first: str, second: str) -> None:
     keys = recovery_messages(first)
     offset = sum((first + second).encode()) % len(keys)

@@ -43,6 +43,7 @@ def modules(*directories: str) -> set[str]:
     return {str(file.relative_to(ROOT)) for directory in directories for file in (ROOT / directory).rglob("*.py")}
 
 
+@pytest.mark.slow
 def test_wheel_contains_every_module(built: Built) -> None:
     names = set(zipfile.ZipFile(built.wheel).namelist())
     wanted = {name.removeprefix("src/") for name in modules("src")}

@@ -47,6 +47,7 @@ def test_crash_is_reported_within_timeout(seed: int, preset: object) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_no_node_is_declared_dead_at_five_percent_loss(seed: int) -> None:
     net = Net(seed=seed, loss=0.05)
     net.add_many(20)

@@ -48,6 +48,7 @@ def interpreted(command: str, **variables: str) -> TorchrunConfig:
 
 
 @pytest.mark.parametrize("action", ACTIONS, ids=lambda action: action.dest)
+@pytest.mark.slow
 def test_every_torchrun_flag_and_variable_is_accepted(action: argparse.Action) -> None:
     name = SETTING_OF.get(action.dest, action.dest)
     for flag in action.option_strings:

@@ -35,6 +35,7 @@ def each_part_replaced(value: object) -> Iterator[object]:
 
 
 @pytest.mark.parametrize("name", PARSERS)
+@pytest.mark.slow
 def test_parser_handles_edge_values_and_deep_nesting(name: str) -> None:
     # Seeds must parse, except for parsers that need a live peer or a matching subject.
     assert name.startswith(("tls", "hello", "records", "event")) or all(map(PARSERS[name], SEEDS[name]))
@@ -59,6 +60,7 @@ def test_parser_handles_edge_values_and_deep_nesting(name: str) -> None:
     seed=st.integers(0, 99),
     edits=st.lists(st.tuples(st.integers(0, 4095), st.integers(0, 3), st.binary(max_size=3)), max_size=3),
 )
+@pytest.mark.slow
 def test_parser_handles_corrupted_bytes(name: str, seed: int, edits: list[tuple[int, int, bytes]]) -> None:
     data = bytearray(SEEDS[name][seed % len(SEEDS[name])])
     for place, cut, new in edits:

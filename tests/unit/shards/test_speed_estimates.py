@@ -149,6 +149,7 @@ def test_fast_spare_replaces_slow_worker_when_slots_are_scarce() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_throughput_is_near_optimal_in_random_histories(seed: int) -> None:
     """Nodes join, leave and slow down at random. Throughput is compared with the optimal and the even split."""
     rng = random.Random(seed)

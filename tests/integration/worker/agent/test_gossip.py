@@ -40,6 +40,7 @@ def heartbeats(agent: AgentUnderTest) -> Iterator[dict[str, NodeHeartbeat]]:
         bus.close()
 
 
+@pytest.mark.slow
 def test_agents_discover_peers_and_report_unresponsive_ones(make_agent: Make) -> None:
     fields = {"job": "gossip", "gossip": "fast", "secret": "s"}
     nodes = {name: make_agent(FOREVER, directory=name, node=name, **fields) for name in ("n0", "n1", "n2")}

@@ -52,6 +52,7 @@ def arrival(agent: AgentUnderTest) -> int:
 
 
 @pytest.mark.parametrize("victims", ["agent", "agent and workers", "workers and agent", "agent's group"])
+@pytest.mark.slow
 def test_guard_publishes_agent_left_when_agent_is_killed(make_agent: Make, victims: str) -> None:
     agent = running(make_agent)
     pids = {p.pid for p in agent.descendants()}

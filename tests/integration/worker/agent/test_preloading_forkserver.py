@@ -109,6 +109,7 @@ def test_replacement_worker_has_script_imports_preloaded(make_agent: Make, tmp_p
         ("", ""),
     ],
 )
+@pytest.mark.slow
 def test_package_with_import_side_effects_is_not_preloaded(tmp_path: Path, source: str, why: str) -> None:
     path = package(tmp_path, "outer", "import pack")
     package(tmp_path, "pack", source)

@@ -130,6 +130,7 @@ def test_script_can_be_run_as_module(make_agent: Make, tmp_path: Path) -> None:
     ],
     ids=["raises", "syntax", "import", "argparse", "missing", "exit text", "exit", "keyboard"],
 )
+@pytest.mark.slow
 def test_startup_failure_is_reported(
     make_agent: Make, script: str | None, code: int, text: str, failed: str | None
 ) -> None:
@@ -300,6 +301,7 @@ accelerator = cuda = SimpleNamespace(
         (False, "pass", ["4,5,6,7"] * 3),
     ],
 )
+@pytest.mark.slow
 def test_other_gpus_are_hidden_only_with_ring_flag_or_trainer(
     make_agent: Make, tmp_path: Path, ring: bool, statement: str, expected: list[str]
 ) -> None:

@@ -22,7 +22,7 @@ ON_GPUS = [pytest.mark.gpu, pytest.mark.skipif(GPUS < 2, reason=f"needs two GPUs
 @pytest.fixture(
     params=[
         pytest.param(("cpu", "tcp"), id="cpu-tcp"),
-        pytest.param(("fake", "tcp"), id="fake-tcp", marks=pytest.mark.slow),
+        pytest.param(("fake", "tcp"), id="fake-tcp"),
         pytest.param(("fake", "gloo"), id="fake-gloo"),
         pytest.param(("cuda", "tcp"), id="cuda-tcp", marks=ON_GPUS),
         pytest.param(("cuda", "nccl"), id="cuda-nccl", marks=ON_GPUS),
@@ -57,7 +57,8 @@ def test_weights_match_plain_loop(group: WorkerGroup, workers: int, block_size: 
     assert_matches_plain_loop(group, block_size, *names)
 
 
-@pytest.mark.parametrize("victim", ["w0", pytest.param("w1", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("victim", ["w0", "w1"])
+@pytest.mark.slow
 def test_weights_match_plain_loop_when_a_worker_dies_inside_a_block_and_is_replaced(
     group: WorkerGroup, victim: str
 ) -> None:

@@ -140,6 +140,7 @@ def test_graceful_reconfiguration_recomputes_nothing(rings, baseline):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "4"))))
+@pytest.mark.slow
 def test_result_is_identical_under_random_membership_changes(rings, seed):
     """Apply seeded random kills, joins and reorderings. Set REKNIT_STORMS to run more seeds."""
     rng = random.Random(1000 + seed)
@@ -176,6 +177,7 @@ def test_result_is_identical_under_random_membership_changes(rings, seed):
     assert got == {expected}, "\n".join([*history, *(w.diagnostics() for w in rings.workers.values())])
 
 
+@pytest.mark.slow
 def test_membership_changes_leak_no_threads_or_descriptors(rings, monkeypatch):
     # gloo cannot abort an operation, so the threads of an abandoned group can remain until it times out.
     monkeypatch.setattr(group_transport, "EXCHANGE_TIMEOUT", 10.0)

@@ -72,6 +72,7 @@ def test_nonfinite_gradients_and_unusual_dtypes_are_reduced(
     assert bool(baseline[case]["nonfinite"]) == (case == "amp")
 
 
+@pytest.mark.slow
 def test_result_is_identical_after_failure_and_join(baseline: dict[str, Any], group: WorkerGroup) -> None:
     group.start("w0", "w1", "w2", hold={"w1": (1, 1), "w2": (3, 0)})
     group.world("w0", "w1", "w2")

@@ -15,6 +15,7 @@ SCRIPT = "support.scripts.streams:train"
 
 
 @pytest.mark.parametrize("processes", [0, 2])
+@pytest.mark.slow
 def test_stream_gives_identical_weights_when_workers_die_and_join(
     endpoint: Endpoint, tmp_path: Path, processes: int
 ) -> None:

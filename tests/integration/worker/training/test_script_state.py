@@ -89,6 +89,7 @@ def different_initial_weights(group: WorkerGroup) -> list[str]:
         ("many", different_initial_weights),
     ],
 )
+@pytest.mark.slow
 def test_result_matches_single_worker_after_membership_changes(
     case: str,
     history: Callable[[WorkerGroup], list[str]],

@@ -68,6 +68,7 @@ FLAKY_LINKS = [[], [("a-0", "b-0")], [("c-0", "d-0")], [("a-0", "b-0"), ("c-0", 
 
 @pytest.mark.parametrize("flaky", FLAKY_LINKS, ids=str)
 @pytest.mark.parametrize("order", ["abcd", "acbd", "abdc"])
+@pytest.mark.slow
 def test_partition_is_resolved_despite_earlier_link_failures(order: str, flaky: list[Link]) -> None:
     """A link that broke occasionally is still usable, so a connected half survives and not just one worker."""
     cluster = ring_of(*(f"{name}-0" for name in order))

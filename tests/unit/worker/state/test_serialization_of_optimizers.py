@@ -38,6 +38,7 @@ OPTIMIZERS: dict[str, Callable[[nn.Module], torch.optim.Optimizer]] = {
 @pytest.mark.parametrize("receiver_steps", [0, 3], ids=["fresh", "used"])
 @pytest.mark.parametrize("steps", [0, 1, 10])
 @pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.slow
 def test_training_continues_identically_after_transfer(name: str, steps: int, receiver_steps: int) -> None:
     donor, receiver = small(1), small(2)
     theirs, ours = OPTIMIZERS[name](donor), OPTIMIZERS[name](receiver)

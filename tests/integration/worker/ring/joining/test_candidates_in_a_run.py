@@ -74,6 +74,7 @@ def test_worker_is_admitted_after_catching_up(rings, baseline):
     assert len(done) == len(set(done)) == SLOTS * TOTAL
 
 
+@pytest.mark.slow
 def test_ring_is_unaffected_when_joining_worker_dies_or_freezes(rings, baseline):
     members = add(rings, "ab")
     gone: list[str] = []
