@@ -123,7 +123,7 @@ class RingPeer:
             route=self._where,
             previous=self._previous,
             following=self._following,
-            result=result,
+            take=lambda _shape: result,
             chain=self._chain,
             own=lambda: [SlotSum(n, n + 1, buffer) for n, buffer in enumerate(self._own, self._where.before)],
             requests=lambda: StepRequests(chain=self._chain),

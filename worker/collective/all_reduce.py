@@ -117,7 +117,6 @@ class Reduction:
     route: Route
     previous: Link | None  # Both links are None if this is the only worker.
     following: Link | None
-    result: Buffer  # Receives the result. It is replaced by a buffer from `take` if the shape changes.
     chain: int  # The rolling hash of all earlier results.
     # Blocks until this worker's nonempty slots are computed, and returns their sums in order.
     own: Callable[[], Sequence[SlotSum]]
@@ -134,6 +133,7 @@ class Reduction:
     on_device: torch.Tensor | None = None  # The gradients of the result, if the transport leaves them on the device.
     open_block: Buffer | None = None  # A buffer from `take` for a block that is divided among workers.
     chunks: tuple[Chunk, ...] = ()
+    _result: Buffer | None = dataclasses.field(default=None, init=False)
     _in_shared_memory: bool = dataclasses.field(default=False, init=False)
     _sent: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
     _received: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
@@ -147,6 +147,13 @@ class Reduction:
     def __post_init__(self) -> None:
         """Split the gradient buffer into the chunks that are sent around the ring."""
         self.chunks = self.shape.ring_chunks(self.route.size)
+
+    @property
+    def result(self) -> Buffer:
+        """The buffer for the result. It is allocated on first use, so that it can reuse the buffer of a block."""
+        if self._result is None:
+            self._result = self.take(self.shape)
+        return self._result
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def run(self) -> tuple[Settled, int]:
@@ -168,7 +175,7 @@ class Reduction:
         """Switch the all-reduce to a buffer layout, and return whether it differs from the current layout."""
         if shape.matches(self.shape):
             return False
-        self.shape, self.chunks, self.result = shape, shape.ring_chunks(self.route.size), self.take(shape)
+        self.shape, self.chunks, self._result = shape, shape.ring_chunks(self.route.size), None
         return True
 
     def _receive_shape(self, header: Header) -> None:

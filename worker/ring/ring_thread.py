@@ -247,7 +247,6 @@ class RingThread(Network):
             route=_route(operation.ring, operation.owners, driver.worker),
             previous=self.links.previous,
             following=following,
-            result=driver.pool.take(operation.shape),
             chain=operation.chain,
             own=lambda: driver.wait_in_ring(state.computed_slots),
             arrivals=driver.partial_slot,

@@ -50,7 +50,6 @@ class WorkerPair:
             route=Route(place=rank, last=1, size=2, before=rank, own=rank + 1),
             previous=self.links[rank][0],
             following=self.links[rank][1],
-            result=SHAPE.empty(),
             chain=77,
             own=lambda: mine,
             own_shape=lambda: shape,

@@ -47,7 +47,7 @@ def test_unexpected_frame_is_rejected(
             route=where,
             previous=mine,
             following=onward,
-            result=result,
+            take=lambda _shape: result,
             chain=1,
             own=lambda: [SlotSum(where.before, where.before + 1, np.zeros(32, np.uint8))],
             requests=StepRequests,

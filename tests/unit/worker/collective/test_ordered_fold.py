@@ -55,7 +55,6 @@ def reduce_in_ring(owned: Sequence[int], size: int, block_size: int) -> list[Ord
             route=Route(rank, len(owned) - 1, size, before, count),
             previous=None,
             following=None,
-            result=SHAPE.empty(),
             chain=0,
             own=lambda: own,
             requests=StepRequests,
