@@ -9,6 +9,9 @@ The systems alternate, each time in new processes and excluding warmup. Each run
 the CPU use of other processes. A ratio is the median over the undisturbed rounds, or over all rounds if fewer than two
 were undisturbed.
 
+After the first step, reknit imports torch once more in the background, so that it can replace workers quickly. On a
+machine without a free core, that import can last into the measurement. `--warm 15` excludes it.
+
     ratio_vs_ddp                  For each worker count, reknit's samples per second divided by DDP's, with one
                                   micro-batch per worker. This is the lowest ratio over all measured models.
     ratio_vs_ddp_same_allocator   The corresponding ratio when DDP uses reknit's allocator settings.
@@ -31,7 +34,7 @@ from harness import machine
 from harness.job import SCRIPTS, Job, NotInTime, wait_for
 from harness.offspring import ProcessTracker
 
-MIN_RATIO = 1.0
+MIN_RATIO = {"mlp": 1.15, "conv": 1.0, "transformer": 1.0}
 """Minimum required throughput relative to DDP, with one micro-batch per worker."""
 SECONDS = {"mlp": 5.0, "conv": 5.0, "transformer": 20.0}
 """Seconds measured per run, chosen so that each model completes enough steps."""
@@ -196,17 +199,17 @@ def misses(found: dict[str, Any]) -> list[str]:
     if not found["models"]:
         return ["nothing was measured"]
     return [
-        f"{model}: {ratio} x DDP with {number} workers, below the target of {MIN_RATIO}"
+        f"{model}: {ratio} x DDP with {number} workers, below the target of {MIN_RATIO[model]}"
         for model, entry in found["models"].items()
         for number, ratio in entry["ratio_vs_ddp"].items()
-        if not ratio >= MIN_RATIO
+        if not ratio >= MIN_RATIO[model]
     ]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=f"The exit status is 1 if a ratio with one micro-batch per worker is below {MIN_RATIO:g}.",
+        epilog=f"The exit status is 1 if a ratio with one micro-batch per worker is below its target: {MIN_RATIO}.",
     )
     parser.add_argument("--workers", default="2,4", help="comma-separated worker counts")
     parser.add_argument("--model", choices=("all", *SECONDS), default="all")
