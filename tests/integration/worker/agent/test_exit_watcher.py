@@ -157,7 +157,7 @@ def test_process_without_lock_is_not_watched() -> None:
 @pytest.mark.slow
 def test_watchers_leak_no_threads_descriptors_or_mappings() -> None:
     liveness_lock.unsupported_reason()
-    before = descriptors(), pages()
+    descriptors_before, pages_before = descriptors(), pages()
     for number in range(50):
         lock = make_lock()
         with child(lock) as pid:
@@ -168,7 +168,8 @@ def test_watchers_leak_no_threads_descriptors_or_mappings() -> None:
             os.waitpid(pid, 0)
             watch.end()
     until(lambda: not watcher_threads(), "all threads have ended")
-    assert (descriptors(), pages()) == before
+    assert descriptors() <= descriptors_before  # Threads of earlier tests can close descriptors at any time.
+    assert pages() == pages_before
 
 
 @pytest.mark.parametrize(

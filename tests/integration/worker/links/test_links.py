@@ -172,12 +172,12 @@ def test_blocked_receive_is_interrupted(end, pair):
 
 def test_close_stops_blocked_sender_thread(pair):
     left, right = pair()
-    before = threading.active_count()
+    before = set(threading.enumerate())  # Threads of earlier tests can end at any time.
     for i in range(64):
         left.send(Kind.REDUCE, 1, i, 1, bytes(frames.PIECE))
-    assert threading.active_count() == before + 1
+    (sender,) = set(threading.enumerate()) - before
     left.close()
-    assert threading.active_count() == before
+    assert not sender.is_alive()
     right.close()
 
 
