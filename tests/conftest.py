@@ -17,6 +17,10 @@ from support.launchers import Sandbox
 settings.register_profile("reproducible", deadline=None, derandomize=True)
 settings.load_profile("reproducible")
 
+# A forked data loader must not collect the garbage of earlier tests. Destructors that join threads, such as that of a
+# process group, hang or crash in the child.
+os.register_at_fork(after_in_child=gc.freeze)
+
 
 @pytest.fixture
 def sandbox(tmp_path: Path) -> Iterator[Sandbox]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import os
 import select
 import threading
@@ -294,6 +295,7 @@ class GroupTransport:
         self._stream = torch.Stream(device)
         self._aborting: list[threading.Thread] = []
         self._failures = 0
+        _keep_garbage_in_forked_children()
 
     def reduce(self, work: Reduction) -> tuple[Settled, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
@@ -403,6 +405,15 @@ class GroupTransport:
         deadline = time.monotonic() + _CLOSE_TIMEOUT
         for thread in self._aborting:
             thread.join(max(0.0, deadline - time.monotonic()))
+
+
+@functools.cache
+def _keep_garbage_in_forked_children() -> None:
+    """Prevent forked processes, such as data loader workers, from destroying an abandoned process group.
+
+    The destructor of a group joins its threads. They do not exist in the child, which would hang or crash.
+    """
+    os.register_at_fork(after_in_child=gc.freeze)
 
 
 @contextlib.contextmanager

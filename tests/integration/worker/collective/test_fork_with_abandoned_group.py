@@ -1,0 +1,30 @@
+"""Tests that a process group that was abandoned after a failure does not break forked data loader workers."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+SCRIPT = """
+import gc
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader
+from reknit.worker.collective.group_transport import GlooGroup, GroupTransport
+
+cpu = torch.device("cpu")
+GroupTransport(cpu, GlooGroup, lambda: False)
+gc.disable()
+cycle = [GlooGroup(dist.HashStore(), 0, 1, cpu)]
+cycle.append(cycle)
+del cycle
+loader = DataLoader([7], num_workers=1, worker_init_fn=lambda _: gc.collect(), timeout=60)
+assert list(loader) == [7]
+"""
+
+
+@pytest.mark.slow
+def test_forked_loader_does_not_destroy_an_abandoned_group() -> None:
+    subprocess.run([sys.executable, "-c", SCRIPT], check=True)
