@@ -113,6 +113,7 @@ nav:
       - design/restart-mode.md
       - design/state.md
       - design/ring-protocol.md
+      - Reduction servers: design/reduction-servers.md
       - design/ring-worker.md
       - design/reproducibility.md
       - design/membership.md

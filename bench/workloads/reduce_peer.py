@@ -17,16 +17,16 @@ from typing import Protocol
 import numpy as np
 
 from reknit.events import Range
+from reknit.links.connect_neighbors import accept_previous, connect_next
+from reknit.links.link import Link
+from reknit.links.listener import Listener
+from reknit.links.peer_authentication import Hello
+from reknit.reduction.block_sum import SlotSum
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import all_reduce
 from reknit.worker.collective.all_reduce import route
-from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.step_agreement import Settled, StepRequests
-from reknit.worker.links.connect_neighbors import accept_previous, connect_next
-from reknit.worker.links.link import Link
-from reknit.worker.links.listener import Listener
-from reknit.worker.links.peer_authentication import Hello
 
 SLOTS_EACH = 2
 TILE = 997

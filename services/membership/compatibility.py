@@ -16,7 +16,7 @@ from .state import LocalObservations, LogState, Worker, WorkerIncarnation
 
 _PLAIN = (
     *("slots", "micro_batch", "samples", "epochs", "seed", "transport", "order", "left_out", "batches", "most"),
-    *("accumulate", "block_size"),
+    *("accumulate", "block_size", "gradient_dtype"),
 )
 _HARDWARE = ("device_model", "machine", "cpu_capability", "nnpack")
 """The numerics that follow from a worker's accelerator model and from the instruction set of its host CPU."""

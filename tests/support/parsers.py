@@ -46,12 +46,12 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.gossip.codec import PacketCodec
     from reknit.gossip.messages import Packet
     from reknit.launcher import preemption, trace_files
+    from reknit.links import frames, mutual_tls, peer_authentication, peer_connection
     from reknit.runtime import msgpack_codec as codec
     from reknit.runtime.errors import MALFORMED, ReknitError
     from reknit.security import authority, key_file
     from reknit.services.monitor.dashboard import actions
     from reknit.worker.collective import flat_layout, recovery_collectives, step_agreement
-    from reknit.worker.links import frames, mutual_tls, peer_authentication, peer_connection
     from reknit.worker.ring import recovery
     from reknit.worker.state import serialization, value_bytes
     from reknit.worker.state.tracked import Tracked

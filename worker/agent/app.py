@@ -181,7 +181,7 @@ class Agent:
         seq = await self._announce(bus)
         self._gossip.start(seq)
         bus.on_loss.append(lambda: self._tasks.start(self._restore_event_log(bus)))
-        await bus.follow(self._on_event, job=context.job, areas=("job", "node", "worker", "world"))
+        await bus.follow(self._on_event, job=context.job, areas=("job", "node", "worker", "world", "reduction"))
         self._feed(StartupCompleted(time.monotonic()))
         return bus
 
@@ -248,6 +248,7 @@ class Agent:
             with suppress(OSError):  # Without the file, restarts are slower.
                 self._imports_file.write_bytes(event.imports)
         self._bandwidth.on_event(event)
+        self._ranks.on_event(event)
         self._publisher.on_event(event, received.trace)
         ahead = self._bus.ahead if self._bus is not None else 0.0
         self._feed(EventReceived(received.event, received.seq, time.monotonic(), ahead))

@@ -13,12 +13,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import RunContext
 from reknit.events import Event, Member, WorldChanged, kind_of
+from reknit.links import peer_connection
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_authentication import Hello
 from reknit.run.ring_repair_without_broker import PURPOSE, ConfirmedExit, bypassed_members
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError, StaleWorld
-from reknit.worker.links import peer_connection
-from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.peer_authentication import Hello
 from reknit.worker.process.liveness_lock import LivenessLock
 
 from .decision.broker_outage import EventCache, missing_events

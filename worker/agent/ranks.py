@@ -18,7 +18,15 @@ import msgspec
 
 from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
-from reknit.events import JobSubmitted, RankError, WorkerHeartbeat, WorldChanged
+from reknit.events import (
+    Event,
+    JobSubmitted,
+    RankError,
+    ReductionServerJoined,
+    ReductionServerLeft,
+    WorkerHeartbeat,
+    WorldChanged,
+)
 from reknit.worker.restart import channel, output
 from reknit.worker.restart.channel import Progress
 from reknit.worker.restart.environment import rank_environment, uses_agent_store
@@ -42,6 +50,7 @@ class RankProcess:
     progress: Progress | None = None
     error: RankError | None = None
     stop_requested: bool = False
+    attached: bool = False  # The script uses `reknit.State`.
     looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
     ready_to_stop: bool = False  # It has saved, and waits for the signal.
     deferred_signal: int = 0  # Sent once the rank has saved.
@@ -80,6 +89,7 @@ class Ranks:
         self._snapshots = SnapshotStore(context)
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._processes: dict[str, RankProcess] = {}
+        self._servers: dict[str, ReductionServerJoined] = {}
         self._master_port: socket.socket | None = None
         self._console = context.ranks.console or (0, 1, 2)
         self._logs = output.LogDirectory(context.ranks.log_dir or context.log_dir or os.devnull, context.ranks.run_id)
@@ -109,6 +119,19 @@ class Ranks:
         """Start receiving control messages from a newly forked rank process."""
         self._processes[worker] = process
         asyncio.get_running_loop().add_reader(process.channel, self._receive, worker)
+
+    def on_event(self, event: Event) -> None:
+        """Tell the ranks that use ``reknit.State`` that a reduction server has joined or left."""
+        if not isinstance(event, ReductionServerJoined | ReductionServerLeft) or event.run != self._context.run:
+            return
+        if isinstance(event, ReductionServerJoined):
+            self._servers[event.server] = event
+        elif event.server in self._servers and self._servers[event.server].address == event.address:
+            del self._servers[event.server]
+        for process in self._processes.values():
+            if process.attached:
+                with suppress(OSError):  # The rank has died, or no longer reads messages because its loop has ended.
+                    channel.send(process.channel, channel.ServerChanged(event))
 
     def store_socket(self, world: WorldChanged) -> socket.socket | None:
         """Return a duplicate of the listening socket for the TCPStore, or ``None`` if this node does not host it."""
@@ -284,7 +307,7 @@ class Ranks:
         while self._receive(worker):
             pass
 
-    def _receive(self, worker: str) -> bool:
+    def _receive(self, worker: str) -> bool:  # noqa: C901 - There is one case for each message.
         """Handle one control message from a rank process. Returns False if no message was available."""
         process = self._processes[worker]
         try:
@@ -310,6 +333,8 @@ class Ranks:
                 self._snapshots.release(name)
             case channel.CheckpointEnded(event=event):
                 self._post(Post(event, f"{event.checkpoint}-ended"))
+            case channel.ServersSelected(event=selected):
+                self._post(Post(selected, f"servers-{self._generation}-{time.monotonic_ns()}"))
             case channel.Looping() | channel.ReadyToStop():
                 process.looping = isinstance(message, channel.Looping) and message.looping
                 process.ready_to_stop |= isinstance(message, channel.ReadyToStop)
@@ -329,6 +354,8 @@ class Ranks:
             self._snapshots.listen(),
             self._spec.checkpoint_every_steps,
             self._spec.checkpoint_every_seconds,
+            tuple(self._servers.values()),
         )
+        self._processes[worker].attached = True
         with suppress(ConnectionError):
             channel.send(self._processes[worker].channel, attached)

@@ -8,12 +8,12 @@ import threading
 from typing import TYPE_CHECKING
 
 from reknit.config.child_process_env import RunContext
-from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.peer_connection import SideServer
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_connection import SideServer
 from reknit.worker.restart import snapshot_transfer
 
 if TYPE_CHECKING:
-    from reknit.worker.links.listener import Listener
+    from reknit.links.listener import Listener
 
 
 class SnapshotStore:
@@ -34,7 +34,7 @@ class SnapshotStore:
         """Start serving state snapshots to other nodes. Returns ``host:port``, or "" if the job has only one node."""
         context = self._context
         if self._listener is None and context.max_nodes > 1:
-            from reknit.worker.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
+            from reknit.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
 
             tls = MutualTls.of(context)
             self._listener = Listener(

@@ -29,13 +29,14 @@ import xxhash
 from msgspec.structs import replace
 
 from reknit.events import Range
+from reknit.links.frames import Header, Kind
+from reknit.links.link import Link, LinkBroken
+from reknit.reduction import addition
+from reknit.reduction.block_sum import Blocks, SlotSum, Target
 from reknit.runtime.errors import WireError
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.links.frames import Header, Kind
-from reknit.worker.links.link import Link, LinkBroken
 
-from . import flat_layout, step_agreement
-from .block_sum import Blocks, SlotSum, Target
+from . import step_agreement
 from .flat_layout import Chunk, SchemaMismatch, Shape
 from .recovery_collectives import all_gather
 from .step_agreement import Settled, StepRequests
@@ -355,7 +356,7 @@ class Reduction:
         _hash_transfers(self._received, self.previous, open_block, total)
 
         def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
-            return flat_layout.add(chunk.dtype, left, right, out if target == "total" else self._open_block(chunk))
+            return addition.add(chunk.dtype, left, right, out if target == "total" else self._open_block(chunk))
 
         terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in own]
         total, open_block = self.blocks.add(total, open_block, terms, add)

@@ -11,18 +11,18 @@ import dataclasses
 import functools
 import zlib
 from collections.abc import Sequence
-from typing import Literal
 
 import msgspec
 import numpy as np
 import xxhash
 
+from reknit.links.frames import LARGE, LARGE_PIECE, PIECE
+from reknit.reduction.addition import ITEM_SIZES, Dtype, add
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import MALFORMED, ReknitError, WireError
 from reknit.runtime.large_buffers import Buffer, anonymous
-from reknit.worker.links.frames import LARGE, LARGE_PIECE, PIECE
 
-_DTYPES: dict[str, Literal["f4", "f8", "raw"]] = {"f4": "f4", "f8": "f8", "raw": "raw"}
+_DTYPES: dict[str, Dtype] = {dtype: dtype for dtype in ITEM_SIZES}
 HUGE_PAGE_THRESHOLD = 1 << 22
 """Buffers of at least this size use huge pages. The first access to 100 MB then takes 20 ms instead of 220 ms."""
 
@@ -30,7 +30,7 @@ HUGE_PAGE_THRESHOLD = 1 << 22
 class Section(msgspec.Struct, frozen=True):
     """A byte range of the flat gradient buffer with one dtype. A ``raw`` section is copied, not summed."""
 
-    dtype: Literal["f4", "f8", "raw"]
+    dtype: Dtype
     start: int
     end: int
     gradients: bool = False  # Whether it contains gradients. Such sections precede all others.
@@ -40,7 +40,7 @@ class Section(msgspec.Struct, frozen=True):
 class Chunk:
     """A byte range of the flat gradient buffer that has a single dtype and is sent as one message."""
 
-    dtype: Literal["f4", "f8", "raw"]
+    dtype: Dtype
     start: int
     end: int
 
@@ -112,15 +112,6 @@ class Shape:
 @functools.lru_cache(maxsize=4)
 def _split(sections: tuple[Section, ...], size: int) -> tuple[Chunk, ...]:
     return tuple(Chunk(s.dtype, at, min(at + size, s.end)) for s in sections for at in range(s.start, s.end, size))
-
-
-def add(dtype: str, left: Buffer, right: Buffer, out: Buffer) -> Buffer:
-    """Write the elementwise sum of two byte ranges to `out` and return it. For ``raw`` bytes, the sum is `left`."""
-    if dtype != "raw":
-        np.add(left.view(dtype), right.view(dtype), out=out.view(dtype))
-    elif out is not left:
-        out[:] = left
-    return out
 
 
 @np.errstate(invalid="ignore", over="ignore")

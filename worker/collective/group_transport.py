@@ -16,29 +16,28 @@ import contextlib
 import functools
 import gc
 import os
-import select
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
 from datetime import timedelta
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import torch
 import torch.distributed as dist
 import xxhash
 from torch.distributed import Store  # type: ignore[attr-defined]  # It is public, but not in `__all__`.
 
+from reknit.links.connect_neighbors import MembershipChangedError
+from reknit.links.link import Link, LinkBroken
+from reknit.reduction.block_sum import SlotSum, Target
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.links.connect_neighbors import MembershipChangedError
-from reknit.worker.links.link import Link, LinkBroken
 from reknit.worker.process import accelerator
 
 from .all_reduce import Reduction, Route
-from .block_sum import SlotSum, Target
 from .flat_layout import Chunk, Shape
+from .link_monitor import LinkMonitor
 from .recovery_collectives import all_gather
 from .step_agreement import Settled
 
@@ -156,7 +155,7 @@ def abort_group(group: Group) -> threading.Thread:
 
 BUCKET_BYTES = 32 << 20
 """The size of one transfer. It is close to DDP's default, and a multiple of the chunk size of the flat buffer."""
-_DTYPES = {"f4": torch.float32, "f8": torch.float64}
+_DTYPES = {"bf16": torch.bfloat16, "f4": torch.float32, "f8": torch.float64}
 Exchange = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
 
 
@@ -260,9 +259,6 @@ def _start_hash(chain: int, checksum: torch.Tensor) -> xxhash.xxh3_64:
     return digest
 
 
-T = TypeVar("T")
-_POLL_INTERVAL = 0.05
-"""Seconds between checks for a membership change."""
 DIAGNOSIS_TIMEOUT = 1.0
 """Seconds to wait after a process group failure for its cause, a closed connection or a membership change."""
 MAX_FAILURES = 3
@@ -428,85 +424,6 @@ def _current_stream(stream: torch.Stream | None) -> Iterator[None]:
         yield
     finally:
         torch.accelerator.set_stream(previous)
-
-
-class LinkMonitor:
-    """Waits for a process group operation while monitoring the ring connections for failures.
-
-    A process group does not report peer failures or membership changes. Both can be detected because they close a ring
-    connection.
-    """
-
-    def __init__(self, previous: Link | None, following: Link | None, interrupted: Callable[[], bool]) -> None:
-        self._interrupted = interrupted
-        self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._poll = select.poll()
-        self._poll.register(self._eventfd, select.POLLIN)
-        self._sides: dict[int, str] = {}
-        self._closed = False
-        self._lock = threading.Lock()  # It prevents a write to a descriptor number that was reused.
-        for link in (previous, following):
-            if link is not None and link.fileno() >= 0:
-                # Only watch for the end of the stream. Frames from a faster neighbor would cause a busy loop.
-                self._poll.register(link.fileno(), select.POLLRDHUP)
-                self._sides[link.fileno()] = link.side
-
-    def wake(self) -> None:
-        """Wake the thread that is blocked in `wait_until`. Any thread may call this, even after `close`."""
-        with self._lock:
-            if not self._closed:
-                with contextlib.suppress(BlockingIOError):
-                    os.eventfd_write(self._eventfd, 1)
-
-    def run_in_thread(
-        self, call: Callable[[], T], seconds: float | None = None, on_late_result: Callable[[T], Any] = lambda _: None
-    ) -> T:
-        """Run a blocking call on a new thread, and return its result.
-
-        The thread is abandoned if a link closes, the membership changes, or `seconds` elapse (`TimeoutError`). If the
-        call returns after that, `on_late_result` receives its result.
-        """
-        done: Future[T] = Future()
-
-        def run() -> None:
-            try:
-                done.set_result(call())
-            except BaseException as error:  # noqa: BLE001 - The waiting thread raises it.
-                done.set_exception(error)
-            self.wake()
-
-        threading.Thread(target=run, name="beside-links", daemon=True).start()
-        try:
-            if not self.wait_until(done.done, seconds):
-                raise TimeoutError(f"timed out after {seconds:g} s")
-        except BaseException:
-            done.add_done_callback(lambda done: None if done.exception() else on_late_result(done.result()))
-            raise
-        return done.result()
-
-    def wait_until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
-        """Wait until `condition` is true, or return False after `seconds`. Raises an error if the ring breaks."""
-        deadline = None if seconds is None else time.monotonic() + seconds
-        while not condition():
-            if self._interrupted():
-                raise MembershipChangedError("the membership changed during a process group operation")
-            left = _POLL_INTERVAL if deadline is None else min(_POLL_INTERVAL, deadline - time.monotonic())
-            if left <= 0:
-                return False
-            for descriptor, _ in self._poll.poll(max(1, round(left * 1000))):
-                if descriptor == self._eventfd:
-                    with contextlib.suppress(BlockingIOError):
-                        os.eventfd_read(self._eventfd)
-                else:
-                    raise LinkBroken(self._sides[descriptor], "the connection was closed by the peer or aborted")
-        return True
-
-    def close(self) -> None:
-        """Close the eventfd that wakes the waiting thread."""
-        with self._lock:
-            if not self._closed:
-                self._closed = True
-                os.close(self._eventfd)
 
 
 def check_nccl() -> None:

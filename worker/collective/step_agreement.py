@@ -76,6 +76,7 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     unwritten: bool = False  # A leaving worker waits until a checkpoint is on disk, in case too few nodes remain.
     offline: bool = False  # A worker cannot reach the broker, so the checkpoint service cannot commit checkpoints.
     offline_checkpoint: str = ""  # Replaces `checkpoint` if `offline` is set.
+    servers: bool = False  # A worker's connections to the reduction servers have changed.
 
 
 class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -104,6 +105,7 @@ class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
     weights_of_metrics: tuple[float, ...] = ()  # The total weight of each metric, in the order of `metrics`.
     goes_on: bool = False  # The optimizer does not step yet. This gradient is added to the next one.
     offline: bool = False  # A worker could not reach the broker in this step.
+    servers: bool = False  # The workers agree on the reduction servers again before the next all-reduce.
 
     @property
     def commits(self) -> bool:
@@ -149,6 +151,7 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
         unwritten=a.unwritten or b.unwritten,
         offline=a.offline or b.offline,
         offline_checkpoint=max(a.offline_checkpoint, b.offline_checkpoint),
+        servers=a.servers or b.servers,
     )
 
 
@@ -213,6 +216,7 @@ def settle(
         weights_of_metrics=tuple(weight for _, weight in metrics.values()),
         goes_on=goes_on,
         offline=requests.offline,
+        servers=requests.servers,
         nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes if note.nonfinite),
         lanes=tuple((note.slot, note.lane) for note in requests.notes if note.lane is not None),
         audit=audit.evaluate(

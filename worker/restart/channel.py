@@ -10,7 +10,15 @@ from typing import Literal
 
 import msgspec
 
-from reknit.events import CheckpointCommitted, CheckpointFailed, RankError, Stall
+from reknit.events import (
+    CheckpointCommitted,
+    CheckpointFailed,
+    RankError,
+    ReductionSelected,
+    ReductionServerJoined,
+    ReductionServerLeft,
+    Stall,
+)
 from reknit.runtime import msgpack_codec
 
 _MAX_MESSAGE_BYTES = 128 * 1024
@@ -62,6 +70,19 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     address: str  # Where the agent serves these files.
     checkpoint_steps: int
     checkpoint_seconds: float
+    servers: tuple[ReductionServerJoined, ...] = ()  # The reduction servers that have been offered so far.
+
+
+class ServerChanged(msgspec.Struct, frozen=True, tag=True):
+    """Message from the agent that tells a rank that uses ``reknit.State`` about a reduction server."""
+
+    event: ReductionServerJoined | ReductionServerLeft
+
+
+class ServersSelected(msgspec.Struct, frozen=True, tag=True):
+    """Message that asks the agent to publish which reduction servers the ranks use."""
+
+    event: ReductionSelected
 
 
 class HoldFile(msgspec.Struct, frozen=True, tag=True):
@@ -105,6 +126,7 @@ class SignalSent(msgspec.Struct, frozen=True, tag=True):
 Message = (
     Start | RingConfirmed | Select | Progress | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
+    | ServerChanged | ServersSelected
 )  # fmt: skip
 
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.

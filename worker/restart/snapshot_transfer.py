@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 
 from reknit.config.child_process_env import RunContext
 from reknit.events import Member
-from reknit.worker.links import peer_connection
-from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.peer_authentication import Hello
+from reknit.links import peer_connection
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_authentication import Hello
 
 PURPOSE = "snapshot"
 

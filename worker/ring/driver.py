@@ -18,12 +18,12 @@ from typing import TypeVar, assert_never
 from reknit.checkpoint.storage import is_address
 from reknit.config.child_process_env import RunContext, WorkerContext
 from reknit.events import Terms, WorkerRefused
+from reknit.links.connect_neighbors import MembershipChangedError
 from reknit.runtime.errors import RefusedByJob
 from reknit.runtime.large_buffers import Buffer
 from reknit.sampling.sample_order import SampleSchedule
 from reknit.worker.collective import flat_layout
 from reknit.worker.collective.flat_layout import Shape
-from reknit.worker.links.connect_neighbors import MembershipChangedError
 from reknit.worker.process.liveness_lock import note_generation
 
 from . import events as ev

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, CheckpointRestored, WorldChanged
+from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Plan, Settled, SlotNote
 

@@ -16,9 +16,9 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 
-from reknit.worker.collective.block_sum import SlotSum
-from reknit.worker.links.connect_neighbors import MembershipChangedError
-from reknit.worker.links.link import LinkBroken
+from reknit.links.connect_neighbors import MembershipChangedError
+from reknit.links.link import LinkBroken
+from reknit.reduction.block_sum import SlotSum
 
 from .protocol import RingProtocol
 

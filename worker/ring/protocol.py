@@ -40,10 +40,10 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events import Event as JobEvent
+from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit, bypassed_members
 from reknit.runtime.errors import RefusedByJob, UsageError
 from reknit.worker.collective import redundant_computation
-from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.redundant_computation import Verdict
 from reknit.worker.collective.step_agreement import NEVER, Committed, Plan, Settled, SlotNote, StepRequests, can_exit

@@ -11,21 +11,21 @@ from collections.abc import Callable
 from typing import Any, assert_never
 
 from reknit.events import WorldChanged
+from reknit.links import peer_connection
+from reknit.links.connect_neighbors import MembershipChangedError, Neighbors
+from reknit.links.link import LinkBroken
+from reknit.links.listener import Listener
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_connection import SideServer
+from reknit.reduction.block_sum import Blocks
 from reknit.run.ring_repair_without_broker import PURPOSE, ConfirmedExit
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError, WireError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import all_reduce, recovery_collectives
-from reknit.worker.collective.block_sum import Blocks
 from reknit.worker.collective.step_agreement import StepRequests
 from reknit.worker.collective.transport import TcpTransport, Transport
 from reknit.worker.data.file_cache.peer_files import FileServer
-from reknit.worker.links import peer_connection
-from reknit.worker.links.connect_neighbors import MembershipChangedError, Neighbors
-from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.listener import Listener
-from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.peer_connection import SideServer
 from reknit.worker.process import cpu_priority
 
 from . import events as ev

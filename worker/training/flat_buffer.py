@@ -2,7 +2,8 @@
 
 A flat buffer starts with the gradients, which are stored on the model's device until a transport needs them:
 
-* ``f4``: the gradients of all parameters with at most 32 bits per real number, converted to fp32.
+* ``f4``: the gradients of all parameters with at most 32 bits per real number, converted to fp32. With
+  ``--gradient-dtype bf16``, they are converted to ``bf16`` instead, and every addition rounds to that precision.
 * ``f8``: the gradients of fp64 and complex128 parameters.
 
 The rest is the *trailer*, which is always in host memory:
@@ -27,6 +28,7 @@ import numpy as np
 import torch
 
 from reknit.checkpoint.formats.non_tensor_codec import dtype_name
+from reknit.events import GradientDtype
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.large_buffers import Buffer
@@ -96,6 +98,7 @@ class FlatLayout:
     Args:
         tracked: The tracked objects.
         slots: The number of slots per step.
+        gradient_dtype: The precision of the first gradient section.
 
     Attributes:
         parameters: The trained parameters, in the order of their registration.
@@ -105,8 +108,9 @@ class FlatLayout:
         shape: The sections and contents of a flat buffer. It is equal on all workers that have equal modules.
     """
 
-    def __init__(self, tracked: Tracked, *, slots: int = 1) -> None:
+    def __init__(self, tracked: Tracked, *, slots: int = 1, gradient_dtype: GradientDtype = "fp32") -> None:
         self._tracked = tracked
+        self._first_dtype = torch.bfloat16 if gradient_dtype == "bf16" else torch.float32
         self._versions: list[int] = []
         self._had_gradient: list[bool] = []
         self._structure = tracked.structure()
@@ -131,11 +135,12 @@ class FlatLayout:
         self._cells = [_gradient_cell(p.dtype, p.numel()) for p in self._parameters]
         self._real_shapes = [_real_shape(p) for p in self._parameters]
         self._sizes = {wanted: [n for kind, n in self._cells if kind == wanted] for wanted in ("f4", "f8")}
-        self._end4 = _aligned(4 * sum(self._sizes["f4"]))
+        self._first_bytes = self._first_dtype.itemsize * sum(self._sizes["f4"])  # Without its padding.
+        self._end4 = _aligned(self._first_bytes)
         end = self._end4 + 8 * sum(self._sizes["f8"])
         self._trailer = _Trailer(self.buffers, len(self._parameters), end)
         sections = [
-            Section("f4", 0, self._end4, gradients=True),
+            Section("bf16" if self._first_dtype == torch.bfloat16 else "f4", 0, self._end4, gradients=True),
             Section("f8", self._end4, end, gradients=True),
             *self._trailer.sections,
         ]
@@ -239,18 +244,18 @@ class FlatLayout:
         return self._trained[-1 - position][0]
 
     def sections(self, gradients: torch.Tensor) -> list[torch.Tensor]:
-        """Return the fp32 and fp64 values in the bytes of the gradient sections, omitting an empty section."""
-        bounds = ((0, 4 * sum(self._sizes["f4"]), torch.float32), (self._end4, len(gradients), torch.float64))
+        """Return the values in the bytes of each gradient section, omitting an empty section."""
+        bounds = ((0, self._first_bytes, self._first_dtype), (self._end4, len(gradients), torch.float64))
         return [gradients[start:end].view(dtype) for start, end, dtype in bounds if end > start]
 
     def views(self, gradients: torch.Tensor) -> list[torch.Tensor]:
         """Return a real-valued view of each gradient in the bytes of the gradient sections, in layout order."""
-        if (padding := self._end4 - 4 * sum(self._sizes["f4"])) > 0:
-            gradients[self._end4 - padding : self._end4].zero_()  # It is part of the hash of the result.
+        if self._first_bytes < self._end4:
+            gradients[self._first_bytes : self._end4].zero_()  # The padding is part of the hash of the result.
         return self._split(self.sections(gradients))
 
     def _split(self, sections: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Split the fp32 and fp64 values into one view for each parameter."""
+        """Split the values of the gradient sections into one view for each parameter."""
         kinds = [kind for kind, sizes in self._sizes.items() if sum(sizes)]
         parts = {kind: iter(values.split(self._sizes[kind])) for kind, values in zip(kinds, sections, strict=True)}
         return [
@@ -260,7 +265,8 @@ class FlatLayout:
 
     def gradient_offsets(self) -> list[int]:
         """Return, for n = 0, 1, ..., how many leading bytes of a flat buffer the first n gradients fill."""
-        return list(itertools.accumulate((4 * n if kind == "f4" else 0 for kind, n in self._cells), initial=0))
+        size = self._first_dtype.itemsize
+        return list(itertools.accumulate((size * n if kind == "f4" else 0 for kind, n in self._cells), initial=0))
 
     # The following methods read the gradients of the current micro-batch from `.grad`.
 
@@ -268,7 +274,7 @@ class FlatLayout:
         return [None if (grad := parameter.grad) is None else _dense(grad) for parameter in self._parameters]
 
     def scaled_gradients(self, scale: float) -> Iterator[torch.Tensor]:
-        """Yield the gradients that exist, one at a time, with the dtype and the values that are added to the sum."""
+        """Yield the gradients that exist, one at a time, in fp32 or fp64 and multiplied by ``scale``."""
         for (kind, _), grad in zip(self._cells, self._current_gradients(), strict=True):
             if grad is not None:
                 yield _scaled(grad, _DTYPES[kind], scale)
@@ -380,6 +386,7 @@ class FlatLayout:
         trailer, end = self._trailer, self.shape.gradient_bytes
         trailer.memory[:] = result[end:]
         gradients = self.sections(torch.from_numpy(result[:end]).to(self.device) if on_device is None else on_device)
+        gradients = [values.float() if values.dtype == torch.bfloat16 else values for values in gradients]
         counts = trailer.counts.tolist()
         present, loss_stats = counts[: len(self._parameters)], trailer.loss_stats.tolist()
         if rounds is not None:

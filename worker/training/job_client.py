@@ -21,6 +21,7 @@ from reknit.events import (
     heartbeats,
 )
 from reknit.runtime.errors import RefusedByJob
+from reknit.worker.collective.servers.pool import ServerPool
 from reknit.worker.collective.step_agreement import Plan
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring import events as ev
@@ -128,6 +129,7 @@ class JobClient:
         registration: Registration,
         events: JobEventListener,
         meter: HeartbeatMeter,
+        servers: ServerPool | None,
     ) -> None:
         self.bus = bus
         self.context = driver.context
@@ -136,6 +138,7 @@ class JobClient:
         self._registration = registration
         self._events = events
         self._meter = meter
+        self._servers = servers
         self._heartbeat_ticks = -1  # The first tick always sends a heartbeat.
 
     def start(self) -> None:
@@ -157,6 +160,8 @@ class JobClient:
         latest = self.bus.call(lambda bus: bus.last(context.job, WorldChanged))
         if latest is not None:  # The run is in progress, so this worker joins it.
             self._events.on_event(latest)
+        if (servers := self._servers) is not None:
+            self.bus.follow(lambda received: servers.on_event(received.event), job=context.job, areas=("reduction",))
 
     def close(self) -> None:
         """Stop the ring thread and close its connections."""

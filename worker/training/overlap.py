@@ -230,7 +230,7 @@ def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
     return (value.view(bits.dtype) != bits).any()
 
 
-_BITS = {torch.float32: torch.int32, torch.float64: torch.int64}
+_BITS = {torch.bfloat16: torch.int16, torch.float32: torch.int32, torch.float64: torch.int64}
 
 
 def _round_down_to_chunks(offsets: list[int], chunks: tuple[Chunk, ...]) -> list[int]:

@@ -57,6 +57,7 @@ class Registration:
             drawn=self._batches.first_order,
             accumulate=self._accumulate,
             block_size=self._driver.state.config.block_size,
+            gradient_dtype=context.gradient_dtype,
             parameters=self._tracked.signature(),
             numerics=numeric_contract(parameters),
             deterministic_kernels=has_deterministic_kernels(parameters),

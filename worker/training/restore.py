@@ -253,6 +253,13 @@ class Restorer:
                 f"{block_size}, so later steps are rounded differently. To continue with bitwise identical results, "
                 f"pass --block-size {terms.block_size}",
             )
+        if terms is not None and terms.gradient_dtype != self._driver.context.gradient_dtype:
+            script_misuse.warn_once(
+                "gradient dtype",
+                f"warning: the checkpoint was trained with {terms.gradient_dtype} gradients, and this run uses "
+                f"{self._driver.context.gradient_dtype}. To continue with bitwise identical results, pass "
+                f"--gradient-dtype {terms.gradient_dtype}",
+            )
         if step > schedule.steps:
             raise CheckpointError(
                 f"checkpoint {manifest.checkpoint} is at step {manifest.step}, but this run has only "

@@ -15,6 +15,9 @@ from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.runtime import telemetry
 from reknit.runtime.errors import StateError, UnsupportedInRingMode, UsageError
+from reknit.worker.collective.servers.exchange import ServerExchange
+from reknit.worker.collective.servers.pool import ServerPool
+from reknit.worker.collective.servers.ring_transport import ServerTransport
 from reknit.worker.collective.transport import TransportChoice
 from reknit.worker.data import random_generators
 from reknit.worker.data.batches import Batches
@@ -187,7 +190,7 @@ class Session:
         tracked.reseeded = batches.generators()
         untracked = untracked_state.UntrackedVariables(tracked)
         script_state = ScriptState(batches, untracked)
-        flat = FlatLayout(tracked, slots=schedule.slots)
+        flat = FlatLayout(tracked, slots=schedule.slots, gradient_dtype=context.gradient_dtype)
         digests = StateDigests(tracked, flat)
         snapshotter = Snapshotter(tracked, warm_up_to=largest_resident_state(total_memory(), context.snapshot_memory))
 
@@ -227,9 +230,13 @@ class Session:
 
         # The ring thread and the job.
         registration = Registration(driver, tracked, batches, bus, accumulation.schedule)
+        may_use_servers = bus is not None and context.transport == "tcp" and context.reduction != "ring"
+        servers = ServerPool(context) if may_use_servers else None
         ring_thread = RingThread(
             driver,
-            transport=transport.create(driver.interrupted),
+            transport=transport.create(driver.interrupted)
+            if servers is None
+            else ServerTransport(ServerExchange(context, servers, self._sink.post), driver.interrupted),
             prepare_copy=snapshotter.ready,
             find_checkpoint=restorer.restorable_step,
         )
@@ -237,7 +244,13 @@ class Session:
         faults = FaultInjector(context.worker, tracked, allowed=context.chaos)
         events = JobEventListener(driver, ring_thread, checkpointer, faults)
         job = JobClient(
-            driver=driver, ring_thread=ring_thread, bus=bus, registration=registration, events=events, meter=meter
+            driver=driver,
+            ring_thread=ring_thread,
+            bus=bus,
+            registration=registration,
+            events=events,
+            meter=meter,
+            servers=servers,
         )
 
         inspection = SerializabilityCheck(tracked, job.print_on_main_process)

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 
 import torch
 
+from reknit.reduction.block_sum import Blocks, SlotSum, Target
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import flat_layout
-from reknit.worker.collective.block_sum import Blocks, SlotSum, Target
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.process.accelerator import HOST, Downloads
 from reknit.worker.ring.buffer_pool import BufferPool
@@ -139,11 +139,7 @@ class SlotSums:
         def add(left: Buffer, right: Buffer, _target: Target) -> Buffer:
             return flat_layout.add_trailers(shape, left, right)
 
-        trailers = [(range(slot, slot + 1), self._trailers.pop(slot)) for slot in slots]
-        total, open_block = blocks.add(None, None, trailers, add)
-        result = open_block if total is None else total
-        assert result is not None
-        return result
+        return blocks.sum([(range(slot, slot + 1), self._trailers.pop(slot)) for slot in slots], add)
 
     def as_slot_sum(self, slots: range, buffer: GradientBuffer) -> SlotSum:
         """Return the form of a buffer that the all-reduce reads. Its gradients must not need a download."""

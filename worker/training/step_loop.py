@@ -40,9 +40,9 @@ from typing import Any, Literal, assert_never
 import torch
 
 from reknit.events import WorkerFinished
+from reknit.reduction.block_sum import Blocks
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.collective import flat_layout
-from reknit.worker.collective.block_sum import Blocks
 from reknit.worker.collective.means import ordered_means
 from reknit.worker.collective.redundant_computation import NO_GRADIENT
 from reknit.worker.collective.step_agreement import SlotNote

@@ -22,7 +22,16 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import AREAS, AnyHeartbeat, Event, Heartbeat, NodeHeartbeat, WorkerHeartbeat, WorldChanged
+from reknit.events import (
+    AREAS,
+    AnyHeartbeat,
+    Event,
+    Heartbeat,
+    NodeHeartbeat,
+    ServerHeartbeat,
+    WorkerHeartbeat,
+    WorldChanged,
+)
 from reknit.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_name
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import ReknitError, StaleWorld, UsageError, WireError
@@ -430,13 +439,10 @@ class Bus:
 
 
 def _member(heartbeat: Heartbeat) -> str:
-    return (
-        heartbeat.worker
-        if isinstance(heartbeat, WorkerHeartbeat)
-        else heartbeat.node
-        if isinstance(heartbeat, NodeHeartbeat)
-        else ""
-    )
+    match heartbeat:
+        case WorkerHeartbeat(worker=member) | NodeHeartbeat(node=member) | ServerHeartbeat(server=member):
+            return member
+    return ""
 
 
 def _job(job: str) -> str:

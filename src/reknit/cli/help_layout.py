@@ -48,6 +48,7 @@ OPTION_SECTIONS = {
         "numerics",
         "verify_weights",
     ),
+    "Gradient exchange": ("reduction", "reduction_servers", "gradient_dtype"),
     "Checkpoints": (),
     "Failure detection": ("stuck_after", "hang_alert_after", "gossip", "predict_failures", "allow_chaos"),
     "Scaling and preemption": ("last_call", "autoscale", "discover", "discover_every", "preempt_url", "preempt_file"),

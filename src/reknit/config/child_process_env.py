@@ -1,7 +1,7 @@
 """The configuration that reknit passes to its child processes, as JSON in environment variables.
 
-The launcher sets `REKNIT_ENDPOINT` for services and `REKNIT_AGENT` for an agent. The agent sets `REKNIT_WORKER` for
-each worker. Nothing is added to the user's command line.
+The launcher sets `REKNIT_ENDPOINT` for services, `REKNIT_SERVER` for a reduction server and `REKNIT_AGENT` for an
+agent. The agent sets `REKNIT_WORKER` for each worker. Nothing is added to the user's command line.
 """
 
 from __future__ import annotations
@@ -14,13 +14,14 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
-from reknit.events import Mode
+from reknit.events import GradientDtype, Mode, ReductionMethod
 from reknit.runtime.errors import UsageError
 from reknit.runtime.non_utf8_text import from_json, to_json
 
 ENDPOINT = "REKNIT_ENDPOINT"
 AGENT = "REKNIT_AGENT"
 WORKER = "REKNIT_WORKER"
+REDUCTION_SERVER = "REKNIT_SERVER"
 RANK = "REKNIT_RANK_WORKER"
 """The environment variable that holds the worker's name in a torchrun-style rank process (restart mode)."""
 
@@ -88,6 +89,8 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     encrypt_links: bool = True  # Whether connections between workers use TLS in a secured cluster.
     overlap: bool = False  # Whether the reduction starts during the backward pass.
     transport: str = "tcp"  # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
+    reduction: ReductionMethod = "auto"
+    gradient_dtype: GradientDtype = "fp32"
     verify_weights: bool = False
     """Whether the workers compare their weights at every step. The value is the same on all workers."""
     numerics: Literal["strict", "relaxed"] = "strict"  # With `relaxed`, different gradients do not evict a worker.
@@ -179,7 +182,19 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
         return self.slots or max(1, self.nproc_per_node) * max(1, self.max_nodes)
 
 
-C = TypeVar("C", Endpoint, AgentContext, WorkerContext)
+class ServerContext(msgspec.Struct, frozen=True, kw_only=True):
+    """The configuration of a reduction server."""
+
+    endpoint: Endpoint
+    job: str
+    name: str
+    secret: str
+    host: str = "127.0.0.1"  # The address to listen on, which must be reachable from all workers.
+    grace: float = 30.0  # Seconds that a draining server waits for the workers to disconnect.
+    encrypt_links: bool = True
+
+
+C = TypeVar("C", Endpoint, AgentContext, WorkerContext, ServerContext)
 
 
 def to_env(context: msgspec.Struct) -> str:

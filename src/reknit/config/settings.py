@@ -179,6 +179,19 @@ class JobSettings:
         "GPU to GPU, and `gloo` runs the code of `nccl` on CPUs. All of them sum the gradients in the same order.",
         metavar="tcp|nccl|gloo",
     )
+    reduction: Literal["auto", "ring", "servers"] = _setting(
+        "auto",
+        "Who adds the gradients in ring mode and with reknit.State. `ring` uses only the workers, `servers` uses the "
+        "job's reduction servers while any are left, and `auto` uses the servers if their measured bandwidth makes "
+        "them faster. The result is the same.",
+        metavar="auto|ring|servers",
+    )
+    gradient_dtype: Literal["fp32", "bf16"] = _setting(
+        "fp32",
+        "Precision in which gradients are sent and added in ring mode and with reknit.State. `bf16` halves the "
+        "traffic and changes the rounding, which still does not depend on failures.",
+        metavar="fp32|bf16",
+    )
     allow_chaos: bool = _setting(
         False, "Allow `reknit debug chaos` to inject faults into the workers.", also=("REKNIT_CHAOS",)
     )
@@ -265,6 +278,11 @@ class NodeSettings:
         False,
         "In a secured cluster, allow features that use PyTorch's unauthenticated connections: restart mode "
         "across hosts, and --transport nccl or gloo. reknit's own connections stay authenticated and encrypted.",
+    )
+    reduction_servers: NonNegativeInt = _setting(
+        0,
+        "Number of reduction servers to start on this node, for example to try them out. Servers are faster than "
+        "the ring only on separate machines, where `reknit service reduction` starts them.",
     )
     overlap: bool = _setting(
         False,

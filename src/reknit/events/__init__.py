@@ -32,6 +32,7 @@ from .common import (
     Event,
     Evidence,
     EvidenceSource,
+    GradientDtype,
     Heartbeat,
     ListedHost,
     Member,
@@ -39,12 +40,13 @@ from .common import (
     Part,
     Range,
     RankError,
+    ReductionMethod,
     Scores,
     SlotNotFinite,
     Terms,
 )
 from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
-from .heartbeats import NodeHeartbeat, Stall, WorkerHeartbeat
+from .heartbeats import NodeHeartbeat, ServerHeartbeat, Stall, WorkerHeartbeat
 from .job import (
     ChaosRequested,
     DrainRequested,
@@ -70,6 +72,7 @@ from .lease import (
     Taken,
 )
 from .node import AgentJoined, AgentLeft, NodeQuarantined, NodeReady
+from .reduction import ReductionSelected, ReductionServerJoined, ReductionServerLeft
 from .ring import RingBroken, RingLinked, RingRecovered, RingRepaired
 from .shards import OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
 from .worker import (
@@ -88,7 +91,7 @@ from .worker import (
 )
 from .world import TargetsSet, WorkerRefused, WorldChanged
 
-AnyHeartbeat: TypeAlias = WorkerHeartbeat | NodeHeartbeat
+AnyHeartbeat: TypeAlias = WorkerHeartbeat | NodeHeartbeat | ServerHeartbeat
 
 STABLE_EVENTS: tuple[type[Event], ...] = (
     JobSubmitted,

@@ -16,6 +16,10 @@ Mode: TypeAlias = Literal["undecided", "restart", "ring"]
 
 The mode is `undecided` until the script selects one. In that state, failures are handled as in restart mode.
 """
+ReductionMethod: TypeAlias = Literal["auto", "ring", "servers"]
+"""Who adds the gradients: the workers (`ring`), reduction servers (`servers`), or whichever is faster (`auto`)."""
+GradientDtype: TypeAlias = Literal["fp32", "bf16"]
+"""The precision in which gradients of at most 32 bits are sent and added."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
@@ -70,6 +74,7 @@ class Terms(Part, frozen=True):
     most: int = 0  # Maximum number of steps in the run, or 0 for no limit.
     drawn: int = 0  # Digest of the sample order that the script's sampler draws for the first epoch.
     block_size: int = 1  # Number of micro-batches per block of the gradient sum, which determines its rounding.
+    gradient_dtype: GradientDtype = "fp32"
     accumulate: dict[int, int] = {}
     """The gradient accumulation schedule, or empty if gradients are not accumulated.
 

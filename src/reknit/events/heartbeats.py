@@ -1,4 +1,4 @@
-"""Heartbeats, which workers and agents send four times per second and which are not stored."""
+"""Heartbeats, which workers, agents and reduction servers send four times per second and which are not stored."""
 
 from __future__ import annotations
 
@@ -96,3 +96,18 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     copied_bytes: int = 0  # Memory used by state snapshots.
     bandwidth: dict[str, float] = {}  # Bytes per second from each other node, measured before training started.
     ranks: tuple[WorkerHeartbeat, ...] = ()  # Restart mode: ranks have no broker connection, so the agent reports them.
+
+
+class ServerHeartbeat(Heartbeat, frozen=True, tag="server"):
+    """The heartbeat of a reduction server. The totals count from the start of its process."""
+
+    server: str
+    address: str
+    draining: bool = False
+    workers: int = 0  # The number of connected workers.
+    rounds: int = 0  # The number of all-reduces for which it has added its share.
+    chunks: int = 0
+    received_bytes: int = 0
+    sent_bytes: int = 0
+    failed_rounds: int = 0
+    rejected: int = 0  # The number of connections that were closed because of an invalid or stale frame.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .common import Event, ListedHost, Mode
+from .common import Event, GradientDtype, ListedHost, Mode, ReductionMethod
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):
@@ -45,6 +45,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     fresh: bool = False  # Whether the user asked to start from scratch and ignore existing checkpoints.
     verify_weights: bool = False  # Whether all workers compare their weights before each step is committed.
     transport: str = "tcp"  # The all-reduce transport, such as `tcp` or `nccl`.
+    reduction: ReductionMethod = "auto"  # Whether reduction servers add the gradients.
+    gradient_dtype: GradientDtype = "fp32"  # The precision in which gradients are sent and added.
     numerics: Literal["strict", "relaxed"] = "strict"
     """How to treat a worker whose numerics differ from those of the other workers.
 

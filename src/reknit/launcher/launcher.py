@@ -33,7 +33,7 @@ from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, RunFailed, Unauthorized, UsageError
 from reknit.runtime.telemetry import environment
 
-from . import output, process_supervisor, rendezvous, torchrun_flags
+from . import output, process_supervisor, reduction_servers, rendezvous, torchrun_flags
 from .control_plane import ControlPlane
 from .host_list_reporter import HostReader
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
@@ -195,6 +195,7 @@ class Launch:
         self._observer.live = True
         await self._observer.subscribe_heartbeats(bus)
         await self._plane.serve(bus)
+        await self._start_reduction_servers()
         self._background.start(self._plane.watch(bus, self._record_processes))
         if self._hosts is not None:
             self._background.start(self._hosts.run(bus, self._observer, self._address))
@@ -236,6 +237,18 @@ class Launch:
         if not self._plane.ours:
             self._directory.save_endpoint(self._plane.endpoint)
         return bus
+
+    async def _start_reduction_servers(self) -> None:
+        for number in range(self._order.here.reduction_servers):
+            program = reduction_servers.server_program(
+                reduction_servers.server_name(self._node, number),
+                self._directory,
+                self._order.here,
+                endpoint=self._plane.endpoint,
+                host=self._address,
+                secret=self._order.secret,
+            )
+            await self._supervisor.start(program, reduction_servers.has_drained)
 
     def _received(self, received: Received) -> None:
         """Handle an event from the job's event log by updating the displayed status.

@@ -116,12 +116,7 @@ def build_launch_spec(
     job = directory.name
     job_settings, node, checkpointing = settings.job, settings.node, settings.checkpoint
     if settings.node.host:
-        check_host(settings.node.host)
-        if settings.node.host in _WILDCARDS:
-            raise UsageError(
-                f"invalid --host {settings.node.host}: other machines cannot connect to a wildcard address",
-                hint="set --host to one of this machine's own addresses (`hostname -I` lists them)",
-            )
+        check_node_address(settings.node.host)
     resumes = checkpointing.resume not in ("auto", "never")
     if resumes and not (flags.job or meeting):
         raise UsageError(
@@ -138,10 +133,8 @@ def build_launch_spec(
         weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100 - unlike Path.absolute, this removes `..`
     if weights and not directory.run_file.exists():  # A job that resumes no longer needs the file.
         weight_files(weights)
-    if meeting or (secret and not settings.control.secret_file):
-        # Workers receive the job's secret, so it must differ from the shared secret, which other jobs may use.
-        secret = derive(meeting.secret if meeting else secret, job, "job")
-    secret = secret or _default_secret(directory, key)
+    _check_reduction(settings)
+    secret = derive(meeting.secret, job, "job") if meeting else job_secret(settings, secret, directory, key)
     where = str(storage_path(checkpointing.checkpoint_dir or str(directory.checkpoints)))
     check_checkpoint_dir(where, job)
     if node.data_dir:
@@ -193,6 +186,16 @@ def build_launch_spec(
     )
 
 
+def check_node_address(host: str) -> None:
+    """Raise `UsageError` unless this machine can listen on `host`, and other machines can use it as an address."""
+    check_host(host)
+    if host in _WILDCARDS:
+        raise UsageError(
+            f"invalid --host {host}: other machines cannot connect to a wildcard address",
+            hint="set --host to one of this machine's own addresses (`hostname -I` lists them)",
+        )
+
+
 def key_for(home: Home, at: ControlPlaneLocation, job: str) -> Key | None:
     """Load and validate the credentials for running `job` in a secured cluster, or return None if it is unsecured."""
     own = str(key_path(home.secure)) if home.secure.exists() else ""
@@ -229,7 +232,21 @@ def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
     )
 
 
-def _default_secret(directory: JobDirectory, key: Key | None) -> str:
+def _check_reduction(settings: Settings) -> None:
+    job, local_servers = settings.job, settings.node.reduction_servers
+    if job.transport != "tcp" and (job.reduction == "servers" or local_servers):
+        raise UsageError(
+            f"reduction servers cannot be combined with --transport {job.transport}", hint="use --transport tcp"
+        )
+    if job.reduction == "ring" and local_servers:
+        raise UsageError("--reduction ring does not use --reduction-servers", hint="remove one of the two flags")
+
+
+def job_secret(settings: Settings, secret: str, directory: JobDirectory, key: Key | None) -> str:
+    """Return the secret of a job. `secret` is the result of `take_secret`, which is empty if the user gave none."""
+    if secret:
+        # Workers receive the job's secret, so it must differ from REKNIT_SECRET, which other jobs may use.
+        return secret if settings.control.secret_file else derive(secret, directory.name, "job")
     if key is None or (directory.path / "secret").exists():  # A job created before `secure init` keeps its secret.
         return directory.secret()
     return key.for_job(key.secret, directory.name)

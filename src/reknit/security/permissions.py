@@ -18,6 +18,7 @@ _EVENTS = {
         "checkpoint": "written held failed restored trainer_save",
         "evaluation": "part finished differs",
         "job": "inexact unverified",
+        "reduction": "selected",
         "results": "given",
         "ring": "broken linked recovered repaired",
         "shards": "committed order not_finite",
@@ -31,6 +32,7 @@ _EVENTS = {
         "job": "submitted mode imports hosts scaled drain stop chaos finished",
         "monitor": "silenced",
         "node": "joined ready left",
+        "reduction": "joined left selected",  # Reduction servers have this role too.
         "work": "requeued",
         # Agents republish the membership and its workers if the event log was lost.
         "worker": "started dying exited leaving stuck registered caught_up",

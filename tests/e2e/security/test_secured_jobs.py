@@ -16,9 +16,9 @@ import psutil
 import pytest
 from selenium.webdriver.common.by import By
 
+from reknit.links import peer_authentication
+from reknit.links.peer_authentication import Hello, Refused
 from reknit.security.key_file import key_path, read_key
-from reknit.worker.links import peer_authentication
-from reknit.worker.links.peer_authentication import Hello, Refused
 from reknit.worker.restart import snapshot_transfer
 from support.agents import until
 from support.keys import permission_violations

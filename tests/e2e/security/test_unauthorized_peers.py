@@ -21,11 +21,11 @@ from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
 from reknit.events import Event, RingBroken, WorldChanged
+from reknit.links import peer_authentication
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_authentication import Hello, Refused
 from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
 from reknit.security.key_file import Key, read_key
-from reknit.worker.links import peer_authentication
-from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.peer_authentication import Hello, Refused
 from support.agents import until
 from support.buses import joined
 from support.keys import JOB, Keys, Tap, permission_violations

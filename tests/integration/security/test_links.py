@@ -16,15 +16,15 @@ import pytest
 from reknit.config.address import split
 from reknit.gossip.codec import InvalidDatagramError
 from reknit.gossip.messages import Packet
+from reknit.links import listener, peer_connection
+from reknit.links.connect_neighbors import accept_previous, connect_next
+from reknit.links.frames import Kind
+from reknit.links.link import Link, LinkBroken
+from reknit.links.mutual_tls import MAX_SEND, MutualTls
+from reknit.links.peer_authentication import Hello
 from reknit.runtime import msgpack_codec
 from reknit.security import authority
 from reknit.worker.agent.gossip_transport import GossipTransport
-from reknit.worker.links import listener, peer_connection
-from reknit.worker.links.connect_neighbors import accept_previous, connect_next
-from reknit.worker.links.frames import Kind
-from reknit.worker.links.link import Link, LinkBroken
-from reknit.worker.links.mutual_tls import MAX_SEND, MutualTls
-from reknit.worker.links.peer_authentication import Hello
 from support.keys import JOB, Keys, Tap
 from support.parsers import SEEDS
 

@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from reknit.events import Member, Range, WorldChanged
+from reknit.links.listener import Listener
 from reknit.worker.collective import flat_layout
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.step_agreement import Committed, Settled
-from reknit.worker.links.listener import Listener
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.joining.catch_up_client import CatchUpClient
 from reknit.worker.ring.joining.catch_up_server import BacklogLimit, CatchUpServer

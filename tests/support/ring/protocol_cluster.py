@@ -14,10 +14,10 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from reknit.events import Member, RingBroken, WorkerLeaving, WorldChanged
+from reknit.reduction.block_sum import SlotSum
 from reknit.runtime.errors import ReknitError
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective.all_reduce import route
-from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Plan, merge
 from reknit.worker.ring import events as ev

@@ -13,8 +13,8 @@ import numpy as np
 import torch
 
 from reknit.events import Event, Member, StepsCommitted, WorldChanged
+from reknit.reduction.block_sum import SlotSum
 from reknit.worker.collective import flat_layout, group_transport
-from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.group_transport import GroupFactory, GroupTransport
 from reknit.worker.ring import events as ev

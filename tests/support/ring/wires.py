@@ -24,8 +24,8 @@ from collections.abc import Callable
 import msgspec
 
 from reknit.events import Member
+from reknit.links import frames
 from reknit.runtime import msgpack_codec
-from reknit.worker.links import frames
 from support.ring.rings import FakeWorker
 
 _LENGTH = struct.Struct("<I")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from reknit.links.frames import PIECE
 from reknit.worker.collective import group_transport
 from reknit.worker.collective.all_reduce import Reduction, Route
-from reknit.worker.links.frames import PIECE
 from reknit.worker.ring.partial_slot import PartialSlot
 from support.scripts import on_device
 from support.worker_group import Gate

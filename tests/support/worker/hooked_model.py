@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 from reknit.events import Range
-from reknit.worker.collective.block_sum import Blocks, SlotSum
-from reknit.worker.links.link import LinkBroken
+from reknit.links.link import LinkBroken
+from reknit.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.buffer_pool import BufferPool

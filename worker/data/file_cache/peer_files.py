@@ -24,12 +24,12 @@ import msgspec
 
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Member
+from reknit.links import peer_connection
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_authentication import Hello
+from reknit.links.peer_connection import SideServer
 from reknit.runtime.atomic_file import own_directory
 from reknit.runtime.errors import ReknitError
-from reknit.worker.links import peer_connection
-from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.links.peer_connection import SideServer
 
 from .disk_cache import DiskCache, digest_of_text
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -22,6 +22,8 @@ from .checkpoints import Checkpoints
 from .group import Group
 from .items import Items
 from .memory import MemorySnapshots
+from .ordered_reduction import HookState
+from .reduction_servers import RankServers
 from .saved import SavedState
 from .snapshot_format import LOOPS, Copy, Part, choose, complete_snapshots
 from .verification import Comparison, verdict
@@ -43,9 +45,18 @@ class Coordinator:
         agent: The socket to the agent.
         snapshot_every: Steps between two snapshots; 0 selects the interval from their cost.
         ordered_reduction: Whether gradients are added in rank order.
+        hooks: The states of the communication hooks that add them.
     """
 
-    def __init__(self, items: Items, agent: socket.socket, *, snapshot_every: int, ordered_reduction: bool) -> None:
+    def __init__(
+        self,
+        items: Items,
+        agent: socket.socket,
+        *,
+        snapshot_every: int,
+        ordered_reduction: bool,
+        hooks: Sequence[HookState],
+    ) -> None:
         self._items, self._agent, self._ordered_reduction = items, agent, ordered_reduction
         self._context = from_env(WORKER, WorkerContext)
         self.group = Group()
@@ -64,6 +75,25 @@ class Coordinator:
         self._verdict_step = 0
         self._stop: channel.StopRequested | None = None
         self._stopped = False
+        self._servers = self._connect_servers(hooks, attached)
+
+    def _connect_servers(self, hooks: Sequence[HookState], attached: channel.Attached) -> RankServers | None:
+        """Let the communication hooks use the run's reduction servers, and return None if none of them can."""
+        method = self._context.reduction
+        eligible = [hook for hook in hooks if hook.may_use_servers(method)]
+        if not eligible:
+            if method == "servers":
+                self.group.report(
+                    "warning: --reduction servers has no effect, because State has not registered its communication "
+                    "hook on a DistributedDataParallel model that spans all ranks"
+                )
+            return None
+        servers = RankServers(self._context, self.group, self._agent, sum(hook.gradient_bytes for hook in eligible))
+        for event in attached.servers:
+            servers.pool.on_event(event)
+        for hook in eligible:
+            hook.servers = servers
+        return servers
 
     def find_saved(self) -> SavedState | None:
         """Return the state to resume from, or ``None`` if the run starts from the beginning."""
@@ -168,12 +198,18 @@ class Coordinator:
         )
         self.group.report(message)
 
+    def _receive_messages(self) -> None:
+        with suppress(BlockingIOError):
+            while True:
+                message, _ = channel.receive(self._agent, wait=False)
+                if isinstance(message, channel.StopRequested):
+                    self._stop = message
+                elif isinstance(message, channel.ServerChanged) and self._servers is not None:
+                    self._servers.pool.on_event(message.event)
+
     def _measure(self, *, postpone: bool) -> schedule.Measurements:
         """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
-        with suppress(BlockingIOError):
-            message, _ = channel.receive(self._agent, wait=False)
-            assert isinstance(message, channel.StopRequested)
-            self._stop = message
+        self._receive_messages()
         now = time.monotonic()
         ours = schedule.Measurements(
             step=self._step,
@@ -186,6 +222,7 @@ class Coordinator:
             digest_seconds=self._digest_seconds,
             since_snapshot=now - self._snapshot_at,
             since_checkpoint=now - self._checkpoint_at,
+            servers_changed=self._servers is not None and self._servers.is_outdated,
         )
         measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
         if measured.step != -measured.negated_step:
@@ -198,6 +235,8 @@ class Coordinator:
 
     def _meet(self, locate: Locate, *, postpone: bool) -> None:
         measured = self._measure(postpone=postpone)
+        if measured.servers_changed and self._servers is not None:
+            self._servers.agree()
         if self._checkpoints.has_pending and not measured.writing:
             self._checkpoints.finish()
         plan = schedule.plan(

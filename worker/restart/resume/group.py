@@ -1,4 +1,4 @@
-"""The collectives with which the ranks coordinate snapshots."""
+"""The collectives with which the ranks coordinate snapshots and agree on reduction servers."""
 
 from __future__ import annotations
 
@@ -57,6 +57,14 @@ class Group:
         gathered = [torch.empty_like(ours) for _ in sizes]
         dist.all_gather(gathered, ours, group=self._group)
         return [msgpack_codec.decode(one[:size].numpy().data, kind) for one, size in zip(gathered, sizes, strict=True)]
+
+    def rotate(self, size: int) -> None:
+        """Send ``size`` bytes to the next rank while receiving as many from the previous one."""
+        out, into = (torch.zeros(size, dtype=torch.uint8, device="cpu") for _ in range(2))
+        receiving = dist.irecv(into, (self.rank - 1) % self.size, group=self._group)
+        dist.send(out, (self.rank + 1) % self.size, group=self._group)
+        assert receiving is not None
+        receiving.wait()
 
     def report(self, message: str) -> None:
         """Print a message for the user on rank 0."""

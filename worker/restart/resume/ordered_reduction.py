@@ -3,18 +3,24 @@
 In the default all-reduce, the summation order depends on an element's position in its bucket, and DDP rebuilds its
 buckets after the first iteration. With three or more ranks, the first step after a restart would therefore have
 different rounding errors than in an uninterrupted run.
+
+The sum is computed with torch's collectives or on reduction servers. Both give the same bits.
 """
 
 # No `from __future__ import annotations`: DDP checks the hook's annotations by identity.
 
 import dataclasses
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from reknit.events import ReductionMethod
 from reknit.runtime.errors import UsageError
+
+if TYPE_CHECKING:
+    from .reduction_servers import RankServers, ServerSum
 
 _GLOO_THREADS = 2  # The number of collectives that a gloo group runs at a time.
 _OPT_OUT = "pass ordered_reduction=False to State; a resumed run may then differ by rounding"
@@ -32,15 +38,37 @@ class _Reduction:
 
 
 @dataclasses.dataclass(slots=True)
-class _Pipeline:
+class _OnServers:
+    """A bucket that reduction servers are adding."""
+
+    bucket: torch.Tensor
+    sum: "ServerSum"
+    result: torch.futures.Future[torch.Tensor]
+
+
+@dataclasses.dataclass(slots=True)
+class HookState:
+    """The state of the communication hook of one model."""
+
     group: dist.ProcessGroup
+    compress: bool  # Whether fp32 gradients are sent and added in bf16.
+    gradient_bytes: int  # The size of the gradients as they are sent.
+    on_cpu: bool
+    servers: "RankServers | None" = None
     reductions: list[_Reduction] = dataclasses.field(default_factory=list)
+    on_servers: list[_OnServers] = dataclasses.field(default_factory=list)
     finished: list[Any] = dataclasses.field(default_factory=list)
     """The latest collectives. If a gloo thread held the last reference to one, it would need the GIL to free its
     tensors, and a thread that waits for the GIL while the interpreter exits aborts the process."""
 
+    def may_use_servers(self, method: ReductionMethod) -> bool:
+        """Return whether reduction servers are an option for this model with the given value of ``--reduction``."""
+        spans_all_ranks = self.group is dist.group.WORLD and self.group.size() > 1
+        # The automatic choice measures TCP, which says nothing about the interconnect that NCCL may use.
+        return spans_all_ranks and (method == "servers" or (method == "auto" and self.on_cpu))
 
-def install(name: str, model: DistributedDataParallel) -> None:
+
+def install(name: str, model: DistributedDataParallel, *, compress: bool) -> HookState:
     """Register the DDP communication hook that sums gradients in rank order. ``name`` is used in error messages.
 
     Raises:
@@ -51,46 +79,84 @@ def install(name: str, model: DistributedDataParallel) -> None:
             f"{name} uses skip_all_reduce_unused_params, which is not supported with ordered_reduction=True",
             hint=_OPT_OUT,
         )
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    size = sum(p.numel() * _sent_dtype(p.dtype, compress=compress).itemsize for p in trained)
+    state = HookState(model.process_group, compress, size, on_cpu=all(parameter.is_cpu for parameter in trained))
     try:
-        model.register_comm_hook(_Pipeline(model.process_group), ordered_all_reduce)
+        model.register_comm_hook(state, ordered_all_reduce)
     except RuntimeError as error:
         raise UsageError(f"{name} already has a communication hook", hint=_OPT_OUT) from error
+    return state
 
 
-def ordered_all_reduce(pipeline: _Pipeline, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
+def _sent_dtype(dtype: torch.dtype, *, compress: bool) -> torch.dtype:
+    return torch.bfloat16 if compress and dtype == torch.float32 else dtype
+
+
+def ordered_all_reduce(state: HookState, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
     """DDP communication hook that averages a gradient bucket, summing the ranks' values in rank order.
 
     Each call starts the reduction of one bucket and advances that of the previous one, so both overlap with the
     backward pass. All collectives are issued from this function and never from a callback, so their order is the same
     on all ranks.
     """
-    group, reductions = pipeline.group, pipeline.reductions
-    if bucket.index() == 0:
-        reductions.clear()  # An exception may have interrupted the previous backward pass.
-    size = group.size()
-    flat = bucket.buffer().div_(size)
+    if bucket.index() == 0:  # An exception may have interrupted the previous backward pass.
+        state.reductions.clear()
+        state.on_servers.clear()
+    flat = bucket.buffer().div_(state.group.size())
     result: torch.futures.Future[torch.Tensor] = torch.futures.Future()
-    if reductions:
-        _sum_and_gather(reductions[-1], group)
     if flat.is_sparse:  # A sparse gradient has a bucket of its own, so its order does not change.
-        dist.all_reduce(flat, group=group)
+        dist.all_reduce(flat, group=state.group)
         result.set_result(flat)
     else:
-        padded = torch.nn.functional.pad(flat, (0, -flat.numel() % size)) if flat.numel() % size else flat
-        slices = torch.empty_like(padded)
-        work = dist.all_to_all_single(slices, padded, group=group, async_op=True)
-        reductions.append(_Reduction(flat, padded, slices.view(size, -1), work, result))
+        values = flat.to(_sent_dtype(flat.dtype, compress=state.compress))
+        if state.servers is not None and (started := state.servers.start(values)) is not None:
+            state.on_servers.append(_OnServers(flat, started, result))
+        else:
+            _start_collectives(state, flat, values, result)
     if bucket.is_last():
-        if reductions:
-            _sum_and_gather(reductions[-1], group)
-        for reduction in reductions:
-            reduction.work.wait()
-            if reduction.padded is not reduction.bucket:
-                reduction.bucket.copy_(reduction.padded[: reduction.bucket.numel()])
-            reduction.result.set_result(reduction.bucket)
-        pipeline.finished = [reduction.work for reduction in reductions[-_GLOO_THREADS:]]
-        reductions.clear()
+        _finish_on_servers(state)
+        _finish_collectives(state)
     return result
+
+
+def _finish_on_servers(state: HookState) -> None:
+    if state.servers is None or not state.on_servers:
+        return
+    state.servers.finish([one.sum for one in state.on_servers])
+    for one in state.on_servers:
+        if one.sum.missing:
+            _start_collectives(state, one.bucket, one.sum.values.to(one.bucket.device), one.result)
+        else:
+            one.result.set_result(one.bucket.copy_(one.sum.total))
+    state.on_servers.clear()
+
+
+def _start_collectives(
+    state: HookState, bucket: torch.Tensor, values: torch.Tensor, result: torch.futures.Future[torch.Tensor]
+) -> None:
+    """Start to reduce ``values``, which are the bucket in the dtype that is sent, and advance the previous bucket."""
+    size = state.group.size()
+    if state.reductions:
+        _sum_and_gather(state.reductions[-1], state.group)
+    padded = torch.nn.functional.pad(values, (0, -values.numel() % size)) if values.numel() % size else values
+    slices = torch.empty_like(padded)
+    work = dist.all_to_all_single(slices, padded, group=state.group, async_op=True)
+    state.reductions.append(_Reduction(bucket, padded, slices.view(size, -1), work, result))
+
+
+def _finish_collectives(state: HookState) -> None:
+    reductions = state.reductions
+    if not reductions:
+        return
+    _sum_and_gather(reductions[-1], state.group)
+    for reduction in reductions:
+        reduction.work.wait()
+        if reduction.padded is not reduction.bucket:
+            reduction.bucket.copy_(reduction.padded[: reduction.bucket.numel()])
+        reduction.result.set_result(reduction.bucket)
+    state.finished = [reduction.work for reduction in reductions[-_GLOO_THREADS:]]
+    reductions.clear()
 
 
 def _sum_and_gather(reduction: _Reduction, group: dist.ProcessGroup) -> None:

@@ -40,6 +40,7 @@ class Measurements:
     digest_seconds: float  # The duration of a digest of the weights.
     since_snapshot: float
     since_checkpoint: float
+    servers_changed: float = 0.0  # The connections to the reduction servers have changed.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

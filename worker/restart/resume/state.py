@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from torch.nn.parallel import DistributedDataParallel
 
-from reknit.config.child_process_env import WORKER
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime.errors import UsageError
 from reknit.worker.restart import channel
 
@@ -70,15 +70,6 @@ class State:
             _check_name(name)
         runner = _Runner(Items(items), snapshot_every or 0, ordered_reduction, on_resize)
         object.__setattr__(self, "_runner", runner)
-        if ordered_reduction:
-            models = {
-                submodule: name
-                for name, module in runner.items.modules().items()
-                for submodule in module.modules()
-                if isinstance(submodule, DistributedDataParallel)
-            }
-            for model, name in models.items():
-                ordered.install(name, model)
 
     def loop(self, iterable: Iterable[T]) -> Loop[T]:
         """Iterate over ``iterable``, continuing at the saved position after a restart. Calls may be nested.
@@ -141,6 +132,22 @@ class _Runner:
                 "warning: State saves nothing in this process. It works in restart mode, in the Python process that "
                 "`reknit run` starts, and not in a child process or with --no-python."
             )
+        self._hooks = self._install_hooks()
+
+    def _install_hooks(self) -> list[ordered.HookState]:
+        compress = WORKER in os.environ and from_env(WORKER, WorkerContext).gradient_dtype == "bf16"
+        models = {
+            submodule: name
+            for name, module in (self.items.modules().items() if self._ordered_reduction else ())
+            for submodule in module.modules()
+            if isinstance(submodule, DistributedDataParallel)
+        }
+        if compress and not models:
+            report(
+                "warning: --gradient-dtype bf16 has no effect, because State has not registered its communication "
+                "hook on any DistributedDataParallel model"
+            )
+        return [ordered.install(name, model, compress=compress) for model, name in models.items()]
 
     def run(self, iterable: Iterable[T]) -> Iterator[T]:
         if self._agent is None:
@@ -154,7 +161,11 @@ class _Runner:
             from .loops import Loops  # noqa: PLC0415
 
             coordinator = Coordinator(
-                self.items, self._agent, snapshot_every=self._snapshot_every, ordered_reduction=self._ordered_reduction
+                self.items,
+                self._agent,
+                snapshot_every=self._snapshot_every,
+                ordered_reduction=self._ordered_reduction,
+                hooks=self._hooks,
             )
             self._loops = Loops(self.items, coordinator, self._on_resize)
         return self._loops.run(iterable)

@@ -15,13 +15,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from reknit.events import Member
+from reknit.links import peer_connection
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_authentication import Hello, Refused
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import WireError
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.step_agreement import Committed
-from reknit.worker.links import peer_connection
-from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.peer_authentication import Hello, Refused
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.driver import RingDriver

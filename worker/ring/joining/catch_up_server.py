@@ -23,11 +23,11 @@ import time
 from typing import Any
 
 from reknit.events import WorldChanged
+from reknit.links import peer_connection
+from reknit.links.listener import Listener
+from reknit.links.peer_authentication import Hello
 from reknit.runtime import msgpack_codec
 from reknit.worker.collective.flat_layout import Shape
-from reknit.worker.links import peer_connection
-from reknit.worker.links.listener import Listener
-from reknit.worker.links.peer_authentication import Hello
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.process.memory import free_memory
 from reknit.worker.ring.buffer_pool import host_buffer

@@ -20,13 +20,13 @@ from collections.abc import Callable, Sequence
 import xxhash
 
 from reknit.events import Member
+from reknit.links import peer_connection
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_authentication import Hello, Refused
+from reknit.links.peer_connection import Broken, SideServer
 from reknit.runtime import log
 from reknit.runtime.errors import WireError
 from reknit.runtime.large_buffers import anonymous
-from reknit.worker.links import peer_connection
-from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.peer_authentication import Hello, Refused
-from reknit.worker.links.peer_connection import Broken, SideServer
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.driver import RingDriver

@@ -3,46 +3,93 @@
 from __future__ import annotations
 
 import os
-import sys
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config import child_process_env
-from reknit.config.home import Home
-from reknit.launcher import broker_lookup
+from reknit.config.child_process_env import Endpoint
+from reknit.config.home import ControlDirectory, Home
+from reknit.config.settings import Settings, get_help_text
+from reknit.events.subjects import valid_name
+from reknit.launcher import broker_lookup, local_addresses, process_supervisor, reduction_servers, run_spec
 from reknit.launcher.control_plane import SERVICES
+from reknit.launcher.process_supervisor import Program
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.runtime.formatting import did_you_mean
+
+REDUCTION = "reduction"
+_NAMES = (*SERVICES, REDUCTION)
+_PANEL = "Reduction server"
+
+
+def _option(flag: str, metavar: str, text: str) -> Any:
+    return typer.Option(flag, metavar=metavar, help=text, show_default=False, rich_help_panel=_PANEL)
 
 
 @app.command()
 @command_handler
 def service(
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help=f"Service to run: one of {', '.join(SERVICES)}.", show_default=False)
+        str, typer.Argument(metavar="NAME", help=f"Service to run: one of {', '.join(_NAMES)}.", show_default=False)
     ],
     *,
     nats: options.NatsFlag = None,
+    job: Annotated[str | None, _option("--job", "NAME", "Name of the job whose gradients the server adds.")] = None,
+    server: Annotated[
+        str | None, _option("--name", "NAME", "Name of the server. Default: the hostname followed by -rs0.")
+    ] = None,
+    host: Annotated[str | None, _option("--host", "ADDR", get_help_text("host"))] = None,
+    secret_file: Annotated[str | None, _option("--secret-file", "FILE", get_help_text("secret_file"))] = None,
 ) -> int:
-    """Run one control plane service in the foreground.
+    """Run one service in the foreground.
 
-    The service handles all jobs on its broker.
+    A control plane service handles all jobs on its broker. A reduction server adds gradients for one job, and needs the
+    same secret or credentials as a node of that job. SIGTERM drains it.
     """
-    if name not in SERVICES:
-        raise UsageError(f"unknown service {name!r}", hint=did_you_mean(name, SERVICES, "services"))
-    settings = options.settings(nats=nats)
+    if name not in _NAMES:
+        raise UsageError(f"unknown service {name!r}", hint=did_you_mean(name, _NAMES, "services"))
+    if name != REDUCTION and (job or server or host or secret_file):
+        raise UsageError(
+            f"the {name} service handles all jobs on its broker",
+            hint="use --job, --name, --host and --secret-file only with `reknit service reduction`",
+        )
+    settings = options.settings(nats=nats, job=job, host=host, secret_file=secret_file)
+    program = _reduction_server(settings, server) if name == REDUCTION else _control_plane_service(settings, name)
+    inherited = {variable: value for variable, value in os.environ.items() if variable not in program.unset}
+    os.execve(program.argv[0], program.argv, {**inherited, **program.env})  # noqa: S606
+
+
+def _control_plane_service(settings: Settings, name: str) -> Program:
+    endpoint = _endpoint(settings, Home.at(settings.control.home).up).acting_as("service", "*")
+    env = {child_process_env.ENDPOINT: child_process_env.to_env(endpoint)}
+    return process_supervisor.module(name, f"reknit.services.{name}", env)
+
+
+def _reduction_server(settings: Settings, name: str | None) -> Program:
+    if not settings.job.job:
+        raise UsageError("a reduction server needs the name of its job", hint="add --job NAME")
+    name = valid_name(name or reduction_servers.server_name(local_addresses.node_name(), 0), "server")
+    home = Home.at(settings.control.home)
+    directory = home.job(settings.job.job)
+    endpoint = _endpoint(settings, directory, home.up)
+    host = settings.node.host or local_addresses.route_to(endpoint.url)
+    run_spec.check_node_address(host)
+    key = run_spec.key_for(home, run_spec.ControlPlaneLocation(endpoint), directory.name)
+    directory.make()
+    secret = run_spec.job_secret(settings, run_spec.take_secret(settings), directory, key)
+    return reduction_servers.server_program(name, directory, settings.node, endpoint=endpoint, host=host, secret=secret)
+
+
+def _endpoint(settings: Settings, *directories: ControlDirectory) -> Endpoint:
+    """Return the broker of `--nats`, or else the first one that runs in one of the directories."""
     if settings.control.nats:
-        endpoint = broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
-    else:
-        directory = Home.at(settings.control.home).up
-        known = directory.endpoint() if directory.controlled else None
-        if known is None:
-            raise ControlPlaneUnreachable(
-                "`reknit up` is not running on this machine", hint="run `reknit up`, or select a broker with --nats"
-            )
-        endpoint = known
-    env = {**os.environ, child_process_env.ENDPOINT: child_process_env.to_env(endpoint.acting_as("service", "*"))}
-    os.execve(sys.executable, [sys.executable, "-P", "-m", f"reknit.services.{name}"], env)  # noqa: S606
+        return broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
+    for directory in directories:
+        if directory.controlled and (endpoint := directory.endpoint()) is not None:
+            return endpoint
+    raise ControlPlaneUnreachable(
+        "`reknit up` is not running on this machine", hint="run `reknit up`, or select a broker with --nats"
+    )

@@ -11,14 +11,15 @@ import pytest
 import torch
 
 from reknit.events import Range
+from reknit.links.connect_neighbors import MembershipChangedError
+from reknit.links.link import Link, LinkBroken
+from reknit.reduction.block_sum import SlotSum
 from reknit.worker.collective import flat_layout, group_transport
 from reknit.worker.collective.all_reduce import Reduction, Route
-from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
-from reknit.worker.collective.group_transport import GroupTransport, LinkMonitor, ProcessGroupUnusable
+from reknit.worker.collective.group_transport import GroupTransport, ProcessGroupUnusable
+from reknit.worker.collective.link_monitor import LinkMonitor
 from reknit.worker.collective.step_agreement import Settled, StepRequests
-from reknit.worker.links.connect_neighbors import MembershipChangedError
-from reknit.worker.links.link import Link, LinkBroken
 from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
 

@@ -9,9 +9,9 @@ from collections.abc import Callable
 import pytest
 
 from reknit.events import RingBroken
+from reknit.links.frames import Kind
 from reknit.worker.collective.all_reduce import Reduction
 from reknit.worker.collective.flat_layout import Shape
-from reknit.worker.links.frames import Kind
 from reknit.worker.ring import events as ev
 from support.ring.rings import FLOATS, FakeWorker, Rings, wait_until
 

@@ -14,9 +14,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from reknit.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.collective import group_transport
 from reknit.worker.collective.all_reduce import Reduction, Route
-from reknit.worker.collective.block_sum import Blocks, SlotSum
 from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.group_transport import OrderedReduce, outgoing_buckets
 from reknit.worker.collective.step_agreement import Settled, StepRequests

@@ -22,8 +22,8 @@ from reknit.events import (
     WorkerDiverged,
     WorldChanged,
 )
+from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit
-from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.redundant_computation import NO_GRADIENT
 from reknit.worker.collective.step_agreement import Settled

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.worker.collective.block_sum import SlotSum
-from reknit.worker.links.link import LinkBroken
+from reknit.links.link import LinkBroken
+from reknit.reduction.block_sum import SlotSum
 from support.worker.hooked_model import WARMUP_SLOTS, WIDTH, OverlapHarness, expected, plain, tower, twice
 
 

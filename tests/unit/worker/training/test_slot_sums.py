@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from reknit.worker.collective.block_sum import Blocks
+from reknit.reduction.block_sum import Blocks
 from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.ring.buffer_pool import BufferPool

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from reknit.events import Member
-from reknit.worker.links import peer_connection
+from reknit.links import peer_connection
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.joining.catch_up_server import BacklogLimit
 from support.ring.fault_proxy import FaultProxy

@@ -11,10 +11,10 @@ import weakref
 import pytest
 
 from reknit.events import Member
+from reknit.links import peer_connection
+from reknit.links.peer_authentication import Hello
 from reknit.runtime import msgpack_codec
 from reknit.worker.collective.step_agreement import Committed
-from reknit.worker.links import peer_connection
-from reknit.worker.links.peer_authentication import Hello
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.joining import catch_up_server as feed_module
 from reknit.worker.ring.joining.catch_up_server import BacklogLimit

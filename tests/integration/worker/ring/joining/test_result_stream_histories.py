@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from reknit.worker.links import peer_connection
+from reknit.links import peer_connection
 from support.ring.fault_proxy import FaultProxy
 from support.ring.feeds import FakeRun
 

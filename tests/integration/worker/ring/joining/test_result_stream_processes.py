@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from reknit.events import Member
-from reknit.worker.links import peer_connection
+from reknit.links import peer_connection
 from reknit.worker.ring.joining.catch_up_server import BacklogLimit
 from support.ring.feeds import FakeJoiningWorker, FakeRun, ReferenceRun
 from support.ring.rings import wait_until

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from reknit.events import Member
-from reknit.worker.links import peer_connection
+from reknit.links import peer_connection
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.joining import state_transfer
 from reknit.worker.ring.joining.state_transfer import StateFetcher

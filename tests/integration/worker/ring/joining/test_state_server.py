@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from reknit.worker.links import peer_connection
-from reknit.worker.links.peer_authentication import Hello
+from reknit.links import peer_connection
+from reknit.links.peer_authentication import Hello
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.tasks import StateCopy
 from support.ring.exchange import exchange

@@ -33,7 +33,7 @@ LARGE = 16 << 20
 
 
 class Kind(enum.IntEnum):
-    """The type of a message (frame) that is sent between neighbors in the all-reduce ring."""
+    """The type of a message (frame) between neighbors in the all-reduce ring, or to or from a reduction server."""
 
     REDUCE = 1
     """A partially summed chunk, sent from the first active worker toward the last."""
@@ -48,7 +48,11 @@ class Kind(enum.IntEnum):
     OPEN_BLOCK = 7
     """A chunk of the sum of a block that the receiver continues. It precedes the `REDUCE` frame of that chunk."""
     BYE = 5
-    """The sender has finished the run and knows that all workers have the last result."""
+    """The sender has finished the run and knows that all workers have the last result, or a server is draining."""
+    ROUND = 8
+    """The description of the chunks that a reduction server is to add."""
+    ALIVE = 9
+    """A keepalive message from a reduction server."""
 
 
 _KINDS = {kind.value: kind for kind in Kind}

@@ -70,6 +70,27 @@ class Blocks:
         """Return whether the canonical order can add later slots directly to the sum of `slots`."""
         return slots.start == 0 or self.can_merge(slots, range(slots.stop, slots.stop + 1))
 
+    def first_term(self, slots: range) -> range:
+        """Return the longest prefix of a nonempty range of slots whose sum is part of the canonical sum."""
+        if slots.start == 0:
+            return range(slots.stop - slots.stop % self.size if self.is_open(slots.stop) else slots.stop)
+        return slots[: self.size if self.is_boundary(slots.start) else 1]
+
+    def split(self, slots: range) -> tuple[range, ...]:
+        """Divide the used slots in a range into the fewest ranges whose sums are part of the canonical sum."""
+        terms, rest = [], range(slots.start, min(slots.stop, self.used))
+        while rest:
+            terms.append(self.first_term(rest))
+            rest = rest[len(terms[-1]) :]
+        return tuple(terms)
+
+    def sum(self, terms: Iterable[tuple[range, T]], add: Callable[[T, T, Target], T]) -> T:
+        """Add consecutive terms whose sum is part of the canonical sum. See `add` for the arguments."""
+        total, open_block = self.add(None, None, terms, add)
+        result = open_block if total is None else total
+        assert result is not None
+        return result
+
     def add(
         self, total: T | None, open_block: T | None, terms: Iterable[tuple[range, T]], add: Callable[[T, T, Target], T]
     ) -> tuple[T | None, T | None]:
@@ -79,7 +100,7 @@ class Blocks:
             total: The sum of the first block and of all complete blocks before the terms, or None if there is none.
             open_block: The sum of the slots before the terms that are in the same block, unless that is the first one.
             terms: Consecutive ranges of slots, each with its sum.
-            add: Adds two values. It may write to the storage of the given partial sum, but never to that of a term.
+            add: Adds two values. The left one can be a term, so it must not be overwritten if the terms are kept.
         """
         for slots, value in terms:
             if slots.start < self.size:

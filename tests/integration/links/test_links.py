@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
+from reknit.links import frames, peer_authentication
+from reknit.links.connect_neighbors import MembershipChangedError, connect_next
+from reknit.links.frames import Kind
+from reknit.links.link import Link, LinkBroken
+from reknit.links.listener import Listener
+from reknit.links.peer_authentication import Hello, Refused
 from reknit.runtime import msgpack_codec
-from reknit.worker.links import frames, peer_authentication
-from reknit.worker.links.connect_neighbors import MembershipChangedError, connect_next
-from reknit.worker.links.frames import Kind
-from reknit.worker.links.link import Link, LinkBroken
-from reknit.worker.links.listener import Listener
-from reknit.worker.links.peer_authentication import Hello, Refused
 from support.ring.links import linked
 from support.ring.rings import wait_until
 

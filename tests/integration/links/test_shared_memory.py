@@ -16,12 +16,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from reknit.worker.links import peer_authentication, shared_memory
-from reknit.worker.links.frames import Header, Kind
-from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.listener import Listener
-from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.links.shared_memory import CHUNK, CHUNKS, MIN_PAYLOAD, HandoffSocket, Incoming, Offer, Outgoing
+from reknit.links import peer_authentication, shared_memory
+from reknit.links.frames import Header, Kind
+from reknit.links.link import LinkBroken
+from reknit.links.listener import Listener
+from reknit.links.peer_authentication import Hello
+from reknit.links.shared_memory import CHUNK, CHUNKS, MIN_PAYLOAD, HandoffSocket, Incoming, Offer, Outgoing
 from support.ring.links import GENERATION, linked
 from support.ring.rings import wait_until
 
@@ -242,8 +242,8 @@ def test_rejected_client_leaks_no_segment():
 
 _OFFER = """
 import socket, sys
-from reknit.worker.links.shared_memory import Offer
-from reknit.worker.links import peer_authentication
+from reknit.links.shared_memory import Offer
+from reknit.links import peer_authentication
 print(Offer()(sys.argv[1]).hex() or "unreachable")
 """
 

@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.worker.collective.block_sum import Blocks
+from reknit.reduction.block_sum import Blocks
 
 
 def pair(left: Any, right: Any, _target: object = None) -> Any:

@@ -156,8 +156,8 @@ def shutdown(sock: socket.socket | None) -> None:
 class SideServer:
     """Serves one kind of peer connection, such as file transfers, by calling `serve` on a thread per connection."""
 
-    def __init__(self, purpose: str, serve: Callable[[socket.socket], None]) -> None:
-        self._purpose, self._serve = purpose, serve
+    def __init__(self, purpose: str, serve: Callable[[socket.socket], None], *, limit: int = _MAX_CONNECTIONS) -> None:
+        self._purpose, self._serve, self._limit = purpose, serve, limit
         self._lock = threading.Lock()
         self._served: dict[threading.Thread, socket.socket] = {}
         self._closed = False
@@ -167,7 +167,7 @@ class SideServer:
         while (taken := listener.take_any(self._purpose)) is not None:
             thread = threading.Thread(target=self._run, args=(taken[1],), name=f"ring-{self._purpose}", daemon=True)
             with self._lock:
-                if self._closed or len(self._served) >= _MAX_CONNECTIONS:
+                if self._closed or len(self._served) >= self._limit:
                     taken[1].close()
                     continue
                 self._served[thread] = taken[1]

@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from reknit.links.frames import Kind
+from reknit.links.link import LinkBroken
+from reknit.reduction.block_sum import SlotSum
 from reknit.worker.collective.all_reduce import Reduction, Route
-from reknit.worker.collective.block_sum import SlotSum
 from reknit.worker.collective.flat_layout import Chunk, Section, Shape
 from reknit.worker.collective.step_agreement import Settled, StepRequests
-from reknit.worker.links.frames import Kind
-from reknit.worker.links.link import LinkBroken
 from support.ring.links import linked
 
 CUT = (Chunk("f4", 0, 16), Chunk("f4", 16, 32))

@@ -1,4 +1,4 @@
-"""The listening socket of a worker or an agent, which authenticates incoming connections and queues them.
+"""The listening socket of a worker, an agent or a server, which authenticates incoming connections and queues them.
 
 A connection for a future membership generation stays queued, because its client may have received the membership change
 first. Connections for past generations are rejected. Each handshake runs on its own thread, so that a slow or malicious
@@ -48,7 +48,7 @@ class Accepted:
 
 
 class Listener:
-    """Accepts and authenticates all incoming connections of one worker or agent."""
+    """Accepts and authenticates all incoming connections of one worker, agent or reduction server."""
 
     def __init__(
         self,
@@ -60,6 +60,7 @@ class Listener:
         *,
         share_memory: bool = True,  # Whether to accept shared memory from ring neighbors on this host.
         tls: MutualTls | None = None,
+        log_all: bool = False,  # Whether to log every failed handshake, and not only rejected TLS credentials.
     ) -> None:
         self._sock = socket.socket(family_of(host), socket.SOCK_STREAM)
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -76,6 +77,7 @@ class Listener:
         self._lock = threading.Lock()
         self._closed = False
         self._tls = tls
+        self._log_all = log_all
         self._pending: dict[socket.socket, str] = {}  # The client's host for each handshake in progress, oldest first.
         self._logged: dict[tuple[str, str], float] = {}
         self._thread = threading.Thread(target=self._accept, name="ring-listen", daemon=True)
@@ -102,18 +104,22 @@ class Listener:
             oldest.shutdown(socket.SHUT_RDWR)
 
     def _authenticate(self, sock: socket.socket, host: str) -> socket.socket:
-        """Perform the TLS handshake if the cluster is secured, and log rejections at a limited rate."""
+        """Perform the TLS handshake if the cluster is secured."""
         try:
             return sock if self._tls is None else self._tls.accept(sock)
         except Refused as error:
-            now, rejection = time.monotonic(), (host, str(error))
-            with self._lock:
-                self._logged = {logged: at for logged, at in self._logged.items() if now - at < _LOG_INTERVAL}
-                if rejection in self._logged or len(self._logged) >= _MAX_LOGGED:
-                    raise
-                self._logged[rejection] = now
-            _log.warning("connection refused", host=host, reason=str(error))
+            self._log_rejection(host, error)
             raise
+
+    def _log_rejection(self, host: str, error: Exception) -> None:
+        """Log a rejected connection, at a limited rate."""
+        now, rejection = time.monotonic(), (host, str(error))
+        with self._lock:
+            self._logged = {logged: at for logged, at in self._logged.items() if now - at < _LOG_INTERVAL}
+            if rejection in self._logged or len(self._logged) >= _MAX_LOGGED:
+                return
+            self._logged[rejection] = now
+        _log.warning("connection refused", host=host, reason=str(error))
 
     def _handshake(self, accepted: socket.socket, host: str) -> None:
         sock = accepted
@@ -126,6 +132,8 @@ class Listener:
             claim, segment = peer_authentication.accept(sock, job, worker, secret, self._oldest, handoff=self._handoff)
         except (Refused, OSError) as error:
             self.refusals = [*self.refusals[-31:], str(error)]
+            if self._log_all:
+                self._log_rejection(host, error)
             with self._lock:  # `_drop_one` must not shut down a descriptor that was closed and reused.
                 sock.close()
             return

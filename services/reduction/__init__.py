@@ -1,0 +1,1 @@
+"""The reduction server, which adds a share of the workers' gradients. See docs/design/reduction-servers.md."""

@@ -1,0 +1,157 @@
+"""The process of a reduction server. It offers the server to each run of its job, and drains it on SIGTERM.
+
+Only the discovery of a server needs the broker. Workers that know its address keep using it during a broker outage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import math
+import os
+import signal
+import time
+
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import REDUCTION_SERVER, ServerContext, from_env
+from reknit.config.home import secret_check
+from reknit.events import JobSubmitted, ReductionServerJoined, ReductionServerLeft, ServerHeartbeat, heartbeats
+from reknit.links.mutual_tls import MutualTls
+from reknit.runtime import log, telemetry
+from reknit.runtime.background_tasks import Tasks
+from reknit.runtime.errors import ReknitError, Unauthorized, UsageError
+from reknit.service_runner.service import run_process
+
+from .server import ReductionServer, RoundReport
+
+NAME = "reduction"
+_CONNECT_TIMEOUT = 60.0
+_FLUSH_TIMEOUT = 2.0
+_DRAIN_POLL_INTERVAL = 0.02
+_TRACE_INTERVAL = 10.0  # Seconds between two successful rounds that are traced. Every failed round is traced.
+
+_log = log.get(NAME)
+
+
+def main() -> None:
+    """Run the server until SIGTERM or SIGINT."""
+    run_process(NAME, _run())
+
+
+async def _run() -> None:
+    context = from_env(REDUCTION_SERVER, ServerContext)
+    log.setup(NAME, server=context.name)
+    telemetry.setup(f"reknit-{NAME}", instance=context.name, job=context.job)
+    bus = await Bus.connect(context.endpoint, source=context.name, timeout=_CONNECT_TIMEOUT)
+    try:
+        await _Service(context, bus).run()
+    finally:
+        await bus.close()
+        telemetry.flush()
+
+
+class _Service:
+    """Connects a `ReductionServer` to the event log of its job."""
+
+    def __init__(self, context: ServerContext, bus: Bus) -> None:
+        self._context, self._bus = context, bus
+        tls = MutualTls(context.endpoint.key, context.job, context.encrypt_links) if context.endpoint.key else None
+        self._server = ReductionServer(
+            context.job, context.name, context.secret, context.host, tls=tls, on_round=self._trace
+        )
+        self._submitted: JobSubmitted | None = None
+        self._live = False  # The stored events have been read.
+        self._registered = False  # This server's own offer has been read back from the event log.
+        self._stop = asyncio.Event()
+        self._error: ReknitError | None = None
+        self._traced_at = -math.inf
+
+    async def run(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, self._stop.set)
+        try:
+            async with Tasks() as tasks:
+                await self._bus.follow(self._on_event, job=self._context.job, areas=("job", "reduction"))
+                self._live = True
+                self._bus.on_loss.append(self._offer)
+                _log.info("ready", job=self._context.job, address=self._server.address)
+                self._offer()
+                sending = tasks.start(self._send_heartbeats())
+                await self._stop.wait()
+                if self._error is not None:
+                    sending.cancel()  # The name may now belong to another server.
+                await self._drain()
+        finally:
+            await asyncio.to_thread(self._server.close)
+        if self._error is not None:
+            raise self._error
+
+    def _on_event(self, received: Received) -> None:
+        match event := received.event:
+            case JobSubmitted():
+                self._submitted = event
+                self._offer()
+            case ReductionServerJoined(server=self._context.name) if self._live:
+                if event.address == self._server.address:
+                    self._registered = True
+                elif self._registered:
+                    message = f"another reduction server, at {event.address}, has taken the name {event.server!r}"
+                    self._fail(UsageError(message, hint="give each server its own name with --name"))
+
+    def _offer(self) -> None:
+        """Offer this server to the latest run of the job."""
+        context, submitted = self._context, self._submitted
+        if not self._live or submitted is None or self._stop.is_set():
+            return
+        if submitted.secret_check and submitted.secret_check != secret_check(context.secret, context.job):
+            message = f"this server's secret does not match the secret of job {context.job!r}"
+            self._fail(Unauthorized(message, hint="pass the same --secret-file or REKNIT_SECRET as on the job's nodes"))
+            return
+        offer = ReductionServerJoined(
+            run=submitted.run, server=context.name, address=self._server.address, pid=os.getpid()
+        )
+        self._bus.post(context.job, offer)
+
+    def _fail(self, error: ReknitError) -> None:
+        self._error = error
+        self._stop.set()
+
+    async def _send_heartbeats(self) -> None:
+        server = self._server
+        while True:
+            heartbeat = ServerHeartbeat(
+                server=self._context.name,
+                address=server.address,
+                draining=server.draining,
+                workers=server.workers,
+                **dataclasses.asdict(server.counters),
+            )
+            await self._bus.send_heartbeat(self._context.job, heartbeat)
+            await asyncio.sleep(heartbeats.INTERVAL)
+
+    async def _drain(self) -> None:
+        """Ask the workers to disconnect after their current round, and wait for that for at most the grace period."""
+        context, server = self._context, self._server
+        server.draining = True
+        if self._submitted is not None:
+            left = ReductionServerLeft(run=self._submitted.run, server=context.name, address=server.address)
+            self._bus.post(context.job, left)
+        deadline = time.monotonic() + context.grace
+        while server.workers and time.monotonic() < deadline:  # noqa: ASYNC110 - Other threads change the number.
+            await asyncio.sleep(_DRAIN_POLL_INTERVAL)
+        await self._bus.flush(_FLUSH_TIMEOUT)
+        _log.info("stopped", **dataclasses.asdict(server.counters))
+
+    def _trace(self, report: RoundReport) -> None:
+        if not report.error and (report.round.probe or time.monotonic() - self._traced_at < _TRACE_INTERVAL):
+            return
+        self._traced_at = time.monotonic()
+        attributes: dict[str, telemetry.Value] = {
+            "server": self._context.name,
+            "terms": len(report.round.terms),
+            "chunks": len(report.round.chunks),
+            "bytes": sum(size for _, size in report.round.chunks),
+        }
+        root = telemetry.Root("reduction.round", at=report.start, error=report.error, attributes=attributes)
+        root.end()
+        telemetry.add(root.trace, "reduction.add", report.start, report.end, error=report.error, attributes=attributes)

@@ -1,0 +1,275 @@
+"""Accepts the workers' connections, and adds the chunks that they upload.
+
+Each connection has a thread that waits for the description of a round and sends keepalive frames. When all workers of a
+round have sent it, one more thread computes the round. That thread reads the terms of each chunk in the canonical
+order, so terms that arrive early wait in the kernel's socket buffers. The server therefore holds at most three chunks
+per round, and TCP's flow control slows down a worker that is ahead of the others.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import secrets
+import select
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+import numpy as np
+
+from reknit.links import peer_connection, tcp
+from reknit.links.frames import Kind
+from reknit.links.listener import Listener
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_connection import Broken, SideServer
+from reknit.reduction import frame_io
+from reknit.reduction.addition import Dtype, add
+from reknit.reduction.rounds import KEEPALIVE, MAX_ROUND, PURPOSE, Round
+from reknit.runtime import log, msgpack_codec
+from reknit.runtime.errors import WireError
+from reknit.runtime.large_buffers import Buffer
+
+_MAX_WORKERS = 4096
+_UNACKNOWLEDGED_MILLISECONDS = 4000
+"""The time after which the kernel closes a connection whose worker is unreachable or has stopped reading."""
+
+_log = log.get("reduction")
+
+
+@dataclasses.dataclass(slots=True)
+class Counters:
+    """The totals of a server since it started. Rounds that only measure its bandwidth are not counted."""
+
+    rounds: int = 0
+    chunks: int = 0
+    received_bytes: int = 0
+    sent_bytes: int = 0
+    failed_rounds: int = 0
+    rejected: int = 0  # The number of connections that were closed because of an invalid or stale frame.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RoundReport:
+    """The outcome of a round. The times are Unix times in nanoseconds."""
+
+    round: Round
+    start: int
+    end: int
+    error: str
+
+
+class _Client:
+    """The connection of one worker."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.id = secrets.randbits(63)  # Random, so that it also differs from the IDs of earlier server processes.
+        self.sock = sock
+        self.host: str = sock.getpeername()[0]
+        self._lock = threading.Lock()
+        self._sent_at = time.monotonic()
+        self._last_keepalive = Kind.ALIVE
+
+    def send_sum(self, number: int, piece: int, values: Buffer) -> None:
+        with self._lock:
+            frame_io.send(self.sock, Kind.FINAL, number, piece, values.data)
+            self._sent_at = time.monotonic()
+
+    def keep_alive(self, kind: Kind) -> None:
+        """Send a keepalive frame if the connection has been silent, or if the server has started to drain."""
+        is_due = kind is not self._last_keepalive or time.monotonic() - self._sent_at >= KEEPALIVE
+        if is_due and self._lock.acquire(blocking=False):  # Otherwise a sum is being sent.
+            try:
+                frame_io.send(self.sock, kind)
+                self._sent_at, self._last_keepalive = time.monotonic(), kind
+            finally:
+                self._lock.release()
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class _ActiveRound:
+    round: Round
+    clients: dict[int, _Client]
+    arrived: int = 0
+    finished: threading.Event = dataclasses.field(default_factory=threading.Event)
+
+
+class ReductionServer:
+    """A reduction server without its connection to the broker.
+
+    Args:
+        name: The name by which workers address this server.
+        secret: The job's secret, which workers must prove to know.
+        host: The address to listen on. The kernel chooses the port.
+        on_round: Called on the thread of each round when that has ended.
+    """
+
+    def __init__(
+        self,
+        job: str,
+        name: str,
+        secret: str,
+        host: str,
+        *,
+        tls: MutualTls | None = None,
+        on_round: Callable[[RoundReport], None] = lambda _report: None,
+    ) -> None:
+        self.counters = Counters()
+        self.draining = False  # Once this is set, the server asks the workers to disconnect after their current round.
+        self._on_round = on_round
+        self._lock = threading.Lock()
+        self._clients: dict[int, _Client] = {}
+        self._incomplete: list[_ActiveRound] = []  # The rounds that some of their workers have not sent yet.
+        self._connections = SideServer(PURPOSE, self._serve, limit=_MAX_WORKERS)
+        self._listener = Listener(job, name, secret, host, self._arrived, share_memory=False, tls=tls, log_all=True)
+        self.address = self._listener.address
+
+    @property
+    def workers(self) -> int:
+        """The number of connected workers."""
+        return len(self._clients)
+
+    def close(self) -> None:
+        """Close all connections, and wait for their threads."""
+        self._listener.close()
+        self._connections.close()
+
+    def _arrived(self) -> None:
+        self._connections.arrived(self._listener)
+
+    # ------------------------------------------------------------------------------------- The thread of a connection
+
+    def _serve(self, sock: socket.socket) -> None:
+        if self.draining:
+            return
+        sock.settimeout(None)  # A worker may still be computing the gradients of a round that it has started.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MILLISECONDS)
+        client = _Client(sock)
+        with self._lock:
+            self._clients[client.id] = client
+        try:
+            peer_connection.send(sock, {"connection": client.id})
+            while True:
+                self._take_part(client, self._next_round(client))
+        except WireError as error:
+            self._reject(client, error)
+        finally:
+            with self._lock:
+                del self._clients[client.id]
+                waiting = [active for active in self._incomplete if client.id in active.clients]
+            for active in waiting:
+                self._abort(active)
+
+    def _keep_alive(self, client: _Client) -> None:
+        client.keep_alive(Kind.BYE if self.draining else Kind.ALIVE)
+
+    def _next_round(self, client: _Client) -> Round:
+        self._keep_alive(client)
+        while not (peer_connection.pending(client.sock) or tcp.ready(client.sock, select.POLLIN, KEEPALIVE)):
+            self._keep_alive(client)
+        header = frame_io.receive_header(client.sock)
+        if header.kind is not Kind.ROUND:
+            raise WireError(f"received {header.kind.name} for round {header.step}, which has not been started")
+        if header.length > MAX_ROUND:
+            raise WireError(f"the description of a round has {header.length} bytes; the limit is {MAX_ROUND}")
+        data = memoryview(bytearray(header.length))
+        frame_io.receive_payload(client.sock, header, (Kind.ROUND, header.step, 0), data)
+        described: Round = msgpack_codec.decode(data, Round)
+        described.check()
+        if client.id not in described.connections:
+            raise WireError(f"round {described.number} is stale: it does not include the connection that sent it")
+        return described
+
+    def _take_part(self, client: _Client, described: Round) -> None:
+        """Add a worker to a round, and keep its connection alive until the round has ended."""
+        active = self._join(client, described)
+        try:
+            while not active.finished.wait(KEEPALIVE):
+                self._keep_alive(client)
+        except OSError:
+            self._abort(active)
+            active.finished.wait()  # The socket must stay open while the thread of the round uses it.
+            raise
+
+    def _join(self, client: _Client, described: Round) -> _ActiveRound:
+        with self._lock:
+            active = next((active for active in self._incomplete if client.id in active.clients), None)
+            if active is None:
+                clients = {key: self._clients[key] for key in described.connections if key in self._clients}
+                if len(clients) < len(described.connections):  # The others close when they send the round.
+                    raise WireError(f"round {described.number} is stale: one of its workers has disconnected")
+                active = _ActiveRound(described, clients)
+                self._incomplete.append(active)
+            if active.round != described:
+                raise WireError(f"round {described.number} differs from the round that the other workers have sent")
+            active.arrived += 1
+            if active.arrived == len(active.clients):
+                self._incomplete.remove(active)
+                threading.Thread(target=self._run, args=(active,), name="round", daemon=True).start()
+            return active
+
+    def _abort(self, active: _ActiveRound) -> None:
+        """Close the connections of all workers in a round, so that none of them waits for it."""
+        for client in active.clients.values():
+            peer_connection.shutdown(client.sock)
+        with self._lock:
+            if active in self._incomplete:
+                self._incomplete.remove(active)
+                self.counters.failed_rounds += 1
+                active.finished.set()
+
+    def _reject(self, client: _Client, error: WireError) -> None:
+        with self._lock:
+            self.counters.rejected += 1
+        _log.warning("rejected a frame and closed its connection", host=client.host, reason=str(error))
+
+    # ------------------------------------------------------------------------------------------ The thread of a round
+
+    def _run(self, active: _ActiveRound) -> None:
+        start, failure = time.time_ns(), "an unexpected error occurred"
+        try:
+            self._reduce(active)
+            failure = ""
+        except (WireError, Broken, OSError) as error:
+            failure = str(error)
+            _log.info("a round has failed; the workers will repeat it", round=active.round.number, reason=failure)
+        finally:
+            if failure:
+                self._abort(active)
+            self._count(active.round, failed=bool(failure))
+            active.finished.set()
+        self._on_round(RoundReport(active.round, start, time.time_ns(), failure))
+
+    @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
+    def _reduce(self, active: _ActiveRound) -> None:
+        described = active.round
+        for piece, (dtype, size) in enumerate(described.chunks):
+            total = described.blocks.sum(self._receive_terms(active, piece, size), _add_in_place(dtype))
+            for receiver in described.receivers:
+                active.clients[receiver].send_sum(described.number, piece, total)
+
+    def _receive_terms(self, active: _ActiveRound, piece: int, size: int) -> Iterator[tuple[range, Buffer]]:
+        for term in active.round.terms:
+            client, values = active.clients[term.connection], np.empty(size, np.uint8)
+            try:
+                header = frame_io.receive_header(client.sock)
+                frame_io.receive_payload(client.sock, header, (Kind.REDUCE, active.round.number, piece), values.data)
+            except WireError as error:
+                self._reject(client, error)
+                raise
+            yield term.slots, values
+
+    def _count(self, described: Round, *, failed: bool) -> None:
+        size, counters = sum(size for _, size in described.chunks), self.counters
+        with self._lock:
+            if failed:
+                counters.failed_rounds += 1
+            elif not described.probe:
+                counters.rounds += 1
+                counters.chunks += len(described.chunks)
+                counters.received_bytes += size * len(described.terms)
+                counters.sent_bytes += size * len(described.receivers)
+
+
+def _add_in_place(dtype: Dtype) -> Callable[[Buffer, Buffer, object], Buffer]:
+    return lambda left, right, _target: add(dtype, left, right, left)

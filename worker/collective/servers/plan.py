@@ -1,0 +1,223 @@
+"""Decides whether the workers use reduction servers, and what each worker and each server then does.
+
+All functions are pure. Every worker calls them with the same offers, so all workers get the same plan.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import heapq
+import itertools
+from collections.abc import Collection, Mapping, Sequence
+
+import msgspec
+
+from reknit.reduction.block_sum import Blocks
+from reknit.runtime.formatting import format_count
+
+LINKS = ""
+"""The name under which the bandwidth of the slowest link between the workers is stored with those of the servers."""
+_LATENCY = 0.001
+"""The seconds per worker that the additional control messages cost in each all-reduce through servers."""
+_MIN_SPEEDUP = 1.1  # A smaller predicted gain is within the error of the measurements.
+_CHUNKS_PER_SERVER = 32  # The first sum returns only after the first chunk was uploaded, so a share needs many chunks.
+_MIN_CHUNK, _MAX_CHUNK = 16 << 10, 256 << 10
+
+
+class Connected(msgspec.Struct, frozen=True, array_like=True):
+    """A worker's open connection to a server."""
+
+    id: int  # The ID that the server has assigned to the connection.
+    host: str  # The server's address without its port.
+
+
+class Measurement(msgspec.Struct, frozen=True, array_like=True):
+    """The result of a bandwidth probe."""
+
+    rate: float  # Bytes per second in each direction.
+    nodes: int  # The number of nodes that sent data. With more nodes, a fast server may reach a higher rate.
+
+
+class Offer(msgspec.Struct, frozen=True, array_like=True):
+    """What one worker tells all others before they plan an all-reduce."""
+
+    node: str
+    host: str
+    first: int  # The worker owns the slots from `first` up to but excluding `end`.
+    end: int
+    servers: dict[str, Connected] = {}
+    measured: dict[str, Measurement] = {}
+    failed: frozenset[str] = frozenset()  # The servers that have failed to deliver a sum in this all-reduce.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Workload:
+    """The properties of an all-reduce that determine how long it takes."""
+
+    gradient_bytes: int
+    block_size: int
+    in_ring: bool  # The workers are connected in a ring, so those on one node can pass on terms and sums.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Role:
+    """The part of one worker in an all-reduce through servers. Each range is a term: the sum of these slots."""
+
+    uploads: tuple[range, ...] = ()
+    incoming: tuple[range, ...] = ()  # From the previous worker on this node.
+    outgoing: tuple[range, ...] = ()  # To the next worker on this node.
+    downloads: bool = False  # Whether the sums come from the servers, and not from the previous worker.
+    forwards: bool = False  # Whether the next worker receives the sums from this one.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Choice:
+    """The servers that the workers use, and the reason for that."""
+
+    shares: Mapping[str, float]  # Each server's fraction of the chunks. Empty if the workers add all chunks themselves.
+    reason: str
+
+
+def roles(offers: Sequence[Offer], blocks: Blocks, *, in_ring: bool) -> list[Role]:
+    """Return the role of each worker.
+
+    Consecutive workers on one node combine their slots into as few terms as the canonical order allows. Each term is
+    uploaded by the owner of its last slot. The first of these workers downloads the sums for all of them.
+    """
+    groups = [list(group) for _, group in itertools.groupby(offers, lambda offer: offer.node)]
+    return [role for group in (groups if in_ring else [[o] for o in offers]) for role in _roles_on_node(group, blocks)]
+
+
+def _roles_on_node(offers: Sequence[Offer], blocks: Blocks) -> list[Role]:
+    terms = blocks.split(range(offers[0].first, offers[-1].end))
+
+    def unfinished_at(slot: int) -> tuple[range, ...]:
+        """Return the partial sums of the term that contains both `slot` and the slot before it."""
+        return next((blocks.split(range(term.start, slot)) for term in terms if term.start < slot < term.stop), ())
+
+    return [
+        Role(
+            uploads=tuple(term for term in terms if offer.first < term.stop <= offer.end),
+            incoming=unfinished_at(offer.first),
+            outgoing=unfinished_at(offer.end),
+            downloads=number == 0,
+            forwards=number < len(offers) - 1,
+        )
+        for number, offer in enumerate(offers)
+    ]
+
+
+def probe_roles(offers: Sequence[Offer]) -> list[Role]:
+    """Return the roles in a bandwidth probe, in which one worker of each node uploads and downloads one term."""
+    nodes: set[str] = set()
+    found = []
+    for offer in offers:
+        is_first = offer.node not in nodes
+        found.append(Role(uploads=(range(len(nodes), len(nodes) + 1),), downloads=True) if is_first else Role())
+        nodes.add(offer.node)
+    return found
+
+
+def common_servers(offers: Sequence[Offer]) -> list[str]:
+    """Return the servers that all workers are connected to and that have not failed, in alphabetical order."""
+    failed = frozenset().union(*(offer.failed for offer in offers))
+    return sorted(name for name in offers[0].servers.keys() - failed if all(name in o.servers for o in offers))
+
+
+def merge_measurements(offers: Sequence[Offer]) -> dict[str, Measurement]:
+    """Return the measurements of any worker that were made with at least the current number of nodes."""
+    nodes = count_nodes(offers)
+    return {name: one for offer in reversed(offers) for name, one in offer.measured.items() if one.nodes >= nodes}
+
+
+def count_nodes(offers: Sequence[Offer]) -> int:
+    """Return the number of different nodes."""
+    return len({offer.node for offer in offers})
+
+
+def candidates(offers: Sequence[Offer], servers: Sequence[str], *, automatic: bool) -> list[str] | Choice:
+    """Return the servers whose bandwidth is worth measuring, or else the choice to use none of them."""
+    if not servers:
+        return Choice({}, "no reduction server is connected to all workers")
+    if len(offers) == 1:
+        return Choice({}, "a single worker exchanges no gradients")
+    if not automatic:
+        return list(servers)
+    if count_nodes(offers) == 1:
+        return Choice({}, "all workers are on one node, so their gradients do not cross the network")
+    hosts = {offer.host for offer in offers}
+    separate = [name for name in servers if offers[0].servers[name].host not in hosts]
+    return separate or Choice({}, "the reduction servers run on the workers' machines, so they add no bandwidth")
+
+
+def choose(offers: Sequence[Offer], workload: Workload, rates: Mapping[str, float], *, automatic: bool) -> Choice:
+    """Divide the chunks among the servers, unless the choice is automatic and the servers would not be faster.
+
+    Args:
+        rates: The bandwidth of each candidate in bytes per second, or 0 if its probe has failed. An automatic choice
+            also needs the entry `LINKS`.
+    """
+    hosts = {name: offers[0].servers[name].host for name, rate in rates.items() if name != LINKS and rate}
+    if not hosts:
+        return Choice({}, "no reduction server has completed its bandwidth probe")
+    # The servers are measured one at a time, but those on one machine share its network interface.
+    neighbors = collections.Counter(hosts.values())
+    weights = {name: rates[name] / neighbors[host] for name, host in hosts.items()}
+    total = sum(weights.values())
+    shares = {name: weight / total for name, weight in weights.items()}
+    if not automatic:
+        return Choice(shares, "--reduction servers was given")
+    with_servers = _seconds_with_servers(offers, workload, rates[LINKS], total)
+    without = workload.gradient_bytes * _load_without_servers(offers, workload) / rates[LINKS]
+    reason = (
+        f"an all-reduce is predicted to take {1e3 * with_servers:.0f} ms with {format_count(len(shares), 'server')} "
+        f"({_format_rate(total)} in total) and {1e3 * without:.0f} ms without ({_format_rate(rates[LINKS])} per node)"
+    )
+    return Choice(shares if with_servers * _MIN_SPEEDUP < without else {}, reason)
+
+
+def _seconds_with_servers(offers: Sequence[Offer], workload: Workload, node_rate: float, server_rate: float) -> float:
+    uploads, downloads = collections.Counter[str](), collections.Counter[str]()
+    blocks = Blocks(workload.block_size, max(offer.end for offer in offers))
+    for offer, role in zip(offers, roles(offers, blocks, in_ring=workload.in_ring), strict=True):
+        uploads[offer.node] += len(role.uploads)
+        downloads[offer.node] += role.downloads
+    busiest_node = max(*uploads.values(), *downloads.values())
+    all_nodes = max(uploads.total(), downloads.total())
+    return workload.gradient_bytes * max(busiest_node / node_rate, all_nodes / server_rate) + _LATENCY * len(offers)
+
+
+def _load_without_servers(offers: Sequence[Offer], workload: Workload) -> float:
+    """Return how many times the size of the gradients the busiest node sends if the workers add them themselves."""
+    size = len(offers)
+    if workload.in_ring:
+        return 1 if size == 2 else 2
+    ranks_per_node = collections.Counter(offer.node for offer in offers).values()
+    all_to_all = max(ranks * (size - ranks) / size for ranks in ranks_per_node)
+    return all_to_all + (size - 1) / size  # The all-gather follows.
+
+
+def _format_rate(rate: float) -> str:
+    return f"{8 * rate / 1e9:.1f} Gbit/s" if 8 * rate >= 1e9 else f"{8 * rate / 1e6:.0f} Mbit/s"
+
+
+def chunk_size(gradient_bytes: int, servers: Collection[str]) -> int:
+    """Return the size of a chunk in bytes. It is a power of two."""
+    wanted = gradient_bytes // (_CHUNKS_PER_SERVER * len(servers))
+    return 1 << (min(max(wanted, _MIN_CHUNK), _MAX_CHUNK).bit_length() - 1)
+
+
+def assign(count: int, shares: Mapping[str, float]) -> list[str]:
+    """Return the server of each of `count` chunks.
+
+    Each chunk goes to the server that would finish it first. Every prefix of the chunks is thus divided in proportion
+    to the shares, and all servers are busy as soon as the backward pass has produced the first gradients.
+    """
+    finishes = sorted((1 / share, name) for name, share in shares.items())
+    assigned = []
+    for _ in range(count):
+        time, name = finishes[0]
+        heapq.heapreplace(finishes, (time + 1 / shares[name], name))
+        assigned.append(name)
+    return assigned

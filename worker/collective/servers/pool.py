@@ -1,0 +1,205 @@
+"""A worker's connections to the reduction servers of its run.
+
+Background threads open the connections and reopen them after a failure, so a training step never waits for a server to
+respond to a handshake. A server counts as failed if its connection closes or stays silent. No service decides that.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import queue
+import socket
+import threading
+import time
+from collections.abc import Callable, Collection, Sequence
+
+from reknit.config.address import split
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import Event, Member, ReductionServerJoined, ReductionServerLeft
+from reknit.links import peer_connection
+from reknit.links.frames import Kind
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_authentication import Hello, Refused
+from reknit.links.peer_connection import Broken
+from reknit.reduction import frame_io
+from reknit.reduction.rounds import PURPOSE, Round
+from reknit.runtime import log, msgpack_codec
+from reknit.runtime.errors import WireError
+
+SILENCE = 2.0
+"""Seconds without any data after which a server is considered frozen or unreachable."""
+_MIN_PAUSE, _MAX_PAUSE = 0.02, 10.0  # Seconds between attempts to connect. The pause doubles after each failure.
+_MAX_WELCOME = 256
+
+_log = log.get("reduction")
+
+
+class ServerConnection:
+    """An authenticated connection to one reduction server.
+
+    Attributes:
+        id: The ID that the server has assigned to the connection.
+        host: The server's address without its port.
+        received: The number of sums that have been received.
+        draining: Whether the server has asked its workers to disconnect.
+        closed: Set when the connection has ended. After that, it writes to no buffer.
+    """
+
+    def __init__(self, sock: socket.socket, host: str, wake: Callable[[], None]) -> None:
+        self.id: int = msgpack_codec.typed(peer_connection.receive(sock, _MAX_WELCOME).get("connection"), int)
+        self.host = host
+        self.received = 0
+        self.draining = False
+        self.closed = threading.Event()
+        self._sock = sock
+        self._wake = wake
+        self._requested = 0
+        self._expected: collections.deque[tuple[int, int, memoryview]] = collections.deque()
+        self._outgoing: queue.SimpleQueue[tuple[Kind, int, int, bytes | memoryview] | None] = queue.SimpleQueue()
+
+    def begin(self, described: Round, into: Sequence[memoryview]) -> int:
+        """Start a round whose sums are written to `into`, and return the number of sums that precede them."""
+        self._expected.extend((described.number, piece, view) for piece, view in enumerate(into))
+        self._outgoing.put((Kind.ROUND, described.number, 0, msgpack_codec.encode(described)))
+        self._requested += len(into)
+        return self._requested - len(into)
+
+    def upload(self, number: int, piece: int, term: memoryview) -> None:
+        """Queue a term for sending. It is not copied, so it must not change until the round has ended."""
+        self._outgoing.put((Kind.REDUCE, number, piece, term))
+
+    def close(self) -> None:
+        """End the connection, and wait until it no longer writes to any buffer."""
+        peer_connection.shutdown(self._sock)
+        self.closed.wait()
+
+    def run(self) -> None:
+        """Exchange frames until the connection fails, and raise that error."""
+        sender = threading.Thread(target=self._send, name="reduction-send", daemon=True)
+        try:
+            sender.start()
+            self._sock.settimeout(SILENCE)
+            while True:
+                self._receive()
+        finally:
+            peer_connection.shutdown(self._sock)
+            self._outgoing.put(None)
+            self.closed.set()
+            self._wake()
+            sender.join()
+
+    def _receive(self) -> None:
+        header = frame_io.receive_header(self._sock)
+        if header.kind in (Kind.ALIVE, Kind.BYE):
+            self.draining = header.kind is Kind.BYE
+            return
+        if not self._expected:
+            raise WireError(f"received {header.kind.name} outside of a round")
+        number, piece, view = self._expected.popleft()
+        frame_io.receive_payload(self._sock, header, (Kind.FINAL, number, piece), view)
+        self.received += 1
+        self._wake()
+
+    def _send(self) -> None:
+        try:
+            while (frame := self._outgoing.get()) is not None:
+                frame_io.send(self._sock, *frame)
+        except OSError:
+            peer_connection.shutdown(self._sock)
+
+
+class ServerPool:
+    """Keeps a connection to each reduction server that has been offered to the run.
+
+    Attributes:
+        wake: Called on a background thread whenever a sum has arrived or a connection has ended.
+    """
+
+    def __init__(self, context: WorkerContext) -> None:
+        self.wake: Callable[[], None] = lambda: None
+        self._context = context
+        self._changed = threading.Condition()
+        self._offers: dict[str, ReductionServerJoined] = {}
+        self._connections: dict[ServerConnection, str] = {}  # The name of each connection's server, oldest first.
+
+    def on_event(self, event: Event) -> None:
+        """Connect to a server that has joined, or stop reconnecting to one that has left. This does not block."""
+        if not isinstance(event, ReductionServerJoined | ReductionServerLeft) or event.run != self._context.run:
+            return
+        with self._changed:
+            known = self._offers.get(event.server)
+            is_known = known is not None and known.address == event.address
+            if isinstance(event, ReductionServerJoined) and not is_known:
+                self._offers[event.server] = event
+                threading.Thread(target=self._maintain, args=(event,), name="reduction-receive", daemon=True).start()
+            elif isinstance(event, ReductionServerLeft) and is_known:
+                del self._offers[event.server]
+            self._changed.notify_all()
+
+    def usable(self) -> dict[str, ServerConnection]:
+        """Return the open connection to each server that is not draining."""
+        with self._changed:
+            return {name: c for c, name in self._connections.items() if not (c.draining or c.closed.is_set())}
+
+    def draining(self) -> list[ServerConnection]:
+        """Return the connections whose servers wait for them to be closed."""
+        with self._changed:
+            return [connection for connection in self._connections if connection.draining]
+
+    def disconnect(self, servers: Collection[str] | None = None) -> None:
+        """Close the connections to the given servers, or to all of them. They are reopened in the background."""
+        with self._changed:
+            connections = [c for c, name in self._connections.items() if servers is None or name in servers]
+        for connection in connections:
+            connection.close()
+
+    def close(self) -> None:
+        """Close all connections for good."""
+        with self._changed:
+            self._offers.clear()
+            self._changed.notify_all()
+        self.disconnect()
+
+    def _maintain(self, offer: ReductionServerJoined) -> None:
+        """Connect to a server again and again, until it has left or was replaced."""
+
+        def is_withdrawn() -> bool:
+            return self._offers.get(offer.server) is not offer
+
+        pause, has_warned = _MIN_PAUSE, False
+        while not is_withdrawn():
+            start = time.monotonic()
+            try:
+                was_useful = self._connect_and_run(offer, is_withdrawn) or time.monotonic() - start > _MAX_PAUSE
+            except (OSError, Broken, Refused, WireError) as error:
+                was_useful = False
+                # A refused connection only means that the server has exited, which the workers report together.
+                if isinstance(error, Refused | TimeoutError) and not has_warned:
+                    has_warned = True
+                    _log.warning("failed to connect to a reduction server", server=offer.server, reason=str(error))
+            pause = _MIN_PAUSE if was_useful else min(2 * pause, _MAX_PAUSE)
+            with self._changed:
+                self._changed.wait_for(is_withdrawn, pause)
+
+    def _connect_and_run(self, offer: ReductionServerJoined, is_withdrawn: Callable[[], bool]) -> bool:
+        """Open a connection, serve it until it ends, and return whether it has delivered any sum."""
+        context = self._context
+        peer = Member(worker=offer.server, incarnation=0, node=offer.server, pid=offer.pid, address=offer.address)
+        hello = Hello(context.job, PURPOSE, 0, context.worker, context.incarnation, offer.server)
+        tls = MutualTls.of(context)
+        with peer_connection.connect(peer, hello, context.secret, cancelled=is_withdrawn, made=id, tls=tls) as sock:
+            connection = ServerConnection(sock, split(offer.address)[0], lambda: self.wake())  # noqa: PLW0108 - It changes.
+            with self._changed:
+                if is_withdrawn():
+                    return False
+                self._connections[connection] = offer.server
+            try:
+                with contextlib.suppress(OSError, Broken):
+                    connection.run()
+            except WireError as error:
+                _log.warning("rejected a frame from a reduction server", server=offer.server, reason=str(error))
+            finally:
+                with self._changed:
+                    del self._connections[connection]
+        return connection.received > 0
