@@ -113,7 +113,7 @@ nav:
       - design/restart-mode.md
       - design/state.md
       - design/ring-protocol.md
-      - Reduction servers: design/reduction-servers.md
+      - design/reduction-servers.md
       - design/ring-worker.md
       - design/reproducibility.md
       - design/membership.md

@@ -89,6 +89,7 @@ class WorkerGroup:
         self.worlds: list[WorldChanged] = []
         self._endpoint = endpoint
         self.transport = "tcp"
+        self.gradient_dtype: Literal["fp32", "bf16"] = "fp32"
         self.overlap = False
         self.verifies = False
         self.numerics: Literal["strict", "relaxed"] = "strict"
@@ -132,6 +133,7 @@ class WorkerGroup:
                 secret="secret",
                 checkpoint_dir=str(self.directory / "checkpoints") if self.options.get("checkpoints") else "",
                 transport=self.transport,
+                gradient_dtype=self.gradient_dtype,
                 overlap=self.overlap,
                 verify_weights=self.verifies,
                 numerics=self.numerics,

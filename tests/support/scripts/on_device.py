@@ -57,7 +57,7 @@ def train(ring: Any, gate: Any, *, device: str, block_size: int, **_: Any) -> di
 
 
 @functools.cache
-def plain_loop(device: str, block_size: int) -> dict[str, str]:
+def plain_loop(device: str, block_size: int, dtype: torch.dtype = torch.float32) -> dict[str, str]:
     """Return the hashes of a loop that adds the gradients in blocks. The fake device computes as the CPU does."""
     target = select_device("cpu" if device == "fake" else device)
     data, model, optimizer = build(target)
@@ -69,11 +69,11 @@ def plain_loop(device: str, block_size: int) -> dict[str, str]:
         for ids in batches:
             x, y = (tensor.to(target) for tensor in data[ids])
             gradients = torch.autograd.grad(nn.functional.mse_loss(model(x), y), parameters)
-            slots.append([gradient * (len(ids) / SCHEDULE.micro_batch) for gradient in gradients])
+            slots.append([gradient.to(dtype) * (len(ids) / SCHEDULE.micro_batch) for gradient in gradients])
         count = torch.tensor(sum(map(len, batches)) / SCHEDULE.micro_batch, device=target)
         for parameter, terms in zip(parameters, zip(*slots, strict=True), strict=True):
             blocks = [functools.reduce(torch.add, terms[n : n + block_size]) for n in range(0, len(terms), block_size)]
-            parameter.grad = functools.reduce(torch.add, blocks) / count
+            parameter.grad = functools.reduce(torch.add, blocks).float() / count
         optimizer.step()
         trail[str(step)] = weights_hash(model)
     torch.set_num_threads(threads)

@@ -57,6 +57,16 @@ def test_weights_match_plain_loop(group: WorkerGroup, workers: int, block_size: 
     assert_matches_plain_loop(group, block_size, *names)
 
 
+@pytest.mark.slow
+def test_weights_match_plain_loop_with_bf16_gradients(group: WorkerGroup) -> None:
+    group.gradient_dtype, group.overlap = "bf16", True
+    group.start("w0", "w1", block_size=3)
+    group.world("w0", "w1")
+    expected = plain_loop(group.options["device"], 3, torch.bfloat16)
+    assert group.finish("w0", "w1") == {"w0": expected, "w1": expected}
+    assert expected != plain_loop(group.options["device"], 3)
+
+
 @pytest.mark.parametrize("victim", ["w0", "w1"])
 @pytest.mark.slow
 def test_weights_match_plain_loop_when_a_worker_dies_inside_a_block_and_is_replaced(

@@ -1,0 +1,170 @@
+"""Jobs whose reduction servers are added, frozen, killed and drained while a worker is killed too."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable
+
+import pytest
+
+from support.agents import until
+from support.job_events import JobEvents
+from support.launchers import WITH_TORCH, Command, Sandbox
+from support.ring_jobs import JOB, TIMEOUT, finish, start_ring
+
+pytestmark = pytest.mark.timeout(900)
+STEPS = 200
+
+# A step starts only if its index is less than the size of the file `gate`.
+COMMON = f"""
+import hashlib, os, pathlib, time
+import torch
+from torch import nn
+import reknit
+
+STEPS = {STEPS}
+
+def wait_at_gate(step):
+    pathlib.Path(f"reached-{{step}}").touch()
+    while step >= os.path.getsize("gate"):
+        time.sleep(0.02)
+
+torch.manual_seed(0)
+module = nn.Sequential(nn.Linear(8, 512), nn.Tanh(), nn.Linear(512, 511), nn.Tanh(), nn.Linear(511, 1))
+optimizer = torch.optim.SGD(module.parameters(), lr=0.01)
+"""
+RING_SCRIPT = f"""{COMMON}
+data = torch.utils.data.TensorDataset(torch.randn(100, 8), torch.randn(100, 1))
+with reknit.join() as ring:
+    ring.track(model=module, optimizer=optimizer)
+    for step in ring.steps(data, micro_batch=4, slots=6, steps=STEPS, seed=0):
+        wait_at_gate(step.index)
+        for x, y in step:
+            step.backward(nn.functional.mse_loss(module(x), y))
+        optimizer.step()
+    print("RESULT", hashlib.sha256(b"".join(p.detach().numpy().tobytes() for p in module.parameters())).hexdigest())
+"""
+# Every step compares the hook's result with a plain loop over the gradients of all ranks.
+STATE_SCRIPT = f"""{COMMON}
+import copy, functools, sys
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+reference, dtype, size = copy.deepcopy(module), getattr(torch, sys.argv[1]), dist.get_world_size()
+model = nn.parallel.DistributedDataParallel(module, bucket_cap_mb=0.01)
+state = reknit.State(model=model, optimizer=optimizer)
+for step in state.loop(range(STEPS)):
+    wait_at_gate(step)
+    batches = torch.randn(size, 4, 8, generator=torch.Generator().manual_seed(step))
+    optimizer.zero_grad()
+    model(batches[dist.get_rank()]).square().mean().backward()
+    reference.load_state_dict(module.state_dict())
+    gradients = [torch.autograd.grad(reference(x).square().mean(), list(reference.parameters())) for x in batches]
+    for parameter, terms in zip(module.parameters(), zip(*gradients)):
+        expected = functools.reduce(torch.add, [(term / size).to(dtype) for term in terms])
+        assert torch.equal(parameter.grad, expected.float())
+    optimizer.step()
+print("RESULT passed")
+dist.destroy_process_group()
+"""
+FLAGS = ("--reduction=servers", "--reduction-servers=2")
+
+
+class Job:
+    """Advances a job whose node `n` has started two servers, step by step."""
+
+    def __init__(self, sandbox: Sandbox, node: Command) -> None:
+        self._sandbox, self._node, self._step = sandbox, node, 0
+        self._wait_at_gate()
+        self.events = JobEvents(sandbox, JOB, follow=True)
+
+    def _wait_at_gate(self) -> None:
+        reached = self._sandbox.directory / f"reached-{self._step}"
+        until(lambda: reached.exists() or self._node.process.poll() is not None, f"step {self._step}", TIMEOUT)
+        assert self._node.process.poll() is None, self._node.shown
+
+    def train_until(self, condition: Callable[[], object]) -> None:
+        """Train at least one step. The pauses grow, so that a slow machine does not run out of steps."""
+        for count in range(STEPS - 1 - self._step):
+            self._step += 1
+            open_gate(self._sandbox, self._step)
+            self._wait_at_gate()
+            time.sleep(0.05 * count)
+            if condition():
+                return
+        raise AssertionError(self._node.shown)
+
+    def train_with(self, *servers: str) -> None:
+        def are_selected() -> bool:
+            selected = self.events.of("reduction.selected")
+            return bool(selected) and selected[-1]["shares"].keys() == set(servers)
+
+        self.train_until(are_selected)
+
+    def signal(self, server: str, number: signal.Signals) -> None:
+        os.kill(self.events.of("reduction.joined", server=server)[-1]["pid"], number)
+
+    def status(self) -> dict:
+        return self._sandbox.json("status", "--job", JOB)
+
+    def inject_faults(self) -> None:
+        self.events.wait_for("reduction.joined", 2)
+        self.train_with("n-rs0", "n-rs1")
+        added = self._sandbox.start("service", "reduction", "--job", JOB, "--name", "added")
+        self.events.wait_for("reduction.joined", server="added")
+        self.train_with("n-rs0", "n-rs1", "added")
+        self.train_until(lambda: sum(server["chunks"] > 0 for server in self.status()["reduction"]["servers"]) == 3)
+
+        self.signal("n-rs0", signal.SIGSTOP)
+        self.train_with("n-rs1", "added")
+        self.signal("n-rs0", signal.SIGCONT)
+        self.signal("n-rs1", signal.SIGKILL)
+        self.events.wait_for("reduction.joined", 2, server="n-rs1")  # The launcher restarts it.
+        self.train_with("n-rs0", "n-rs1", "added")
+        assert not self.events.of("ring.broken")
+        assert not self.events.of("worker.exited")
+
+        os.kill(self.status()["workers"][-1]["pid"], signal.SIGKILL)
+        added.signal(signal.SIGKILL)
+        self.train_with("n-rs0", "n-rs1")
+
+        for server in ("n-rs0", "n-rs1"):
+            self.signal(server, signal.SIGTERM)
+        self.train_with()
+        open_gate(self._sandbox, STEPS)
+
+
+def open_gate(sandbox: Sandbox, steps: int) -> None:
+    with (sandbox.directory / "gate").open("ab") as gate:
+        gate.truncate(steps)
+
+
+@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
+def test_ring_mode_matches_a_run_without_servers_and_failures(sandbox: Sandbox, dtype: str) -> None:
+    script = (f"--gradient-dtype={dtype}", sandbox.script("train.py", RING_SCRIPT))
+    if dtype == "bf16":  # This covers TLS and the broker's permissions without a further job.
+        sandbox.call("secure", "init")
+    open_gate(sandbox, 0)
+    first = start_ring(sandbox, 2, "--nnodes=1:2", "--last-call=120", *FLAGS, *script)
+    first.until(f"job {JOB}", TIMEOUT)
+    second = start_ring(sandbox, 1, "--nnodes=1:2", *script, node="m")
+    Job(sandbox, first).inject_faults()
+    actual = finish(first) | finish(second)
+    assert actual == finish(start_ring(sandbox, 1, "--reduction=ring", "--resume=never", *script))
+    assert len(actual) == 1
+    sandbox.assert_no_processes()
+
+
+@pytest.mark.parametrize(("dtype", "torch_dtype"), [("fp32", "float32"), ("bf16", "bfloat16")])
+def test_state_matches_a_plain_sum_in_every_step(sandbox: Sandbox, dtype: str, torch_dtype: str) -> None:
+    sandbox.script("train.py", STATE_SCRIPT)
+    if dtype == "bf16":
+        sandbox.call("secure", "init")
+    open_gate(sandbox, 0)
+    flags = ("--job", JOB, "--node=n", "--nproc-per-node=3", "--max-restarts=1", f"--gradient-dtype={dtype}", *FLAGS)
+    node = sandbox.start("run", *flags, "train.py", torch_dtype, env=sandbox.env | WITH_TORCH)
+    Job(sandbox, node).inject_faults()
+    assert finish(node) == {"passed"}
+    sandbox.assert_no_processes()
