@@ -33,7 +33,7 @@ VALUES = [np.full(4, value, np.float32) for value in (1e8, -1e8, 1)]
 
 
 class Client:
-    def __init__(self, server: ReductionServer, secret: str = "secret", tls: MutualTls | None = None) -> None:  # noqa: S107
+    def __init__(self, server: ReductionServer, secret: str = "secret", tls: MutualTls | None = None) -> None:
         peer = Member(worker="s", incarnation=0, node="s", pid=0, address=server.address)
         hello = Hello(JOB, PURPOSE, 0, "w", 1, "s")
         self.sock = peer_connection.connect(peer, hello, secret, cancelled=lambda: False, made=id, tls=tls)
@@ -152,7 +152,7 @@ def test_unauthenticated_clients_are_logged_and_do_not_affect_workers(
     server: ReductionServer, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(Refused):
-        Client(server, secret="wrong")  # noqa: S106
+        Client(server, secret="wrong")
     with socket.create_connection(split(server.address)) as sock:
         sock.sendall(b"GET / HTTP/1.0\r\n\r\n")
         with contextlib.suppress(ConnectionError):
