@@ -18,6 +18,7 @@ from reknit.events import (
     CheckpointRequested,
     CheckpointWritten,
     Event,
+    ServerHeartbeat,
     StepsCommitted,
     WorkerHeartbeat,
 )
@@ -81,6 +82,8 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
     being replayed at startup.
     """
     event = input_.event
+    if isinstance(event, ServerHeartbeat):
+        return Decision(state)
     if isinstance(event, WorkerHeartbeat):
         updated = apply_heartbeat(state, event)
         by_steps = updated is not state and state.spec is not None and state.spec.checkpoint_every_steps > 0

@@ -20,6 +20,7 @@ from reknit.events import (
     JobScaled,
     NodeHeartbeat,
     NodeQuarantined,
+    ServerHeartbeat,
     TargetsSet,
     WorkerFailed,
     WorkerHeartbeat,
@@ -122,6 +123,8 @@ def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipS
     The result lists the events to publish and the workers to probe over TCP.
     """
     event = input_.event
+    if isinstance(event, ServerHeartbeat):
+        return Decision(state)  # Reduction servers are not members. The workers handle their failures.
     if isinstance(event, WorkerHeartbeat | NodeHeartbeat):
         # A changed reachability report needs a prompt decision. Other heartbeats wait for the next tick or event.
         changed = isinstance(event, NodeHeartbeat) and latest_report(state.local, event.node) != reported_unreachable(

@@ -12,7 +12,6 @@ from collections.abc import Iterable
 
 from reknit.events import (
     AgentJoined,
-    AnyHeartbeat,
     Event,
     NodeHeartbeat,
     RingBroken,
@@ -53,7 +52,7 @@ def is_cut_off(local: LocalObservations, now: float) -> bool:
 
 
 def apply_heartbeats(
-    log_state: LogState, local: LocalObservations, heartbeats: Iterable[tuple[AnyHeartbeat, float]]
+    log_state: LogState, local: LocalObservations, heartbeats: Iterable[tuple[WorkerHeartbeat | NodeHeartbeat, float]]
 ) -> LocalObservations:
     """Update the failure detector's observations with a batch of (heartbeat, time of receipt) pairs.
 

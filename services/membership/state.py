@@ -14,7 +14,6 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 from reknit.events import (
     Alert,
-    AnyHeartbeat,
     Content,
     Evidence,
     JobFinished,
@@ -24,6 +23,7 @@ from reknit.events import (
     Member,
     Mode,
     ModeSelected,
+    NodeHeartbeat,
     NodeReady,
     RingBroken,
     Stall,
@@ -429,7 +429,7 @@ class MembershipState:
     proposer: str  # Unique name of this service instance, which is included in the IDs of its proposals.
     log_state: LogState = dataclasses.field(default_factory=LogState)
     local: LocalObservations = dataclasses.field(default_factory=LocalObservations)
-    pending_heartbeats: tuple[tuple[AnyHeartbeat, float], ...] = ()
+    pending_heartbeats: tuple[tuple[WorkerHeartbeat | NodeHeartbeat, float], ...] = ()
     """Heartbeats and their times of receipt. They are applied to `local` before any other input is handled."""
 
 

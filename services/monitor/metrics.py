@@ -67,6 +67,7 @@ def add_job(metrics: MetricSet, job: str, view: View, now: float) -> None:
     _add_progress(metrics, job, summary)
     _add_totals(metrics, job, view)
     _add_workers_and_alerts(metrics, job, view, summary)
+    _add_reduction_servers(metrics, job, summary)
 
 
 def _add_progress(metrics: MetricSet, job: str, summary: dict[str, Any]) -> None:
@@ -147,6 +148,27 @@ def _add_workers_and_alerts(metrics: MetricSet, job: str, view: View, summary: d
             metrics.gauge("worker_slot_duration_seconds", worker["compute_seconds"], help_text, **labels)
             help_text = "Time since a worker's latest heartbeat. Workers send four heartbeats per second."
             metrics.gauge("worker_heartbeat_age_seconds", worker["silent"], help_text, **labels)
+
+
+def _add_reduction_servers(metrics: MetricSet, job: str, summary: dict[str, Any]) -> None:
+    for server in summary["reduction"]["servers"]:
+        labels = {"job_name": job, "server": str(server["server"])}
+        up = server["state"] != "silent"
+        metrics.gauge("reduction_server_up", up, "1 if a reduction server sends heartbeats, else 0.", **labels)
+        help_text = "Fraction of the gradients that a reduction server adds."
+        metrics.gauge("reduction_server_share", server["share"], help_text, **labels)
+        help_text = "Bandwidth of a reduction server, as measured by the workers."
+        metrics.gauge("reduction_server_bandwidth_bytes_per_second", server["bandwidth"] or None, help_text, **labels)
+        if not up:
+            continue  # Only heartbeats report the totals.
+        help_text = "Chunks that a reduction server has added since its process started."
+        metrics.counter("reduction_server_chunks", server["chunks"], help_text, **labels)
+        help_text = "Bytes that a reduction server has received since its process started."
+        metrics.counter("reduction_server_received_bytes", server["received_bytes"], help_text, **labels)
+        help_text = "All-reduces for which a reduction server failed to add its share."
+        metrics.counter("reduction_server_failed_rounds", server["failed_rounds"], help_text, **labels)
+        help_text = "Connections that a reduction server closed because of an invalid or stale frame."
+        metrics.counter("reduction_server_rejected_connections", server["rejected"], help_text, **labels)
 
 
 # ----------------------------------------------------------------------------------------- Processes, brokers and nodes

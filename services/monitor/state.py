@@ -12,6 +12,7 @@ from reknit.events import (
     EvaluationDiffers,
     Event,
     JobFinished,
+    ServerHeartbeat,
     StepNotFinite,
     StepsCommitted,
     WorkerCaughtUp,
@@ -138,7 +139,7 @@ class View:
         tuple[AnyHeartbeat, float], ...
     ] = ()  # Heartbeats that are not applied yet, with their receive times.
     listening: float | None = None  # Monotonic time at which the replay of the event log ended, or None during replay.
-    last_heartbeat: float = float("-inf")  # Monotonic time of the latest heartbeat from any process.
+    last_heartbeat: float = float("-inf")  # Monotonic time of the latest heartbeat from any worker or agent.
     last_evaluation: float = float("-inf")  # Monotonic time at which the rules were last evaluated.
     due: bool = False  # Whether events have arrived since the rules were last evaluated.
     ahead: float = 0.0  # The broker's clock minus the local monotonic clock, in seconds.
@@ -160,7 +161,7 @@ class View:
         return now - self.listening if self.listening is not None else 0.0
 
     def heartbeats_stopped(self, now: float) -> bool:
-        """Return whether the monitor has stopped receiving heartbeats from all processes of the job.
+        """Return whether the monitor has stopped receiving heartbeats from all workers and agents of the job.
 
         This suggests a broker or network outage rather than the failure of individual workers.
         """
@@ -191,7 +192,9 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
 
 def with_heartbeat(view: View, heartbeat: AnyHeartbeat, now: float) -> View:
     """Buffer one heartbeat. Heartbeats are applied in batches, because a large job sends thousands per second."""
-    view = dataclasses.replace(view, waiting=(*view.waiting, (heartbeat, now)), last_heartbeat=now)
+    # A reduction server can outlive the job's nodes, so its heartbeats must not hide that theirs have stopped.
+    last = view.last_heartbeat if isinstance(heartbeat, ServerHeartbeat) else now
+    view = dataclasses.replace(view, waiting=(*view.waiting, (heartbeat, now)), last_heartbeat=last)
     return view if len(view.waiting) < MAX_QUEUED else flush_heartbeats(view)
 
 
@@ -201,6 +204,8 @@ def flush_heartbeats(view: View) -> View:
         return view
     status, signals, evaluated = apply_heartbeats(view.status, view.waiting), view.signals, view.evaluated
     for heartbeat, now in view.waiting:
+        if isinstance(heartbeat, ServerHeartbeat):
+            continue
         if isinstance(heartbeat, WorkerHeartbeat):
             if heartbeat.worker not in status.workers:
                 continue

@@ -18,6 +18,7 @@ from reknit.events import (
     Member,
     NodeHeartbeat,
     Range,
+    ServerHeartbeat,
     ShardsPlanned,
     WorkerHeartbeat,
     WorldChanged,
@@ -41,7 +42,7 @@ def decide(state: ShardsState, input_: ReducerInput) -> Decision[ShardsState]:
     event = input_.event
     if isinstance(event, WorkerHeartbeat):
         return Decision(apply_heartbeat(state, event) if input_.live else state)
-    if isinstance(event, NodeHeartbeat):
+    if isinstance(event, NodeHeartbeat | ServerHeartbeat):
         return Decision(state)
     if isinstance(event, Event):
         state = apply_event(state, event, input_.seq, input_.trace)

@@ -354,6 +354,10 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.ImportsRecorded(run="r1", imports=b"\x80"),
     events.NodeReady(node="n1", run="r1", members=_MEMBERS, node_rank=2),
     events.NodeHeartbeat(node="n1", workers={"n1-0": "S", "n1-1": "T"}, load=1.5, memory_free=2**34),
+    events.ReductionServerJoined(run="r1", server="n4-rs0", address="127.0.0.1:4713", pid=73),
+    events.ReductionServerLeft(run="r1", server="n4-rs0", address="127.0.0.1:4713"),
+    events.ReductionSelected(run="r1", shares={"n4-rs0": 1.0}, bandwidth={"n4-rs0": 1.25e9}, reason="it is faster"),
+    events.ServerHeartbeat(server="n4-rs0", address="127.0.0.1:4713", draining=True, workers=2, chunks=64),
 )
 STABLE_SAMPLES = tuple(sample for sample in SAMPLES if isinstance(sample, events.STABLE_EVENTS))
 

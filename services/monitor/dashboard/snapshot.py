@@ -61,6 +61,8 @@ def snapshot(view: View, now: float | None) -> JsonObject:
             "ring": details["world"]["members"],
             "workers": {w["worker"]: _worker_row(w) for w in details["workers"]},
             "nodes": {n["node"]: _node(status, n, now) for n in details["nodes"]},
+            "servers": {s["server"]: s for s in details["reduction"]["servers"]},
+            "reduction": details["reduction"]["reason"],
             "alerts": {f"{a['alert']} {a['subject']}": a for a in details["alerts"]},
             "checkpoint": _without_none({name: details["checkpoint"][name] for name in ("in_flight", "failed")}),
             **_history_fields(view.history, status, live=now is not None),

@@ -23,6 +23,7 @@ from .rule import Rule
 TIMEOUT = 15.0  # Seconds. A worker that saves a checkpoint or holds the GIL can miss heartbeats for a while.
 JOB_TIMEOUT = 10.0
 HEARTBEAT_RELEASE = 1.0
+SERVER_HOLD = 3.0  # After a broker outage, a reduction server may reconnect later than the workers.
 
 
 def _missed_heartbeats(view: View, now: float) -> Iterable[Finding]:
@@ -74,6 +75,15 @@ def _job(view: View, now: float) -> Iterable[Finding]:
         yield Finding(
             AlertType.HEARTBEATS_MISSED, view.job, reason, hint, hold=JOB_TIMEOUT - 2.0, release=HEARTBEAT_RELEASE
         )
+
+
+def _lost_servers(view: View, now: float) -> Iterable[Finding]:
+    """Report the reduction servers that have stopped sending heartbeats without being drained."""
+    for name, server in view.status.servers.items():
+        if not server.left and now - max(server.last_heartbeat or 0.0, server.since) > TIMEOUT:
+            reason = f"no heartbeat from reduction server {name} at {server.address} for more than {TIMEOUT:.0f} s"
+            hint = "restart the server under the same name; training continues without it"
+            yield Finding(AlertType.REDUCTION_SERVER_LOST, name, reason, hint, hold=SERVER_HOLD)
 
 
 def _running(view: View) -> bool:
@@ -147,6 +157,7 @@ def _link_errors(view: View, now: float) -> Iterable[Finding]:
 
 RULES = (
     Rule((AlertType.HEARTBEATS_MISSED,), _missed_heartbeats, clears_at_end=True),
+    Rule((AlertType.REDUCTION_SERVER_LOST,), _lost_servers, clears_at_end=True, heartbeat_seconds=TIMEOUT),
     Rule((AlertType.NODE_UNREACHABLE,), _check_unreachable_nodes, clears_at_end=True, heartbeat_seconds=0.0),
     Rule((AlertType.LINK_ERRORS,), _link_errors, clears_at_end=True),
 )

@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from reknit.leases import progress as leases
-from reknit.runtime.formatting import format_bytes, format_count, format_names
-from reknit.status.json_report import describe_nondeterminism
+from reknit.runtime.formatting import format_bandwidth, format_bytes, format_count, format_names
+from reknit.status.json_report import describe_nondeterminism, describe_reduction
 from reknit.status.worker_counts import format_worker_counts
 
 _RING_COLUMNS = ("worker", "node", "pid", "state", "phase", "step", "slots", "memory", "note")
 _RESTART_COLUMNS = ("worker", "node", "rank", "pid", "state", "memory", "note")
+SERVER = ("server", "address", "state", "share", "bandwidth", "chunks")
 ALERT = ("severity", "alert", "about", "reason")
 
 
@@ -29,6 +30,7 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     if world["generation"]:
         how = ", graceful" if world["planned"] else ""
         lines.append(("members", f"generation {world['generation']}{how}, {_size(report)}: {world['reason']}"))
+    lines += _gradient_lines(report)
     if report["checkpoint"]["step"] >= 0:
         lines.append(("saved", f"step {report['checkpoint']['step']}: {report['checkpoint']['path']}"))
     if nodes := report["checkpoint"]["memory"]["nodes"]:
@@ -39,6 +41,18 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     if awaited := [h for h in report["hosts"] if not h["nodes"]]:
         text = ", ".join(f"{h['host']} ({h['slots']} workers)" if h["slots"] else h["host"] for h in awaited)
         lines.append(("expected", text))
+    return lines
+
+
+def _gradient_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return the summary lines about reduction servers and the gradients' precision. Most jobs have none."""
+    lines: list[tuple[str, str]] = []
+    reduction = report["reduction"]
+    if reduction["reason"] and not report["outcome"]:
+        in_use = sum(server["share"] > 0 for server in reduction["servers"])
+        lines.append(("exchange", describe_reduction(in_use, reduction["reason"])))
+    if report["gradient_dtype"] != "fp32":
+        lines.append(("dtype", f"gradients are sent and added in {report['gradient_dtype']}"))
     return lines
 
 
@@ -81,6 +95,21 @@ def _cells(worker: dict[str, Any]) -> dict[str, Any]:
         "memory": f"{worker['rss'] / 2**20:.0f} MiB" if worker.get("rss") else "",
         "note": worker["stuck"] or worker["note"],
     }
+
+
+def servers(report: dict[str, Any]) -> list[tuple[object, ...]]:
+    """Return the rows of the table of reduction servers in `reknit status`, with the columns of `SERVER`."""
+    return [
+        (
+            server["server"],
+            server["address"],
+            "not responding" if server["state"] == "silent" else server["state"],
+            f"{server['share']:.0%}",
+            format_bandwidth(server["bandwidth"]) if server["bandwidth"] else "",
+            "" if server["state"] == "silent" else server["chunks"],
+        )
+        for server in report["reduction"]["servers"]
+    ]
 
 
 def alerts(report: dict[str, Any]) -> list[tuple[object, ...]]:

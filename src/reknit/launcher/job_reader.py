@@ -19,7 +19,7 @@ from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
-from reknit.events import AnyHeartbeat, JobFinished, JobSubmitted, WorkerHeartbeat
+from reknit.events import AnyHeartbeat, JobFinished, JobSubmitted, NodeHeartbeat, ServerHeartbeat, WorkerHeartbeat
 from reknit.events.subjects import valid_name
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.runtime.formatting import did_you_mean
@@ -51,7 +51,7 @@ class JobReader:
         return await self.bus.backlog(job=self.job, areas=areas)
 
     async def heartbeats(self, seconds: float) -> list[AnyHeartbeat]:
-        """Collect heartbeats for `seconds`, and return the latest heartbeat of each worker and node.
+        """Collect heartbeats for `seconds`, and return the latest heartbeat of each worker, node and server.
 
         The result is empty if the job's broker is not running.
         """
@@ -59,7 +59,7 @@ class JobReader:
         if self.live:
             # Members send four heartbeats per second.
             await self.bus.subscribe_heartbeats(
-                lambda _job, heartbeat: latest.update({_member(heartbeat): heartbeat}), job=self.job
+                lambda _job, heartbeat: latest.update({sender_of(heartbeat): heartbeat}), job=self.job
             )
             await asyncio.sleep(seconds)
         return list(latest.values())
@@ -69,8 +69,15 @@ class JobReader:
         return await responding_nodes(self.bus, self.job, nodes) if self.live else set()
 
 
-def _member(heartbeat: AnyHeartbeat) -> str:
-    return f"worker/{heartbeat.worker}" if isinstance(heartbeat, WorkerHeartbeat) else f"node/{heartbeat.node}"
+def sender_of(heartbeat: AnyHeartbeat) -> str:
+    """Return a key that identifies the sender of a heartbeat among the workers, nodes and servers of a job."""
+    match heartbeat:
+        case WorkerHeartbeat():
+            return f"worker/{heartbeat.worker}"
+        case NodeHeartbeat():
+            return f"node/{heartbeat.node}"
+        case ServerHeartbeat():
+            return f"server/{heartbeat.server}"
 
 
 ACTIVE_RUN = "_run"  # Request to which a job's launchers reply with the ID of the active run.
@@ -224,7 +231,9 @@ async def build_status(reader: JobReader) -> tuple[Status, bool]:
     heartbeats = await reader.heartbeats(_HEARTBEAT_WINDOW)
     for heartbeat in heartbeats:
         found = apply_heartbeat(found, heartbeat, time.monotonic())
-    live = bool(heartbeats) or bool(await reader.alive(list(found.nodes)))
+    # Reduction servers can outlive the job's nodes, so their heartbeats do not show that the job is running.
+    live = any(not isinstance(heartbeat, ServerHeartbeat) for heartbeat in heartbeats)
+    live = live or bool(await reader.alive(list(found.nodes)))
     return found, live
 
 

@@ -18,6 +18,7 @@ from reknit.events import (
     CheckpointFailed,
     Event,
     JobSubmitted,
+    ReductionSelected,
     StepsCommitted,
     WorkerLeasing,
     WorldChanged,
@@ -91,7 +92,7 @@ class Observer:
             self.agent_left = event
         if isinstance(event, CheckpointFailed) and self.status.saving.failures == before.saving.failures:
             return  # Another writer already reported this failure, or it is not a real failure.
-        if self._is_routine(event, before):
+        if self._is_routine(event, before) or (isinstance(event, ReductionSelected) and event.run != self.spec.run):
             return
         awaiting = event.awaiting if isinstance(event, WorldChanged) else ""
         awaited = self._awaited.should_print(awaiting, time.monotonic())

@@ -11,12 +11,14 @@ from reknit.events import (
     CheckpointWritten,
     Event,
     JobScaled,
+    ReductionSelected,
     RingRepaired,
     WorkerFailed,
     WorkerHeartbeat,
     WorldChanged,
 )
 from reknit.leases.progress import progress_of, short_summaries
+from reknit.status.json_report import describe_reduction
 from reknit.status.status import GONE, Status, Worker
 from reknit.status.worker_counts import ADD_WORKERS_HINT, describe_group_size, format_worker_counts
 
@@ -193,6 +195,8 @@ def line_of(  # noqa: PLR0911 - one return per event type
             return f"checkpoint failed: {event.reason}", "yellow"
         case CheckpointRestored():
             return _restored(event, committed)
+        case ReductionSelected():
+            return describe_reduction(len(event.shares), event.reason), ""
         case JobScaled():
             return f"scaled to {format_worker_counts(event.workers)}", ""
         case Alert() if event.alert in _ADVICE or (event.severity != "info" and event.alert not in _REDUNDANT_ALERTS):

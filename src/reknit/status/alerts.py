@@ -147,6 +147,12 @@ class AlertType(enum.Enum):
         description="The connections of a node broke three times within ten minutes, although no worker failed.",
         action="Check the node's network, or drain the node.",
     )
+    REDUCTION_SERVER_LOST = AlertDefinition(
+        name="reduction-server-lost",
+        severity="warning",
+        description="A reduction server has sent no heartbeat for more than 15 seconds, although it was not drained.",
+        action="Check the server's machine, and restart the server under the same name. Training continues without it.",
+    )
 
     # Progress
     WORKER_STUCK = AlertDefinition(

@@ -10,13 +10,21 @@ from reknit.leases.progress import progress_of
 from reknit.runtime.formatting import format_count
 
 from .alerts import silenced_until
-from .status import SILENT, Status, Worker, finite_or_none, sort_by_severity
+from .status import SILENT, Server, Status, Worker, finite_or_none, sort_by_severity
 from .worker_counts import count_spares
+
+_SERVER_TOTALS = ("chunks", "received_bytes", "failed_rounds", "rejected")
 
 
 def describe_nondeterminism(worker: str, difference: str) -> str:
     """Explain why a run is not bitwise reproducible. `worker` is empty if no single worker is the cause."""
     return f"{worker} was admitted although {difference}" if worker else difference
+
+
+def describe_reduction(servers: int, reason: str) -> str:
+    """Describe who adds the gradients and why. `servers` is the number of reduction servers in use."""
+    where = f"on {format_count(servers, 'reduction server')}" if servers else "by the workers"
+    return f"gradients are added {where}: {reason}"
 
 
 def report(status: Status, now: float | None = None) -> dict[str, Any]:
@@ -71,6 +79,8 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             for n in status.nodes.values()
         ],
         "hosts": _hosts(status),
+        "gradient_dtype": spec.gradient_dtype if spec else "fp32",
+        "reduction": {"reason": status.reduction.reason if status.reduction else "", "servers": _servers(status, now)},
         "plan": {
             **_fields(plan, "generation version slots reason"),
             "ranges": {r.worker: [r.first, r.end] for r in plan.ranges},
@@ -142,6 +152,31 @@ def _hosts(status: Status) -> list[dict[str, Any]]:
         if host is not None:
             on[host.host].append(node.node)
     return [{"host": h.host, "slots": h.slots, "nodes": on[h.host]} for h in status.hosts]
+
+
+def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
+    """Return the reduction servers of an unfinished run. A share, bandwidth or total that is not known is 0."""
+    if status.finished is not None:
+        return []
+    choice = status.reduction
+    return [
+        {
+            **_fields(server, "server address pid"),
+            "state": state,
+            "share": choice.shares.get(name, 0.0) if choice else 0.0,
+            "bandwidth": choice.bandwidth.get(name, 0.0) if choice else 0.0,
+            **{total: getattr(server.heartbeat, total) if server.heartbeat else 0 for total in _SERVER_TOTALS},
+        }
+        for name, server in sorted(status.servers.items())
+        if (state := _server_state(server, now)) != "drained"
+    ]
+
+
+def _server_state(server: Server, now: float | None) -> str:
+    draining = server.left or (server.heartbeat is not None and server.heartbeat.draining)
+    if server.last_heartbeat is None or (now is not None and now - server.last_heartbeat > SILENT):
+        return "drained" if draining else "silent"
+    return "draining" if draining else "up"
 
 
 def _workers_with_liveness(status: Status, now: float | None) -> list[Worker]:

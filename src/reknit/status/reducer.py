@@ -33,7 +33,11 @@ from reknit.events import (
     NodeHeartbeat,
     NodeQuarantined,
     NodeReady,
+    ReductionSelected,
+    ReductionServerJoined,
+    ReductionServerLeft,
     RingRecovered,
+    ServerHeartbeat,
     ShardsPlanned,
     StepsCommitted,
     WorkerCaughtUp,
@@ -62,6 +66,7 @@ from .status import (
     CheckpointStatus,
     MembershipRecord,
     Node,
+    Server,
     Status,
     Worker,
     finite_or_none,
@@ -121,6 +126,10 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return with_node(status, event, wall, seq)
         case HostsListed() if event.run == status.run:
             return change(status, hosts=event.hosts)
+        case ReductionServerJoined() | ReductionServerLeft() if event.run == status.run:
+            return _apply_server_event(status, event, now)
+        case ReductionSelected() if event.run == status.run:
+            return change(status, reduction=event)
         case ShardsPlanned():
             return change(status, plan=event)
         case StepsCommitted() if event.run == status.run:
@@ -142,17 +151,22 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
 
 
 def apply_heartbeat(status: Status, heartbeat: AnyHeartbeat, now: float) -> Status:
-    """Update the job status with one heartbeat. Heartbeats of unknown or replaced worker processes are ignored."""
+    """Update the job status with one heartbeat. Heartbeats of unknown or replaced workers and servers are ignored."""
     return apply_heartbeats(status, ((heartbeat, now),))
 
 
 def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Status:
     """Update the job status with a batch of (heartbeat, receive time) pairs, which is faster than one at a time."""
-    nodes, workers = dict(status.nodes), dict(status.workers)
+    nodes, workers, servers = dict(status.nodes), dict(status.workers), dict(status.servers)
     for heartbeat, now in _with_ranks(heartbeats):
         if isinstance(heartbeat, NodeHeartbeat):
             node = nodes.get(heartbeat.node) or Node(heartbeat.node)
             nodes[heartbeat.node] = dataclasses.replace(node, heartbeat=heartbeat, last_heartbeat=now)
+            continue
+        if isinstance(heartbeat, ServerHeartbeat):
+            server = servers.get(heartbeat.server)
+            if server is not None and server.address == heartbeat.address:
+                servers[heartbeat.server] = dataclasses.replace(server, heartbeat=heartbeat, last_heartbeat=now)
             continue
         worker = workers.get(heartbeat.worker)
         if worker is None or worker.incarnation != heartbeat.incarnation:
@@ -160,7 +174,7 @@ def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, fl
         workers[heartbeat.worker] = dataclasses.replace(worker, heartbeat=heartbeat, last_heartbeat=now)
         if (heartbeat.generation, heartbeat.committed) > status.ahead:
             status = _apply_progress(status, heartbeat, now)
-    return dataclasses.replace(status, nodes=nodes, workers=workers)
+    return dataclasses.replace(status, nodes=nodes, workers=workers, servers=servers)
 
 
 def _with_ranks(heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Iterator[tuple[AnyHeartbeat, float]]:
@@ -199,6 +213,18 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
         wanted=event.max_nodes * event.nproc_per_node,
         **alerts_of(status),
     )
+
+
+def _apply_server_event(status: Status, event: ReductionServerJoined | ReductionServerLeft, now: float) -> Status:
+    """Record that a reduction server has joined or left. The address distinguishes processes that share a name."""
+    known = status.servers.get(event.server)
+    if isinstance(event, ReductionServerJoined):
+        server = Server(event.server, event.address, event.pid, since=now)
+    elif known is not None and known.address == event.address:
+        server = dataclasses.replace(known, left=True)
+    else:
+        return status
+    return dataclasses.replace(status, servers={**status.servers, event.server: server})
 
 
 def _apply_restore(status: Status, event: CheckpointRestored) -> Status:

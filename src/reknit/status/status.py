@@ -23,6 +23,8 @@ from reknit.events import (
     Mode,
     NodeHeartbeat,
     NodeQuarantined,
+    ReductionSelected,
+    ServerHeartbeat,
     ShardsPlanned,
     Terms,
     WorkerExited,
@@ -85,6 +87,19 @@ class Node:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Server:
+    """The status of a reduction server. It is reset when a new process offers itself under the same name."""
+
+    server: str
+    address: str
+    pid: int = 0
+    since: float = 0.0  # Monotonic time at which the server's offer was observed.
+    left: bool = False  # Whether the server has announced that it is draining.
+    heartbeat: ServerHeartbeat | None = None
+    last_heartbeat: float | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class MembershipRecord:
     """One entry in the membership history of a run."""
 
@@ -131,6 +146,8 @@ class Status:
     worlds: tuple[MembershipRecord, ...] = ()
     workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
     nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
+    servers: Mapping[str, Server] = dataclasses.field(default_factory=dict)
+    reduction: ReductionSelected | None = None  # The workers' latest choice of reduction servers.
     hosts: tuple[ListedHost, ...] = ()  # The hosts that a discovery script or host file lists.
     wanted: int = 0
     plan: ShardsPlanned | None = None

@@ -93,9 +93,9 @@ def test_prometheus_scrapes_a_run(sandbox: Sandbox) -> None:
         until(lambda: {s["metric"]["process"] for s in query(http, expression)} == kinds, "all processes", TIMEOUT, 0.5)
         median = "histogram_quantile(0.5, rate(reknit_step_duration_seconds_bucket[1m])) > 0"
         until(lambda: query(http, median), "a median step duration", TIMEOUT, 0.5)
-        # All rules evaluate. Queries about failures and checkpoints have no data in this job.
+        # All rules evaluate. Queries about failures, checkpoints and reduction servers have no data in this job.
         until(lambda: all(rule["health"] == "ok" for rule in rules(http)), "rules", TIMEOUT, 0.5)
-        queries = [one for one in dashboard_queries() if not re.search("recovery|checkpoint|failures", one)]
+        queries = [one for one in dashboard_queries() if not re.search("recovery|checkpoint|failures|reduction", one)]
         until(lambda: all(query(http, one) for one in queries), f"a result for each of {queries}", TIMEOUT, 0.5)
     run.signal(signal.SIGINT)
     assert run.wait() == 130, run.shown

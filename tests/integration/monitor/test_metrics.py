@@ -13,7 +13,10 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRestored,
+    ReductionSelected,
+    ReductionServerJoined,
     RingRecovered,
+    ServerHeartbeat,
     StepsCommitted,
     WorkerExited,
     WorkerHeartbeat,
@@ -38,6 +41,9 @@ def job_with_all_metrics() -> MonitoredJob:
     job.publish(RingRecovered(worker="w1-0", generation=2, step=21, seconds=0.14))
     job.publish(CheckpointCommitted(checkpoint="c", step=20, path="/c", bytes=1000, seconds=0.3))
     job.publish(CheckpointFailed(checkpoint="d", reason="disk full"))
+    job.publish(ReductionServerJoined(run="r1", server="s", address="h:1"))
+    job.publish(ReductionSelected(run="r1", shares={"s": 1.0}, bandwidth={"s": 1e9}, reason="it is faster"))
+    job.heartbeat(ServerHeartbeat(server="s", address="h:1", chunks=7))
     job.advance(2)
     return job
 
@@ -74,6 +80,7 @@ def test_counters_match_event_log_and_survive_monitor_restart() -> None:
     assert found["reknit_recovery_duration_seconds_sum unplanned"] == 0.14
     assert found["reknit_alerts_raised_total worker-stuck warning"] == 1
     assert found["reknit_checkpoint_failures_total"] == 1
+    assert (found["reknit_reduction_server_up s"], found["reknit_reduction_server_chunks_total s"]) == (1, 7)
     totals = job.state.totals
     job.restart_monitor()
     assert job.state.totals == totals

@@ -1,4 +1,4 @@
-// The tables of workers and nodes. Unhealthy workers are listed first, and long tables are truncated.
+// The tables of workers, nodes and reduction servers. Unhealthy workers are listed first, and long tables are truncated.
 
 import { drain } from "./actions.js";
 import { $, bytes, make, number, setText, seconds, short, table } from "./elements.js";
@@ -65,6 +65,22 @@ function nodes() {
   ], rows, ([name]) => name);
 }
 
+function servers() {
+  const rows = Object.entries(job.servers ?? {}).sort(([a], [b]) => inOrder(a, b));
+  $("servers-section").hidden = !rows.length;
+  if (!rows.length) return;
+  table($("servers"), [
+    ["server", ([name]) => name],
+    ["address", ([, s]) => s.address],
+    ["state", ([, s]) => s.state === "silent" ? ["not responding", "lost"] : s.state],
+    ["share", ([, s]) => `${number(100 * s.share)}%`, "number"],
+    ["bandwidth", ([, s]) => s.bandwidth ? `${short(8 * s.bandwidth / 1e9, 2)} Gbit/s` : "", "number"],
+    ["chunks", ([, s]) => s.state === "silent" ? "" : number(s.chunks), "number"],
+  ], rows, ([name]) => name);
+  setText($("reduction"), job.reduction ? `Reason for these shares: ${job.reduction}` : "");
+}
+
 $("find").addEventListener("input", () => { workers(); nodes(); });
 on(["workers", "ring", "alerts", "live"], workers);
 on(["nodes", "live"], nodes);
+on(["servers", "reduction"], servers);

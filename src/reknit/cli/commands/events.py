@@ -138,6 +138,8 @@ def _short(name: str, value: Any) -> str:
         return f"({value['slots']} slots x {value['micro_batch']}, {value['samples']} samples)"
     if name == "evidence":
         return f"({'; '.join(e['about'] + ' ' + e['source'] for e in value)})"
+    if name in {"shares", "bandwidth"}:
+        value = ",".join(f"{server}:{number:.4g}" for server, number in value.items())
     if isinstance(value, float):
         return f"{value:.4g}"
     text = str(value)

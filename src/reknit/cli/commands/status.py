@@ -12,7 +12,7 @@ from reknit.cli import options, status_lines
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
-from reknit.events import JobSubmitted, RingRecovered, WorkerRegistered, WorldChanged
+from reknit.events import JobSubmitted, RingRecovered, ServerHeartbeat, WorkerRegistered, WorldChanged
 from reknit.launcher import output
 from reknit.launcher.job_reader import JobReader, build_status, open_job, read_job, status_report
 from reknit.runtime.errors import UsageError
@@ -93,6 +93,7 @@ def show(summary: dict[str, Any]) -> None:
         output.data(f"{name:<8} {text}")
     for columns, rows in (
         (status_lines.worker_columns(summary), status_lines.workers(summary)),
+        (status_lines.SERVER, status_lines.servers(summary)),
         (status_lines.ALERT, status_lines.alerts(summary)),
     ):
         if rows:
@@ -217,7 +218,8 @@ async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
         status, live = await build_status(reader)
         if any(node.up and node.last_heartbeat is None for node in status.nodes.values()):
             for heartbeat in await reader.heartbeats(_HEARTBEAT_TIMEOUT):
-                status, live = apply_heartbeat(status, heartbeat, time.monotonic()), True
+                if not isinstance(heartbeat, ServerHeartbeat):
+                    status, live = apply_heartbeat(status, heartbeat, time.monotonic()), True
     return rows_of(status, time.monotonic(), time.time() if live else None, live=live)
 
 

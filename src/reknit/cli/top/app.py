@@ -18,11 +18,11 @@ from rich.live import Live
 
 from reknit.bus.bus import Received
 from reknit.cli import status_lines
-from reknit.events import AnyHeartbeat, DrainRequested, JobScaled, WorkerHeartbeat
-from reknit.launcher.job_reader import JobReader, status_report
+from reknit.events import AnyHeartbeat, DrainRequested, JobScaled, ServerHeartbeat
+from reknit.launcher.job_reader import JobReader, sender_of, status_report
 from reknit.runtime.errors import ReknitError
 from reknit.status import requests
-from reknit.status.reducer import apply_event, apply_heartbeat
+from reknit.status.reducer import apply_event, apply_heartbeats
 from reknit.status.status import Status
 
 from .drawing import draw
@@ -70,8 +70,9 @@ class Top:
     def __init__(self, reader: JobReader) -> None:
         self._reader = reader
         self._status = Status(reader.job)
-        self._last_heartbeat = time.monotonic()
-        self._heartbeats: dict[str, AnyHeartbeat] = {}  # The latest heartbeat of each member since the last redraw.
+        self._last_heartbeat = time.monotonic()  # Reduction servers do not count, because they can outlive the nodes.
+        # The latest heartbeat of each sender since the last redraw, with its time of receipt.
+        self._heartbeats: dict[str, tuple[AnyHeartbeat, float]] = {}
         self._screen = Screen()
         self._actions: asyncio.Queue[Action] = asyncio.Queue()
         self._changed = asyncio.Event()
@@ -96,14 +97,14 @@ class Top:
         self._status = apply_event(self._status, received.event, time.monotonic(), received.time, received.seq)
 
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
-        self._last_heartbeat = time.monotonic()
-        self._heartbeats[heartbeat.worker if isinstance(heartbeat, WorkerHeartbeat) else f"node {heartbeat.node}"] = (
-            heartbeat
-        )
+        now = time.monotonic()
+        self._heartbeats[sender_of(heartbeat)] = heartbeat, now
+        if not isinstance(heartbeat, ServerHeartbeat):
+            self._last_heartbeat = now
 
     def _report(self) -> dict[str, Any]:
-        while self._heartbeats:
-            self._status = apply_heartbeat(self._status, self._heartbeats.popitem()[1], self._last_heartbeat)
+        self._status = apply_heartbeats(self._status, self._heartbeats.values())
+        self._heartbeats.clear()
         return status_report(self._status, live=time.monotonic() - self._last_heartbeat < HEARTBEAT_TIMEOUT)
 
     @contextlib.contextmanager

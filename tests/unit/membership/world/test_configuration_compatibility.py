@@ -33,6 +33,7 @@ ROWS: list[tuple[dict[str, Any], str]] = [
     ({"epochs": 3}, "epochs differs: the job has 2, this worker has 3"),
     ({"seed": 0}, "seed differs: the job has 7, this worker has 0"),
     ({"transport": "nccl"}, "transport differs: the job has tcp, this worker has nccl"),
+    ({"gradient_dtype": "bf16"}, "gradient_dtype differs: the job has fp32, this worker has bf16"),
     ({"seed": 0, "slots": 1}, "slots differs: the job has 8, this worker has 1"),
     (
         {"parameters": ("fc.weight float32 33x4", *JOB.parameters[1:])},
