@@ -15,8 +15,16 @@ import time
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import REDUCTION_SERVER, ServerContext, from_env
 from reknit.config.home import secret_check
-from reknit.events import JobSubmitted, ReductionServerJoined, ReductionServerLeft, ServerHeartbeat, heartbeats
+from reknit.events import (
+    JobFinished,
+    JobSubmitted,
+    ReductionServerJoined,
+    ReductionServerLeft,
+    ServerHeartbeat,
+    heartbeats,
+)
 from reknit.links.mutual_tls import MutualTls
+from reknit.run import lifecycle
 from reknit.runtime import log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError, Unauthorized, UsageError
@@ -60,6 +68,7 @@ class _Service:
             context.job, context.name, context.secret, context.host, tls=tls, on_round=self._trace
         )
         self._submitted: JobSubmitted | None = None
+        self._over = False  # The submitted run has finished.
         self._live = False  # The stored events have been read.
         self._registered = False  # This server's own offer has been read back from the event log.
         self._stop = asyncio.Event()
@@ -87,10 +96,13 @@ class _Service:
             raise self._error
 
     def _on_event(self, received: Received) -> None:
+        run = self._submitted.run if self._submitted is not None else ""
         match event := received.event:
-            case JobSubmitted():
-                self._submitted = event
+            case JobSubmitted() if lifecycle.is_run_start(event, run, over=self._over):
+                self._submitted, self._over = event, False
                 self._offer()
+            case JobFinished() if lifecycle.is_run_end(event, run, over=self._over):
+                self._over = True
             case ReductionServerJoined(server=self._context.name) if self._live:
                 if event.address == self._server.address:
                     self._registered = True
@@ -99,9 +111,9 @@ class _Service:
                     self._fail(UsageError(message, hint="give each server its own name with --name"))
 
     def _offer(self) -> None:
-        """Offer this server to the latest run of the job."""
+        """Offer this server to the job's current run, if there is one."""
         context, submitted = self._context, self._submitted
-        if not self._live or submitted is None or self._stop.is_set():
+        if not self._live or submitted is None or self._over or self._stop.is_set():
             return
         if submitted.secret_check and submitted.secret_check != secret_check(context.secret, context.job):
             message = f"this server's secret does not match the secret of job {context.job!r}"

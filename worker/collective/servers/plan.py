@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from reknit.reduction.block_sum import Blocks
-from reknit.runtime.formatting import format_count
+from reknit.runtime.formatting import format_bandwidth, format_count
 
 LINKS = ""
 """The name under which the bandwidth of the slowest link between the workers is stored with those of the servers."""
@@ -172,7 +172,8 @@ def choose(offers: Sequence[Offer], workload: Workload, rates: Mapping[str, floa
     without = workload.gradient_bytes * _load_without_servers(offers, workload) / rates[LINKS]
     reason = (
         f"an all-reduce is predicted to take {1e3 * with_servers:.0f} ms with {format_count(len(shares), 'server')} "
-        f"({_format_rate(total)} in total) and {1e3 * without:.0f} ms without ({_format_rate(rates[LINKS])} per node)"
+        f"({format_bandwidth(total)} in total) and {1e3 * without:.0f} ms without "
+        f"({format_bandwidth(rates[LINKS])} per node)"
     )
     return Choice(shares if with_servers * _MIN_SPEEDUP < without else {}, reason)
 
@@ -196,10 +197,6 @@ def _load_without_servers(offers: Sequence[Offer], workload: Workload) -> float:
     ranks_per_node = collections.Counter(offer.node for offer in offers).values()
     all_to_all = max(ranks * (size - ranks) / size for ranks in ranks_per_node)
     return all_to_all + (size - 1) / size  # The all-gather follows.
-
-
-def _format_rate(rate: float) -> str:
-    return f"{8 * rate / 1e9:.1f} Gbit/s" if 8 * rate >= 1e9 else f"{8 * rate / 1e6:.0f} Mbit/s"
 
 
 def chunk_size(gradient_bytes: int, servers: Collection[str]) -> int:
