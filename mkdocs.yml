@@ -98,6 +98,7 @@ nav:
           - how-to/slurm.md
           - how-to/kubernetes.md
           - how-to/ray.md
+          - how-to/reduction-servers.md
           - how-to/wide-area.md
   - Reference:
       - reference/python-api.md

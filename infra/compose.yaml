@@ -8,6 +8,11 @@
 #     export OTEL_EXPORTER_OTLP_ENDPOINT=http://CONTROL:4318
 #     reknit run --nats nats://reknit:PASSWORD@CONTROL:4222 --job digits --nnodes 2:3 --secret-file secret train.py
 #
+# To add a reduction server (see docs/how-to/reduction-servers.md), fill in the last three values of .env, and run this
+# on each server machine. The training machines must then export the same REKNIT_SECRET, and omit --secret-file.
+#
+#     docker compose up -d --build reduction
+#
 # Web interfaces: the reknit dashboard at http://CONTROL:8080, Jaeger at http://CONTROL:16686, Prometheus at
 # http://CONTROL:9090, and Grafana at http://CONTROL:3000.
 
@@ -78,6 +83,26 @@ services:
       interval: 10s
       timeout: 5s
       start_period: 30s
+
+  reduction:
+    # The profile keeps a plain `docker compose up` from starting this service.
+    profiles: [reduction]
+    image: reknit:0.1
+    build: { context: .., dockerfile: infra/Dockerfile }
+    command: ["service", "reduction"]
+    restart: unless-stopped
+    # The kernel selects the server's port, so it cannot be published. The server advertises the machine's address on
+    # the route to CONTROL_HOST, which therefore must not be a loopback address.
+    network_mode: host
+    # SIGTERM drains the server, which takes at most REKNIT_GRACE seconds (30 by default).
+    stop_grace_period: 45s
+    # The server's own variables cannot be marked as required, because Compose also expands those of inactive profiles.
+    environment:
+      REKNIT_NATS: nats://reknit:${REKNIT_NATS_PASSWORD:?see .env.example}@${CONTROL_HOST:-}:4222
+      REKNIT_JOB: ${REKNIT_JOB:-}
+      REKNIT_SECRET: ${REKNIT_SECRET:-}
+      OTEL_EXPORTER_OTLP_ENDPOINT: http://${CONTROL_HOST:-}:4318
+      REKNIT_LOG_FORMAT: json
 
   jaeger:
     image: cr.jaegertracing.io/jaegertracing/jaeger:2.21.0

@@ -6,6 +6,8 @@ resources:
   - kubernetes/nats.yaml
   - kubernetes/services.yaml
   - kubernetes/workers.yaml
+  # Uncomment this line to add reduction servers to the job.
+  # - kubernetes/reduction.yaml
 images:
   # Set this to the registry from which your cluster pulls the image.
   - { name: reknit, newName: reknit, newTag: "0.1" }

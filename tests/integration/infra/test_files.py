@@ -13,10 +13,13 @@ from typing import Any
 
 import kubernetes_validate
 import pytest
+import typer
 import yaml
 
-from reknit.config.resolve import INTERNAL_ENV
-from reknit.config.settings import NAMES, env_names
+from reknit.cli.app import application
+from reknit.config.resolve import INTERNAL_ENV, resolve
+from reknit.config.settings import NAMES, NodeSettings, env_names
+from reknit.launcher import broker_lookup
 from reknit.launcher.control_plane import SERVICES
 from reknit.services.monitor.metrics import STATES
 from reknit.services.monitor.providers import kubernetes
@@ -235,6 +238,83 @@ def test_kustomize_builds_all_manifests() -> None:
     assert made.returncode == 0, made.stderr
     kinds = [d["kind"] for d in yaml.safe_load_all(made.stdout)]
     assert sorted(kinds) == sorted([*(d["kind"] for d in documents()), "ConfigMap"])
+
+
+# ------------------------------------------------------------------------------------------------ reduction servers
+
+DEFAULT_GRACE = NodeSettings().grace
+
+
+def service_flags() -> set[str]:
+    cli: Any = typer.main.get_command(application())
+    return {flag for parameter in cli.commands["service"].params for flag in parameter.opts}
+
+
+def flags_of(container: dict[str, Any]) -> dict[str, str]:
+    return dict(arg.split("=", 1) for arg in container["args"] if arg.startswith("--"))
+
+
+def test_kubernetes_reduction_servers_are_optional_and_match_the_schema() -> None:
+    assert "  # - kubernetes/reduction.yaml\n" in (INFRA / "kustomization.yaml").read_text()
+    deployment = load("kubernetes/reduction.yaml")
+    kubernetes_validate.validate(deployment, "1.34", strict=True)
+    assert deployment["spec"]["selector"]["matchLabels"] == deployment["spec"]["template"]["metadata"]["labels"]
+    assert pod_of(deployment)["terminationGracePeriodSeconds"] > DEFAULT_GRACE
+
+
+def test_kubernetes_reduction_servers_use_the_job_broker_and_secret_of_the_workers() -> None:
+    servers, workers = pod_of(load("kubernetes/reduction.yaml")), pod_of(of_kind("Job")["digits"])
+    (server,), (node,) = servers["containers"], workers["containers"]
+    assert [*server["command"], *server["args"][:2]] == ["reknit", "service", "reduction"]
+    assert set(flags_of(server)) <= service_flags()
+    for flag in ("--job", "--host", "--secret-file"):
+        assert flags_of(server)[flag] == flags_of(node)[flag]
+    shared = {"NATS_PASSWORD", "REKNIT_NATS", "POD_IP"}
+    assert [e for e in server["env"] if e["name"] in shared] == [e for e in node["env"] if e["name"] in shared]
+    assert set(re.findall(r"\$\((\w+)\)", " ".join(server["args"]))) <= {e["name"] for e in server["env"]}
+    assert server["volumeMounts"] == [m for m in node["volumeMounts"] if m["name"] != "checkpoints"]
+    assert servers["volumes"] == [v for v in workers["volumes"] if v["name"] != "checkpoints"]
+
+
+def test_kubernetes_reduction_servers_avoid_the_machines_of_workers_and_other_servers() -> None:
+    servers, workers = load("kubernetes/reduction.yaml"), of_kind("Job")["digits"]
+    (rule,) = pod_of(servers)["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    (expression,) = rule["labelSelector"]["matchExpressions"]
+    labels = {d["spec"]["template"]["metadata"]["labels"][expression["key"]] for d in (servers, workers)}
+    assert len(labels) == 2, "the disruption budget of the workers must not count the servers"
+    assert set(expression["values"]) == labels
+
+
+def test_compose_reduction_server_is_optional_and_reachable() -> None:
+    server = load("compose.yaml")["services"]["reduction"]
+    assert server["profiles"]
+    assert server["network_mode"] == "host"
+    assert server["command"] == ["service", "reduction"]
+    assert float(server["stop_grace_period"].removesuffix("s")) > DEFAULT_GRACE
+    required = set(re.findall(r"\$\{(\w+):\?", str(server)))
+    assert required == {"REKNIT_NATS_PASSWORD"}, "Compose would require other variables even without the profile"
+
+
+def test_compose_reduction_server_receives_its_job_broker_and_secret(tmp_path: Path) -> None:
+    values = {"REKNIT_NATS_PASSWORD": "pw", "CONTROL_HOST": "control", "REKNIT_JOB": "digits", "REKNIT_SECRET": "s3"}
+    env = {
+        name: re.sub(r"\$\{(\w+)[^}]*\}", lambda found: values[found[1]], text)
+        for name, text in load("compose.yaml")["services"]["reduction"]["environment"].items()
+    }
+    settings = resolve({}, env, tmp_path)
+    endpoint = broker_lookup.given(settings.control.nats)
+    assert (endpoint.url, endpoint.user, endpoint.password) == ("nats://control:4222", "reknit", "pw")
+    assert (settings.job.job, settings.control.secret) == ("digits", "s3")
+
+
+def test_slurm_reduction_server_uses_the_broker_of_the_elastic_nodes() -> None:
+    file = INFRA / "slurm" / "reduction.sbatch"
+    subprocess.run(["bash", "-n", file], check=True)
+    (export,) = re.findall(r"^export .*$", file.read_text(), re.MULTILINE)
+    assert export.startswith("export REKNIT_NATS=")
+    assert export in (INFRA / "slurm" / "elastic.sbatch").read_text().splitlines()
+    (arguments,) = re.findall(r"^srun .* reknit service reduction (.*)$", file.read_text(), re.MULTILINE)
+    assert set(re.findall(r"--[\w-]+", arguments)) <= service_flags()
 
 
 # ---------------------------------------------------------------------------------------------------------- systemd
