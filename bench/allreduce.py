@@ -42,7 +42,10 @@ class NoAnswer(Exception):
 
 
 class Group:
-    """The connected peer processes of one all-reduce implementation, on loopback or each on one of `hosts`."""
+    """The connected peer processes of one all-reduce implementation, on loopback or each on one of `hosts`.
+
+    `flags` are passed to bench/workloads/reduce_peer.py. Two groups of the same system need different directories.
+    """
 
     def __init__(
         self,
@@ -53,6 +56,7 @@ class Group:
         stack: ExitStack,
         *,
         hosts: Sequence[Host] = (),
+        flags: Sequence[str] = (),
     ) -> None:
         self._log = directory / f"{system}.log"
         self._peers: list[Connection] = []
@@ -60,7 +64,7 @@ class Group:
         for rank, listener in enumerate(listeners):
             command = [sys.executable, str(SCRIPTS / "reduce_peer.py"), system, str(directory), str(rank), str(size)]
             offspring.start(
-                [*hosts[rank].prefix, *command, hosts[rank].address] if hosts else command,
+                [*hosts[rank].prefix, *command, hosts[rank].address, *flags] if hosts else [*command, *flags],
                 tag=system,
                 log=self._log,
                 env={"OMP_NUM_THREADS": "1"},
@@ -75,11 +79,20 @@ class Group:
 
     def turn(self, floats: int, times: int) -> float:
         """Run `times` all-reduces and verify the last sum. Returns the slowest peer's milliseconds per all-reduce."""
-        self._broadcast((floats, times))
-        ms = 1e3 * max(self._replies()) / times
-        self._broadcast(())
+        ms = self.measure(floats, times)
+        self._broadcast("check")
         self._replies()  # Verify afterward, so that a fast peer does not disturb the slower ones.
         return ms
+
+    def measure(self, floats: int, times: int) -> float:
+        """Run `times` all-reduces, and return the slowest peer's milliseconds per all-reduce."""
+        self._broadcast((floats, times))
+        return float(1e3 * max(self._replies()) / times)
+
+    def reports(self) -> list[dict[str, Any]]:
+        """Return the report of each ring peer or reduction server."""
+        self._broadcast("report")
+        return self._replies()
 
     def end(self) -> None:
         """Tell all peer processes to exit."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -32,6 +33,8 @@ PARTS: dict[str, tuple[str, ...]] = {
     "heartbeats": ("heartbeats.py", "--workers", "1000", "--events", "10", "--seconds", "10"),
     "balance": ("balance.py", "--rounds", "1"),
     "allreduce": ("allreduce.py", "--workers", "2,4", "--rounds", "3"),
+    "reduction": ("reduction.py", "--only", "allreduce,recovery", "--kills", "3"),
+    "bf16_loss": ("bf16_loss.py", "--image", os.devnull),
     "throughput": ("throughput.py", "--quick"),
     "device": ("device.py",),
     "checkpoint": ("checkpoint.py", "--rounds", "1"),

@@ -86,6 +86,7 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--characters", type=int, default=200_000)
     parser.add_argument("--block", type=int, default=64)
+    parser.add_argument("--log-steps", action="store_true", help="print the loss of every step")
     args = parser.parse_args()
 
     torch.manual_seed(0)
@@ -98,6 +99,8 @@ def main() -> None:
             for codes, targets in step:
                 step.backward(F.cross_entropy(model(codes).flatten(0, 1), targets.flatten()))
             optimizer.step()
+            if ring.is_main_process and args.log_steps:
+                print(f"step {step.index}: loss {step.loss:.5f}", flush=True)
             if ring.is_main_process and step.ends_epoch:
                 print(f"epoch {step.epoch}: loss {step.loss:.3f}", flush=True)
         if ring.is_main_process:

@@ -29,6 +29,8 @@ HERE = "10.77.0.1"
 """The address of this process on the bridge."""
 _MARK = "BENCH_OWN_NETWORK"
 _NAMESPACE_TIMEOUT = 10.0
+_BUCKET = ("burst", "128k", "latency", "50ms")
+"""The burst holds a whole 64 KB offloaded segment, and the queue is long enough to avoid retransmission timeouts."""
 
 
 class NoNetworks(Exception):
@@ -72,13 +74,18 @@ def own_network() -> None:
 
 
 class Hosts:
-    """A network bridge with simulated hosts that can be disconnected and reconnected."""
+    """A network bridge with simulated hosts that can be disconnected and reconnected.
+
+    Args:
+        mbit: The bandwidth of each host in each direction, in Mbit/s. 0 means no limit.
+    """
 
     _ports = itertools.count()
     """Counter for unique port names, because the kernel removes the port of a finished host asynchronously."""
 
-    def __init__(self, offspring: ProcessTracker, directory: Path) -> None:
+    def __init__(self, offspring: ProcessTracker, directory: Path, *, mbit: float = 0.0) -> None:
         self._offspring = offspring
+        self._mbit = mbit
         self._directory = directory
         self._made = 0
         _ip("link", "add", "br0", "type", "bridge")
@@ -105,6 +112,10 @@ class Hosts:
         _ip("link", "set", "lo", "up", inside=host)
         _ip("address", "add", f"{host.address}/24", "dev", "eth0", inside=host)
         _ip("link", "set", "eth0", "up", inside=host)
+        if self._mbit:
+            limit = ("root", "tbf", "rate", f"{self._mbit:g}mbit", *_BUCKET)
+            _configure("tc", "qdisc", "add", "dev", "eth0", *limit, inside=host)  # The traffic from the host.
+            _configure("tc", "qdisc", "add", "dev", host.port, *limit)  # The traffic to the host.
         return host
 
     def disconnect(self, host: Host) -> float:
@@ -123,7 +134,11 @@ class Hosts:
 
 
 def _ip(*args: str, inside: Host | None = None) -> None:
-    command = [*(inside.prefix if inside else ()), "ip", *args]
+    _configure("ip", *args, inside=inside)
+
+
+def _configure(*args: str, inside: Host | None = None) -> None:
+    command = [*(inside.prefix if inside else ()), *args]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise NoNetworks(f"{' '.join(args)}: {done.stderr.strip()}")

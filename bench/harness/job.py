@@ -94,6 +94,7 @@ class Job:
         *,
         workers: int = 1,
         nodes: int = 1,
+        min_nodes: int = 1,
         flags: Sequence[str] = (),
         env: Mapping[str, str] | None = None,
         hosts: Hosts | None = None,
@@ -103,10 +104,11 @@ class Job:
         Args:
             offspring: Tracks the started processes.
             home: An empty directory to use as REKNIT_HOME.
-            script: The name of a script in bench/workloads.
+            script: The name of a script in bench/workloads, or an absolute path.
             args: The script's arguments.
             workers: The number of workers per node.
             nodes: The number of nodes. With more than one, `reknit up` provides the control plane.
+            min_nodes: The number of nodes that training waits for.
             flags: Additional flags for `reknit run`.
             env: Additional environment variables for all processes.
             hosts: If given, each node runs on its own simulated host.
@@ -118,7 +120,7 @@ class Job:
         self._workers = workers
         self.nodes = [f"n{i}" for i in range(nodes)]
         """The names of the job's current nodes."""
-        self._max_nodes = nodes
+        self._min_nodes, self._max_nodes = min_nodes, nodes
         self._named = nodes
         self._hosts = hosts
         self.host_of: dict[str, Host] = {}
@@ -160,13 +162,19 @@ class Job:
 
     def _start_node(self, node: str, host: Host | None) -> None:
         flags = ["--job", NAME, "--node", node, "--nproc-per-node", str(self._workers), "--threads", "1"]
-        flags += ["--nnodes", f"1:{self._max_nodes}"] if self._max_nodes > 1 else ["--standalone"]
+        flags += ["--nnodes", f"{self._min_nodes}:{self._max_nodes}"] if self._max_nodes > 1 else ["--standalone"]
         if host:
             flags += ["--host", host.address]
             self.host_of[node] = host
         prefix = host.prefix if host else ()
         command = ("run", *flags, *self._flags, str(self._script), *self._args)
         self.launchers[node] = self._reknit(node, *command, prefix=prefix)
+
+    def start_server(self, name: str, host: Host | None = None) -> subprocess.Popen[bytes]:
+        """Start a reduction server for a job with several nodes, after `start`. The server's tag is its name."""
+        where = ["--host", host.address] if host else []
+        command = ("service", "reduction", "--job", NAME, "--name", name, *where)
+        return self._reknit(name, *command, prefix=host.prefix if host else ())
 
     def kill_node(self, node: str) -> float:
         """Send SIGKILL to all processes of a node, and return the wall-clock time of the kill."""

@@ -1,34 +1,41 @@
-"""One peer process of the all-reduce benchmark, for the ring or for gloo. It takes commands over a socket.
+"""One process of the all-reduce benchmarks: a ring peer, a gloo peer or a reduction server.
 
-The ring peer uses the workers' own code: a `Reduction` over two authenticated `Link`s. The gloo peer adds its two
-micro-batch buffers and all-reduces the sum. Both write the result to a separate buffer, and both are verified.
+The process takes commands over a socket. The ring peer uses the workers' own code: a `Reduction` over two authenticated
+`Link`s, and a `ServerTransport` if it is given servers. The gloo peer adds its micro-batch buffers and all-reduces the
+sum. Both write the result to a separate buffer, and both are verified.
 """
 
 from __future__ import annotations
 
 import argparse
+import dataclasses
+import hashlib
 import os
 import sys
 import threading
 import time
 from multiprocessing.connection import Client, Connection
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
-from reknit.events import Range
+from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.events import Range, ReductionSelected, ReductionServerJoined
 from reknit.links.connect_neighbors import accept_previous, connect_next
 from reknit.links.link import Link
 from reknit.links.listener import Listener
 from reknit.links.peer_authentication import Hello
 from reknit.reduction.block_sum import SlotSum
 from reknit.runtime.large_buffers import Buffer
+from reknit.services.reduction.server import ReductionServer
 from reknit.worker.collective import all_reduce
 from reknit.worker.collective.all_reduce import route
 from reknit.worker.collective.flat_layout import Section, Shape
+from reknit.worker.collective.servers.exchange import ServerExchange
+from reknit.worker.collective.servers.pool import ServerPool
+from reknit.worker.collective.servers.ring_transport import ServerTransport
 from reknit.worker.collective.step_agreement import Settled, StepRequests
 
-SLOTS_EACH = 2
 TILE = 997
 """Period, in elements, with which the test data repeats, so that the expected sum is cheap to compute."""
 BLOCK = 1000
@@ -61,11 +68,12 @@ def filled(slot: int, floats: int) -> Buffer:
 
 
 class RingPeer:
-    """A peer that uses reknit's ring all-reduce, at position `rank` in a ring of `size` workers."""
+    """A peer that uses reknit's ordered all-reduce, at position `args.rank` in a ring of `args.size` workers."""
 
-    def __init__(self, rank: int, size: int, control: Connection, host: str) -> None:
+    def __init__(self, args: argparse.Namespace, control: Connection) -> None:
+        rank, size, each = args.rank, args.size, args.slots_each
         arrived = threading.Event()
-        listener = Listener("bench", f"w{rank}", "secret", host, arrived.set)
+        listener = Listener("bench", f"w{rank}", "secret", args.host, arrived.set)
         control.send(listener.address)
         addresses = control.recv()
         following = (rank + 1) % size
@@ -80,22 +88,50 @@ class RingPeer:
             moved=lambda: False,
         )
         listener.close()
-        self._owners = tuple(Range(worker=f"w{i}", first=SLOTS_EACH * i, end=SLOTS_EACH * (i + 1)) for i in range(size))
-        self._slots = SLOTS_EACH * size
+        self._owners = tuple(Range(worker=f"w{i}", first=each * i, end=each * (i + 1)) for i in range(size))
+        self._slots = each * size
         self._where = route([f"w{i}" for i in range(size)], self._owners, f"w{rank}")
-        self._mine = range(SLOTS_EACH * rank, SLOTS_EACH * (rank + 1))
+        self._mine = range(each * rank, each * (rank + 1))
         self._step = self._chain = 0
         self._floats = 0
         self._own: list[Buffer] = []
         self._results: list[Buffer] = []
+        self._bf16, self._trailer = args.bf16, args.trailer
+        self._selected: ReductionSelected | None = None
+        self._transport = self._connect_servers(args) if args.server else None
+
+    def _connect_servers(self, args: argparse.Namespace) -> ServerTransport:
+        """Return a worker's transport once it is connected to all servers. The peer is a node of its own."""
+        context = WorkerContext(
+            endpoint=Endpoint(url=""),
+            job="bench",
+            run="run",
+            node=f"n{args.rank}",
+            secret="secret",  # noqa: S106 - The peers exchange only test data.
+            host=args.host,
+            reduction=args.reduction,
+            worker=f"w{args.rank}",
+            incarnation=1,
+        )
+        pool = ServerPool(context)
+        for number, address in enumerate(args.server):
+            pool.on_event(ReductionServerJoined(run=context.run, server=f"rs{number}", address=address))
+        while len(pool.usable()) < len(args.server):  # The benchmark ends this wait with a timeout.
+            time.sleep(0.01)
+        return ServerTransport(ServerExchange(context, pool, self._on_selected), lambda: False)
+
+    def _on_selected(self, event: ReductionSelected) -> None:
+        self._selected = event
 
     def reduce(self, floats: int, times: int) -> float:
-        """Run `times` ring all-reduces of `floats` elements, and return the elapsed seconds."""
-        shape = Shape((Section("f4", 0, 4 * floats),))
+        """Run `times` ordered all-reduces of `floats` elements, and return the elapsed seconds."""
+        end = (2 if self._bf16 else 4) * floats
+        gradients = Section("bf16" if self._bf16 else "f4", 0, end, gradients=True)
+        shape = Shape((gradients, Section("f4", end, end + 4 * self._trailer)) if self._trailer else (gradients,))
         if floats != self._floats:
             self._floats = floats
-            self._own = [filled(slot, floats) for slot in self._mine]
-            self._results = [np.zeros(4 * floats, np.uint8) for _ in range(2)]
+            self._own = [self._buffer(slot, floats) for slot in self._mine]
+            self._results = [np.zeros(shape.nbytes, np.uint8) for _ in range(2)]
         free = [0, 0]
         start_time = time.perf_counter()
         for number in range(times):
@@ -110,10 +146,32 @@ class RingPeer:
         return seconds
 
     def check(self) -> None:
-        """Verify that the last result is bitwise identical to the ordered sum of all slots."""
+        """Verify that the last result, which must be fp32 without a trailer, is bitwise the ordered sum."""
+        self._drain()
+        _check(self._last, self._slots, tolerance=0.0)
+
+    def report(self) -> dict[str, Any]:
+        """Return the hash of the last result and the latest choice of servers, which only the first peer knows.
+
+        This also clears the results, so that an all-reduce that skips a chunk cannot pass with an earlier sum.
+        """
+        self._drain()
+        digest = hashlib.sha256(self._last.data).hexdigest()
+        for result in self._results:
+            result.fill(0)
+        return {"sha256": digest, "selected": self._selected}
+
+    def _buffer(self, slot: int, floats: int) -> Buffer:
+        gradients = filled(slot, floats)
+        if self._bf16:
+            import ml_dtypes
+
+            gradients = gradients.view(np.float32).astype(ml_dtypes.bfloat16).view(np.uint8)
+        return np.concatenate([gradients, filled(slot, self._trailer)]) if self._trailer else gradients
+
+    def _drain(self) -> None:
         while self._following.done < self._following.issued:
             self._following.drain(60.0)
-        _check(self._last, self._slots, tolerance=0.0)
 
     def _reduce(self, shape: Shape, result: Buffer) -> None:
         work = all_reduce.Reduction(
@@ -127,24 +185,24 @@ class RingPeer:
             chain=self._chain,
             own=lambda: [SlotSum(n, n + 1, buffer) for n, buffer in enumerate(self._own, self._where.before)],
             requests=lambda: StepRequests(chain=self._chain),
-            settle=lambda step_requests: Settled(self._owners, chain=step_requests.chain),
+            settle=lambda requests: Settled(self._owners, chain=requests.chain, servers=requests.servers),
         )
-        _, self._chain = work.run()
+        _, self._chain = work.run() if self._transport is None else self._transport.reduce(work)
         self._step += 1
 
 
 class GlooPeer:
     """A peer that uses `torch.distributed.all_reduce` in a static gloo process group."""
 
-    def __init__(self, rank: int, size: int, store: str) -> None:
+    def __init__(self, rank: int, size: int, each: int, store: str) -> None:
         import torch
         import torch.distributed as dist
 
         torch.set_num_threads(1)
         dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=size)
         self._torch, self._dist = torch, dist
-        self._mine = range(SLOTS_EACH * rank, SLOTS_EACH * (rank + 1))
-        self._slots = SLOTS_EACH * size
+        self._mine = range(each * rank, each * (rank + 1))
+        self._slots = each * size
         self._floats = 0
 
     def reduce(self, floats: int, times: int) -> float:
@@ -154,10 +212,12 @@ class GlooPeer:
             self._floats = floats
             self._own = [torch.from_numpy(filled(slot, floats).view(np.float32)) for slot in self._mine]
             self._total = torch.zeros(floats)
-        first, second = self._own
         start_time = time.perf_counter()
         for _ in range(times):
-            torch.add(first, second, out=self._total)
+            if len(self._own) == 1:
+                self._total.copy_(self._own[0])
+            else:
+                torch.add(self._own[0], self._own[1], out=self._total)
             dist.all_reduce(self._total)
         return time.perf_counter() - start_time
 
@@ -189,24 +249,43 @@ def _fail() -> None:
     os._exit(1)
 
 
+def _run_server(args: argparse.Namespace, control: Connection) -> None:
+    """Run a reduction server, and reply to each command with its address and counters."""
+    server = ReductionServer("bench", f"rs{args.rank}", "secret", args.host)
+    control.send("ready")
+    while control.recv() is not None:
+        control.send({"address": server.address, **dataclasses.asdict(server.counters)})
+    server.close()
+
+
+def _run_peer(peer: Peer, control: Connection) -> None:
+    """Reply to commands. A command is the name of a method of the peer, or the arguments of `reduce`."""
+    control.send("ready")
+    while (command := control.recv()) is not None:
+        control.send(getattr(peer, command)() if isinstance(command, str) else peer.reduce(*command))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("system", choices=("ring", "gloo"))
+    parser.add_argument("system", choices=("ring", "gloo", "server"))
     parser.add_argument("directory")
     parser.add_argument("rank", type=int)
     parser.add_argument("size", type=int)
     parser.add_argument("host", nargs="?", default="127.0.0.1")
+    parser.add_argument("--slots-each", type=int, choices=(1, 2), default=2)
+    parser.add_argument("--trailer", type=int, default=0, help="number of fp32 elements that follow the gradients")
+    parser.add_argument("--bf16", action="store_true", help="round the gradients of a ring peer to bfloat16")
+    parser.add_argument("--server", action="append", default=[], help="address of a reduction server, in rank order")
+    parser.add_argument("--reduction", choices=("auto", "servers"), default="servers")
     args = parser.parse_args()
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if args.host == "127.0.0.1" else "eth0")
     with Client(f"{args.directory}/{args.system}{args.rank}") as control:
-        peer: Peer = (
-            RingPeer(args.rank, args.size, control, args.host)
-            if args.system == "ring"
-            else GlooPeer(args.rank, args.size, f"{args.directory}/store")
-        )
-        control.send("ready")
-        while (command := control.recv()) is not None:
-            control.send(peer.reduce(*command) if command else peer.check())
+        if args.system == "server":
+            _run_server(args, control)
+        elif args.system == "ring":
+            _run_peer(RingPeer(args, control), control)
+        else:
+            _run_peer(GlooPeer(args.rank, args.size, args.slots_each, f"{args.directory}/store"), control)
 
 
 if __name__ == "__main__":

@@ -40,7 +40,8 @@ def work(rank: int, args: argparse.Namespace) -> None:
     bare = workload.model()
     optimizer = torch.optim.SGD(bare.parameters(), lr=0.01, momentum=0.9)
     model = DistributedDataParallel(bare)
-    batches = endless(workload.data(), workload.batch // args.slots, rank, args.workers)
+    batch = args.batch or workload.batch
+    batches = endless(workload.data(), batch // args.slots, rank, args.workers)
     meter = Meter(args.directory, f"rank{rank}", args.warm, args.seconds)
     each = args.slots // args.workers
     while True:
@@ -51,7 +52,7 @@ def work(rank: int, args: argparse.Namespace) -> None:
                 x, y = next(batches)
                 (workload.loss(model(x), y) / each).backward()
         optimizer.step()
-        meter.completed(workload.batch)
+        meter.completed(batch)
 
 
 def main() -> None:
@@ -60,10 +61,15 @@ def main() -> None:
     parser.add_argument("--model", default="mlp")
     parser.add_argument("--slots", type=int, required=True)
     parser.add_argument("--workers", type=int, required=True)
+    parser.add_argument("--rank", type=int, help="run only this rank, instead of all ranks")
+    parser.add_argument("--batch", type=int, help="global batch size (default: that of the model)")
     parser.add_argument("--warm", type=float, default=2.0)
     parser.add_argument("--seconds", type=float, default=5.0)
     args = parser.parse_args()
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    if args.rank is not None:
+        work(args.rank, args)
+        return
     mp.spawn(  # type: ignore[attr-defined,no-untyped-call]
         work, args=(args,), nprocs=args.workers
     )

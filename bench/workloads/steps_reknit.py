@@ -1,4 +1,4 @@
-"""The ring-mode training script of the recovery and join benchmarks. It logs every completed step."""
+"""The ring-mode training script of the recovery, join and reduction benchmarks. It logs every completed step."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ def main() -> None:
         "--elsewhere", type=float, default=0.0, help="seconds of sleep per micro-batch, to simulate an accelerator"
     )
     parser.add_argument("--epochs", type=int, default=1_000_000)
+    parser.add_argument("--steps", type=int, help="length of the run in steps, instead of --epochs")
     parser.add_argument("--import", dest="modules", action="append", default=[], help="import this module first")
     args = parser.parse_args()
     for module in args.modules:
@@ -39,7 +40,8 @@ def main() -> None:
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer)
         step_log = StepLog(args.directory, ring.id)
-        for step in ring.steps(data, micro_batch=args.micro_batch, slots=args.slots, epochs=args.epochs):
+        length = {"epochs": args.epochs, "steps": args.steps}
+        for step in ring.steps(data, micro_batch=args.micro_batch, slots=args.slots, **length):
             computed = 0
             for x, y in step:
                 step.backward(workload.loss(model(x), y))
