@@ -155,13 +155,13 @@ class JobClient:
             )
             return
         self.bus.follow(self._events.on_event, job=context.job, areas=_SUBSCRIBED_AREAS, from_seq=0)
+        if (servers := self._servers) is not None:
+            self.bus.follow(lambda received: servers.on_event(received.event), job=context.job, areas=("reduction",))
         self.bus.every(heartbeats.INTERVAL, self._send_heartbeat)
         self.register(-1)
         latest = self.bus.call(lambda bus: bus.last(context.job, WorldChanged))
         if latest is not None:  # The run is in progress, so this worker joins it.
             self._events.on_event(latest)
-        if (servers := self._servers) is not None:
-            self.bus.follow(lambda received: servers.on_event(received.event), job=context.job, areas=("reduction",))
 
     def close(self) -> None:
         """Stop the ring thread and close its connections."""

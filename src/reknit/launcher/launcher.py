@@ -241,7 +241,7 @@ class Launch:
     async def _start_reduction_servers(self) -> None:
         for number in range(self._order.here.reduction_servers):
             program = reduction_servers.server_program(
-                reduction_servers.server_name(self._node, number),
+                f"{self._node}-rs{number}",
                 self._directory,
                 self._order.here,
                 endpoint=self._plane.endpoint,

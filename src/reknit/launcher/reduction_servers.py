@@ -41,11 +41,6 @@ def server_program(
     return dataclasses.replace(program, unset=SECRET_ENV)
 
 
-def server_name(node: str, number: int) -> str:
-    """Return the default name of a reduction server on a node."""
-    return f"{node}-rs{number}"
-
-
 async def has_drained(code: int) -> bool:
     """Return whether a server has exited on request, in which case it is not restarted."""
     return code == 0

@@ -6,7 +6,7 @@ takes part in a *round* then sends the same description of it:
     worker -> ROUND    the `Round`
     worker -> REDUCE   for each chunk, one frame per term of this worker
     server -> FINAL    for each chunk, its sum, if the worker is a receiver
-    server -> ALIVE    whenever it has sent nothing for `KEEPALIVE` seconds
+    server -> ALIVE    when it has nothing else to send
     server -> BYE      in place of ALIVE, once the server is draining
 
 There is no error message. If anything fails, the server closes the connections of all workers in the round. The workers
@@ -27,7 +27,7 @@ from .block_sum import Blocks
 PURPOSE = "reduction"
 """The purpose that a worker names in the handshake."""
 KEEPALIVE = 0.25
-"""The longest time in seconds for which a healthy server sends nothing."""
+"""Seconds between two checks whether a connection has been silent for that long and needs a keepalive frame."""
 MAX_CHUNK = 1 << 20
 """The size limit of a chunk in bytes."""
 MAX_ROUND = 4 << 20

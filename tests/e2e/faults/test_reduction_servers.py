@@ -54,7 +54,7 @@ import torch.distributed as dist
 dist.init_process_group("gloo")
 reference, dtype, size = copy.deepcopy(module), getattr(torch, sys.argv[1]), dist.get_world_size()
 model = nn.parallel.DistributedDataParallel(module, bucket_cap_mb=0.01)
-state = reknit.State(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer, snapshot_every=1)
 for step in state.loop(range(STEPS)):
     wait_at_gate(step)
     batches = torch.randn(size, 4, 8, generator=torch.Generator().manual_seed(step))

@@ -87,10 +87,15 @@ class Transfer:
             connection, piece, _ = self._places[chunk]
             connection.upload(self._number, piece, term.data)
 
-    def wait(self, chunk: Chunk) -> bool:
-        """Wait until a chunk's sum is in the result, or return False if its server fails. Needs `role.downloads`."""
+    def wait(self, chunk: Chunk, timeout: float | None = None) -> bool:
+        """Wait until a chunk's sum is in the result. Only a worker that downloads can call this.
+
+        Returns:
+            False if the chunk's server has failed, or has not sent the sum within `timeout` seconds.
+        """
         connection, _, before = self._places[chunk]
-        self._monitor.wait_until(lambda: connection.received > before or connection.closed.is_set())
+        if not self._monitor.wait_until(lambda: connection.received > before or connection.closed.is_set(), timeout):
+            connection.close()
         if connection.received <= before:
             self.failed.add(self._servers[chunk])
         return connection.received > before
@@ -158,7 +163,7 @@ class ServerExchange:
         servers = {name: Connected(one.id, one.host) for name, one in connections.items()}
         offer = Offer(context.node, context.host, slots.start, slots.stop, servers, self._measured, frozenset(failed))
         self._offers, self._workload, self.slots = self._group[0].all_gather(offer, Offer), workload, slots
-        # All workers have finished their transfers, so closing a connection cannot abort a round that they need.
+        # Closing a connection earlier could abort a round whose sums another worker is still receiving.
         self._in_flight = False
         failed_anywhere = frozenset[str]().union(*(offer.failed for offer in self._offers))
         self._pool.disconnect(failed_anywhere)
@@ -239,12 +244,13 @@ class ServerExchange:
         if name not in self._measured:
             nodes = plan.count_nodes(self._offers)
             if name == LINKS:
-                rate = self._measure(self._probe_links)
+                rate, host = self._measure(self._probe_links), ""
             else:  # The server receives the data of all nodes.
                 rate = nodes * self._measure(functools.partial(self._probe_server, name))
+                host = self._offers[0].servers[name].host
             if not rate:
                 return 0.0
-            self._measured[name] = Measurement(rate, nodes)
+            self._measured[name] = Measurement(rate, nodes, host)
         return self._measured[name].rate
 
     def _measure(self, probe: Callable[[int], bool]) -> float:

@@ -37,6 +37,7 @@ class Measurement(msgspec.Struct, frozen=True, array_like=True):
 
     rate: float  # Bytes per second in each direction.
     nodes: int  # The number of nodes that sent data. With more nodes, a fast server may reach a higher rate.
+    host: str  # The machine of the server, or empty for the links between the workers.
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
@@ -126,9 +127,14 @@ def common_servers(offers: Sequence[Offer]) -> list[str]:
 
 
 def merge_measurements(offers: Sequence[Offer]) -> dict[str, Measurement]:
-    """Return the measurements of any worker that were made with at least the current number of nodes."""
-    nodes = count_nodes(offers)
-    return {name: one for offer in reversed(offers) for name, one in offer.measured.items() if one.nodes >= nodes}
+    """Return the measurements of all workers, unless the job has grown or the server has moved since they were made."""
+    nodes, servers = count_nodes(offers), offers[0].servers
+    return {
+        name: one
+        for offer in reversed(offers)
+        for name, one in offer.measured.items()
+        if one.nodes >= nodes and (name not in servers or servers[name].host == one.host)
+    }
 
 
 def count_nodes(offers: Sequence[Offer]) -> int:

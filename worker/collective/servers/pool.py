@@ -120,6 +120,7 @@ class ServerPool:
         self.wake: Callable[[], None] = lambda: None
         self._context = context
         self._changed = threading.Condition()
+        self._closed = False
         self._offers: dict[str, ReductionServerJoined] = {}
         self._connections: dict[ServerConnection, str] = {}  # The name of each connection's server, oldest first.
 
@@ -130,7 +131,7 @@ class ServerPool:
         with self._changed:
             known = self._offers.get(event.server)
             is_known = known is not None and known.address == event.address
-            if isinstance(event, ReductionServerJoined) and not is_known:
+            if isinstance(event, ReductionServerJoined) and not (is_known or self._closed):
                 self._offers[event.server] = event
                 threading.Thread(target=self._maintain, args=(event,), name="reduction-receive", daemon=True).start()
             elif isinstance(event, ReductionServerLeft) and is_known:
@@ -157,6 +158,7 @@ class ServerPool:
     def close(self) -> None:
         """Close all connections for good."""
         with self._changed:
+            self._closed = True
             self._offers.clear()
             self._changed.notify_all()
         self.disconnect()

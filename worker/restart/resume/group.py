@@ -55,7 +55,8 @@ class Group:
         sizes = [int(size) for size in self.maximum([len(data) * (rank == self.rank) for rank in range(self.size)])]
         ours = torch.frombuffer(bytearray(data.ljust(max(sizes))), dtype=torch.uint8)
         gathered = [torch.empty_like(ours) for _ in sizes]
-        dist.all_gather(gathered, ours, group=self._group)
+        self._work = dist.all_gather(gathered, ours, group=self._group, async_op=True)
+        self._work.wait()
         return [msgpack_codec.decode(one[:size].numpy().data, kind) for one, size in zip(gathered, sizes, strict=True)]
 
     def rotate(self, size: int) -> None:

@@ -28,6 +28,8 @@ from reknit.worker.restart import channel
 from .group import Group
 
 _DTYPES: dict[torch.dtype, Dtype] = {torch.bfloat16: "bf16", torch.float32: "f4", torch.float64: "f8"}
+_CHUNK_TIMEOUT = 10.0
+"""Seconds to wait for the next sum. A rank that freezes during its upload would otherwise block the others unseen."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -87,7 +89,7 @@ class RankServers:
         while transfers := [(one, one.transfer) for one in sums if one.transfer is not None]:
             for _, transfer in transfers:
                 for chunk in transfer.chunks:
-                    transfer.wait(chunk)
+                    transfer.wait(chunk, _CHUNK_TIMEOUT)
             failed = self.agree(failed.union(*(transfer.failed for _, transfer in transfers)))
             for one, transfer in transfers:
                 one.missing, one.transfer = transfer.chunks_of(failed), None

@@ -39,7 +39,7 @@ def service(
     nats: options.NatsFlag = None,
     job: Annotated[str | None, _option("--job", "NAME", "Name of the job whose gradients the server adds.")] = None,
     server: Annotated[
-        str | None, _option("--name", "NAME", "Name of the server. Default: the hostname followed by -rs0.")
+        str | None, _option("--name", "NAME", "Name of the server. Default: the hostname followed by -rs.")
     ] = None,
     host: Annotated[str | None, _option("--host", "ADDR", get_help_text("host"))] = None,
     secret_file: Annotated[str | None, _option("--secret-file", "FILE", get_help_text("secret_file"))] = None,
@@ -71,7 +71,7 @@ def _control_plane_service(settings: Settings, name: str) -> Program:
 def _reduction_server(settings: Settings, name: str | None) -> Program:
     if not settings.job.job:
         raise UsageError("a reduction server needs the name of its job", hint="add --job NAME")
-    name = valid_name(name or reduction_servers.server_name(local_addresses.node_name(), 0), "server")
+    name = valid_name(name or f"{local_addresses.node_name()}-rs", "server")
     home = Home.at(settings.control.home)
     directory = home.job(settings.job.job)
     endpoint = _endpoint(settings, directory, home.up)

@@ -114,7 +114,11 @@ def test_server_is_used_only_when_it_works_for_all_workers() -> None:
     assert plan.common_servers(offers) == ["s1", "s2"]
 
 
-def test_measurements_are_shared_and_expire_when_the_job_grows() -> None:
-    measured = {"s0": Measurement(GBIT, 3), "s1": Measurement(GBIT, 2)}
+def test_measurements_are_shared_and_expire_when_the_job_grows_or_a_server_moves() -> None:
+    measured = {
+        "s0": Measurement(GBIT, 3, "server-0"),
+        "s1": Measurement(GBIT, 2, "server-1"),
+        "s2": Measurement(GBIT, 3, "x"),
+    }
     offers = [*offers_of("ab", [1, 1]), *offers_of("c", [1], measured=measured)]
     assert plan.merge_measurements(offers) == {"s0": measured["s0"]}
