@@ -196,9 +196,10 @@ def test_membership_changes_leak_no_threads_or_descriptors(rings, monkeypatch):
     def held() -> tuple[int, int]:
         return len(list(Path("/proc/self/fd").iterdir())), len(list(Path("/proc/self/task").iterdir()))
 
+    native_threads = held()[1] - threading.active_count()  # Libraries that earlier tests have used keep thread pools.
     change("a", "b", "c")
     change("a", "b")
-    wait_until(lambda: held()[1] <= threading.active_count() + 12)
+    wait_until(lambda: held()[1] <= threading.active_count() + native_threads + 12)
     descriptors, threads = held()
     for _ in range(15):
         change("a", "b", "c")
