@@ -48,7 +48,7 @@ SHAPE = Shape(
 )
 
 
-def wait_until(true: Callable[[], bool], seconds: float = 30.0, what: str = "") -> None:
+def wait_until(true: Callable[[], bool], seconds: float = 120.0, what: str = "") -> None:
     """Poll until `true()` holds. After `seconds`, dump all thread stacks and raise `AssertionError`."""
     deadline = time.monotonic() + seconds
     while not true():

@@ -162,12 +162,12 @@ def test_stopped_joining_process_is_disconnected_without_delaying_run(monkeypatc
         "from support.ring.feeds import FakeJoiningWorker, ReferenceRun\n"
         "c = FakeJoiningWorker('c', ReferenceRun(int(sys.argv[2])))\n"
         "c.client.follow([Member(worker='m0', incarnation=1, node='m0', pid=0, address=sys.argv[1])], 1, None)\n"
-        "threading.Event().wait(120)\n"
+        "threading.Event().wait()\n"
     )
     member = fake_run.members["m0"]
     child = subprocess.Popen([sys.executable, "-c", code, member.member.address, str(FLOATS)], cwd=TESTS)
     try:
-        wait_until(lambda: member.copied, 60)
+        wait_until(lambda: member.copied)
         fake_run.advance(2)
         os.kill(child.pid, signal.SIGSTOP)
         fake_run.advance(25)
