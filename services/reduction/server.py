@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
+import ml_dtypes  # noqa: F401 - Loading it during the first bf16 round would delay the keepalive frames.
 import numpy as np
 
 from reknit.links import peer_connection, tcp
@@ -242,11 +243,11 @@ class ReductionServer:
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce(self, active: _ActiveRound) -> None:
-        described = active.round
+        described, receivers = active.round, set(active.round.receivers)
         for piece, (dtype, size) in enumerate(described.chunks):
             total = described.blocks.sum(self._receive_terms(active, piece, size), _add_in_place(dtype))
-            for receiver in described.receivers:
-                active.clients[receiver].send_sum(described.number, piece, total)
+            for key, client in active.clients.items():
+                client.send_sum(described.number, piece, total if key in receivers else total[:0])
 
     def _receive_terms(self, active: _ActiveRound, piece: int, size: int) -> Iterator[tuple[range, Buffer]]:
         for term in active.round.terms:

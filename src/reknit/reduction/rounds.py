@@ -5,7 +5,7 @@ takes part in a *round* then sends the same description of it:
 
     worker -> ROUND    the `Round`
     worker -> REDUCE   for each chunk, one frame per term of this worker
-    server -> FINAL    for each chunk, its sum, if the worker is a receiver
+    server -> FINAL    for each chunk, its sum if the worker is a receiver, and otherwise an empty acknowledgment
     server -> ALIVE    when it has nothing else to send
     server -> BYE      in place of ALIVE, once the server is draining
 

@@ -32,7 +32,7 @@ from . import plan
 from .plan import LINKS, Choice, Connected, Measurement, Offer, Role, Workload
 from .pool import ServerConnection, ServerPool
 
-_PROBE_BYTES = (512 << 10, 2 << 20, 8 << 20, 32 << 20)
+_PROBE_BYTES = (1 << 20, 4 << 20, 16 << 20)
 _PROBE_SECONDS = 0.1  # A probe is repeated with the next size until it takes this long.
 
 
@@ -77,7 +77,7 @@ class Transfer:
 
     def begin(self, connection: ServerConnection, described: Round, chunks: Sequence[Chunk], result: Buffer) -> None:
         """Start the round of one server."""
-        into = [result[chunk.start : chunk.end].data for chunk in chunks] if self.role.downloads else []
+        into = [result[chunk.start : chunk.end if self.role.downloads else chunk.start].data for chunk in chunks]
         before = connection.begin(described, into)
         self._places |= {chunk: (connection, piece, before + piece) for piece, chunk in enumerate(chunks)}
 
@@ -94,6 +94,7 @@ class Transfer:
             False if the chunk's server has failed, or has not sent the sum within `timeout` seconds.
         """
         connection, _, before = self._places[chunk]
+        connection.awaited = before + 1
         if not self._monitor.wait_until(lambda: connection.received > before or connection.closed.is_set(), timeout):
             connection.close()
         if connection.received <= before:

@@ -22,7 +22,7 @@ _LATENCY = 0.001
 """The seconds per worker that the additional control messages cost in each all-reduce through servers."""
 _MIN_SPEEDUP = 1.1  # A smaller predicted gain is within the error of the measurements.
 _CHUNKS_PER_SERVER = 32  # The first sum returns only after the first chunk was uploaded, so a share needs many chunks.
-_MIN_CHUNK, _MAX_CHUNK = 16 << 10, 256 << 10
+_MIN_CHUNK, _MAX_CHUNK = 64 << 10, 256 << 10  # Smaller chunks cost too much CPU time.
 
 
 class Connected(msgspec.Struct, frozen=True, array_like=True):

@@ -13,11 +13,12 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
 
 from reknit.config.address import split
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Event, Member, ReductionServerJoined, ReductionServerLeft
-from reknit.links import peer_connection
+from reknit.links import peer_connection, tcp
 from reknit.links.frames import Kind
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_authentication import Hello, Refused
@@ -31,8 +32,22 @@ SILENCE = 2.0
 """Seconds without any data after which a server is considered frozen or unreachable."""
 _MIN_PAUSE, _MAX_PAUSE = 0.02, 10.0  # Seconds between attempts to connect. The pause doubles after each failure.
 _MAX_WELCOME = 256
+_WINDOW_DIVISOR, _MIN_WINDOW = 32, 4
+"""A worker uploads only this fraction of a round, but at least this many chunks, ahead of the sums that it has.
+
+Otherwise its connections compete for the link, fill the queues of the network and advance at different speeds. The
+all-reduce then took a quarter longer. A path with high latency has no such limit, because it needs more data in flight.
+"""
 
 _log = log.get("reduction")
+
+
+class _Frame(NamedTuple):
+    kind: Kind
+    number: int
+    piece: int
+    payload: bytes | memoryview
+    after: int = 0  # The frame is sent once this many sums have been received.
 
 
 class ServerConnection:
@@ -42,6 +57,7 @@ class ServerConnection:
         id: The ID that the server has assigned to the connection.
         host: The server's address without its port.
         received: The number of sums that have been received.
+        awaited: The number of sums from which on each one calls `wake`.
         draining: Whether the server has asked its workers to disconnect.
         closed: Set when the connection has ended. After that, it writes to no buffer.
     """
@@ -49,25 +65,33 @@ class ServerConnection:
     def __init__(self, sock: socket.socket, host: str, wake: Callable[[], None]) -> None:
         self.id: int = msgpack_codec.typed(peer_connection.receive(sock, _MAX_WELCOME).get("connection"), int)
         self.host = host
-        self.received = 0
+        self.received = self.awaited = 0
         self.draining = False
         self.closed = threading.Event()
         self._sock = sock
         self._wake = wake
         self._requested = 0
         self._expected: collections.deque[tuple[int, int, memoryview]] = collections.deque()
-        self._outgoing: queue.SimpleQueue[tuple[Kind, int, int, bytes | memoryview] | None] = queue.SimpleQueue()
+        self._outgoing: queue.SimpleQueue[_Frame | None] = queue.SimpleQueue()
+        self._progress = threading.Condition()
+        self._has_window = not tcp.has_high_latency(sock)
+        self._first_after = 0  # The value of `_Frame.after` for the first chunk of the latest round.
 
     def begin(self, described: Round, into: Sequence[memoryview]) -> int:
-        """Start a round whose sums are written to `into`, and return the number of sums that precede them."""
+        """Start a round, and return the number of sums that precede it.
+
+        `into` has the memory for the sum of each chunk, which is empty if this worker is not a receiver.
+        """
+        before, self._requested = self._requested, self._requested + len(into)
+        window = max(_MIN_WINDOW, len(into) // _WINDOW_DIVISOR) if self._has_window else self._requested
+        self._first_after = before + 1 - window
         self._expected.extend((described.number, piece, view) for piece, view in enumerate(into))
-        self._outgoing.put((Kind.ROUND, described.number, 0, msgpack_codec.encode(described)))
-        self._requested += len(into)
-        return self._requested - len(into)
+        self._outgoing.put(_Frame(Kind.ROUND, described.number, 0, msgpack_codec.encode(described)))
+        return before
 
     def upload(self, number: int, piece: int, term: memoryview) -> None:
-        """Queue a term for sending. It is not copied, so it must not change until the round has ended."""
-        self._outgoing.put((Kind.REDUCE, number, piece, term))
+        """Queue a term of the latest round. It is not copied, so it must not change until the round has ended."""
+        self._outgoing.put(_Frame(Kind.REDUCE, number, piece, term, self._first_after + piece))
 
     def close(self) -> None:
         """End the connection, and wait until it no longer writes to any buffer."""
@@ -86,7 +110,7 @@ class ServerConnection:
             peer_connection.shutdown(self._sock)
             self._outgoing.put(None)
             self.closed.set()
-            self._wake()
+            self._notify()
             sender.join()
 
     def _receive(self) -> None:
@@ -99,12 +123,21 @@ class ServerConnection:
         number, piece, view = self._expected.popleft()
         frame_io.receive_payload(self._sock, header, (Kind.FINAL, number, piece), view)
         self.received += 1
-        self._wake()
+        self._notify()
+
+    def _notify(self) -> None:
+        with self._progress:
+            self._progress.notify()
+        if self.received >= self.awaited or self.closed.is_set():
+            self._wake()
 
     def _send(self) -> None:
         try:
             while (frame := self._outgoing.get()) is not None:
-                frame_io.send(self._sock, *frame)
+                with self._progress:
+                    while self.received < frame.after and not self.closed.is_set():
+                        self._progress.wait()
+                frame_io.send(self._sock, frame.kind, frame.number, frame.piece, frame.payload)
         except OSError:
             peer_connection.shutdown(self._sock)
 
@@ -113,7 +146,7 @@ class ServerPool:
     """Keeps a connection to each reduction server that has been offered to the run.
 
     Attributes:
-        wake: Called on a background thread whenever a sum has arrived or a connection has ended.
+        wake: Called on a background thread whenever an awaited sum has arrived or a connection has ended.
     """
 
     def __init__(self, context: WorkerContext) -> None:

@@ -151,6 +151,10 @@ def _sum(work: Reduction, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], s
 
 def _download(work: Reduction, transfer: Transfer) -> None:
     """Receive the sums from the servers or the previous worker. An empty frame stands for a sum that is missing."""
+    if transfer.role.downloads and not transfer.role.forwards:
+        for chunk in reversed(transfer.chunks):  # In this order, the thread wakes up only once for each server.
+            transfer.wait(chunk)
+        return
     for number, chunk in enumerate(transfer.chunks):
         values = work.result[chunk.start : chunk.end]
         if transfer.role.downloads:
