@@ -16,7 +16,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-import ml_dtypes  # noqa: F401 - Loading it during the first bf16 round would delay the keepalive frames.
 import numpy as np
 
 from reknit.links import peer_connection, tcp

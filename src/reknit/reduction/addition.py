@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import functools
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 
@@ -16,17 +15,22 @@ ITEM_SIZES: dict[Dtype, int] = {"bf16": 2, "f4": 4, "f8": 8, "raw": 1}
 
 def add(dtype: Dtype, left: Buffer, right: Buffer, out: Buffer) -> Buffer:
     """Write the elementwise sum of two byte ranges to `out` and return it. For ``raw`` bytes, the sum is `left`."""
-    if dtype != "raw":
-        kind = _bfloat16() if dtype == "bf16" else dtype
-        np.add(left.view(kind), right.view(kind), out=out.view(kind))
+    if dtype == "bf16":
+        _add_bfloat16(left, right, out)
+    elif dtype != "raw":
+        np.add(left.view(dtype), right.view(dtype), out=out.view(dtype))
     elif out is not left:
         out[:] = left
     return out
 
 
-@functools.cache
-def _bfloat16() -> Any:
-    # The import registers new dtypes with NumPy, which the script shares, so it is done only on demand.
-    import ml_dtypes  # noqa: PLC0415
+def _add_bfloat16(left: Buffer, right: Buffer, out: Buffer) -> None:
+    """Add in float32, and round to the nearest bfloat16 value, or to the even one in a tie.
 
-    return ml_dtypes.bfloat16
+    NumPy has no such type, and importing ml_dtypes holds the GIL for over a second. A bfloat16 value is the upper half
+    of a float32 value. The lower half of a NaN stays zero, so the rounding cannot turn it into a different value.
+    """
+    bits, addend = (np.left_shift(values.view(np.uint16), 16, dtype=np.uint32) for values in (left, right))
+    np.add(bits.view(np.float32), addend.view(np.float32), out=bits.view(np.float32))
+    bits += 0x7FFF + ((bits >> 16) & 1)
+    out.view(np.uint16)[:] = bits >> 16
