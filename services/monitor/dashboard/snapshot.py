@@ -28,8 +28,9 @@ _WORLD_FIELDS = ("generation", "status", "size", "spares", "awaiting", "restarts
 
 
 def state_of(status: Status, *, live: bool) -> str:
-    """Return the job's state for the dashboard. An unfinished run without live processes is `interrupted`."""
-    return status.state if live or status.finished is not None or status.spec is None else "interrupted"
+    """Return the job's state for the dashboard. A stored event log cannot show whether nodes are still running."""
+    known = live or status.finished is not None or status.spec is None or status.interrupted
+    return status.state if known else "unknown"
 
 
 def snapshot(view: View, now: float | None) -> JsonObject:

@@ -22,6 +22,8 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         ("job", f"{report['job']}  ({report['script'] or 'no run'})"),
         ("state", report["state"] + (f": {report['reason']}" if report["reason"] else "")),
     ]
+    if report["state"] == "unknown":
+        lines.append(("note", "the following values are from the event log and may be out of date"))
     if report["mode"] != "ring":
         lines += [("mode", "restart"), ("restarts", _restarts(report))]
     elif report["world"]["generation"] or not report["leases"]:

@@ -209,14 +209,17 @@ class JobDirectory(ControlDirectory):
         with _lock_file(directory / f"{node}.lock") as fd:
             yield lock(fd)
 
-    def claimed(self) -> set[str]:
-        """Return the node names that launchers on this machine are currently using."""
-        taken = set()
+    def launchers(self) -> dict[str, bool]:
+        """Return whether the launcher is still running, for each node that was ever launched from this directory."""
+        running = {}
         for file in (self.path / "nodes").glob("*.lock"):
             with self.claim(file.stem) as free:
-                if not free:
-                    taken.add(file.stem)
-        return taken
+                running[file.stem] = not free
+        return running
+
+    def claimed(self) -> set[str]:
+        """Return the node names that launchers on this machine are currently using."""
+        return {node for node, running in self.launchers().items() if running}
 
     def runs(self) -> RunFile:
         """Read the job's processes from `run.json`, or return an empty record if the file is missing or damaged."""

@@ -145,11 +145,12 @@ def start_broker(
     host: str = "",
     any_port: bool = False,
     credentials: Credentials | None = None,
+    temporary: bool = False,
 ) -> Broker:
     """Start a NATS broker that stores its data in `directory`. The caller must hold the directory's lock.
 
     Port 0 reuses the broker's previous port, or selects a free one. With `any_port`, a free port is also selected if
-    the previous port is in use.
+    the previous port is in use. A `temporary` broker always selects a free port, and does not save it.
     """
     wait_for_store(directory.store)
     secure = Home(directory.home).secure
@@ -160,6 +161,7 @@ def start_broker(
         die_with_parent=True,
         secure=secure if secure.exists() else None,
         credentials=credentials,
+        temporary=temporary,
     )
     try:
         broker.start()
@@ -222,12 +224,9 @@ def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
 
 @contextlib.contextmanager
 def _temporary_broker(directory: ControlDirectory) -> Iterator[Endpoint]:
-    port_file = directory.store / "port"
-    before = port_file.read_text() if port_file.is_file() else ""
-    broker = start_broker(directory, any_port=True)
+    # Running nodes must not reconnect to this broker, which has no services and exits with the command.
+    broker = start_broker(directory, temporary=True)
     try:
         yield broker.endpoint
     finally:
         broker.stop()
-        if before:  # Other nodes may still expect the broker on its previous port.
-            port_file.write_text(before)

@@ -217,6 +217,7 @@ class Broker:
         die_with_parent: Kill the server when the thread that called `start` exits, even through SIGKILL.
         secure: Directory of a certificate authority. If set, clients need a credentials file.
         credentials: Replacement for the credentials in the store.
+        temporary: Select a free port and do not save it, so that the clients of the previous server do not reconnect.
     """
 
     def __init__(
@@ -228,7 +229,9 @@ class Broker:
         die_with_parent: bool = False,
         secure: Path | None = None,
         credentials: Credentials | None = None,
+        temporary: bool = False,
     ) -> None:
+        self._temporary = temporary
         self._given_credentials = credentials
         self._secure = secure
         self._key = str(key_path(secure)) if secure else ""
@@ -295,7 +298,8 @@ class Broker:
                         raise self._port_error(port) from taken
         finally:
             os.close(lock)
-        self._files.save_port(port)
+        if not self._temporary:
+            self._files.save_port(port)
         self._port = port
         self._endpoint = Endpoint(
             url=f"nats://{join(_reachable(self.host), port)}",
@@ -375,7 +379,7 @@ class Broker:
         """Return the port to listen on, and whether it is a newly selected free port."""
         if self._requested_port:
             return self._requested_port, False
-        previous = self._files.saved_port() or self._port
+        previous = self._port if self._temporary else self._files.saved_port() or self._port
         if previous:
             return previous, False
         host = _reachable("localhost") if self.host == "localhost" else self.host

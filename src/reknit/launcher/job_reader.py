@@ -25,6 +25,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.runtime.formatting import did_you_mean
 from reknit.security.key_file import ALL_JOBS, read_key
 from reknit.status.json_report import report
+from reknit.status.liveness import ABSENT, RUNNING, Liveness, displayed_state, liveness_without_heartbeats
 from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import Status
 
@@ -67,6 +68,11 @@ class JobReader:
     async def alive(self, nodes: Sequence[str]) -> set[str]:
         """Return the subset of `nodes` on which `reknit run` is running and responds to a ping."""
         return await responding_nodes(self.bus, self.job, nodes) if self.live else set()
+
+    def liveness_without_heartbeats(self, status: Status) -> Liveness:
+        """Return whether the job can still be running, given that none of its nodes responds."""
+        reachable = self.live and self.bus.connected
+        return liveness_without_heartbeats(status, self.directory.launchers(), broker_reachable=reachable)
 
 
 def sender_of(heartbeat: AnyHeartbeat) -> str:
@@ -221,34 +227,43 @@ async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
         await bus.close()
 
 
-async def build_status(reader: JobReader) -> tuple[Status, bool]:
+async def build_status(reader: JobReader) -> tuple[Status, Liveness]:
     """Build a job's status from its events and heartbeats. Also return whether any of its nodes is running."""
     found = Status(reader.job)
     for received in await reader.log():
         found = apply_event(found, received.event, time.monotonic(), received.time, received.seq)
     if found.finished is not None:
-        return found, False
+        return found, ABSENT
     heartbeats = await reader.heartbeats(_HEARTBEAT_WINDOW)
     for heartbeat in heartbeats:
         found = apply_heartbeat(found, heartbeat, time.monotonic())
     # Reduction servers can outlive the job's nodes, so their heartbeats do not show that the job is running.
     live = any(not isinstance(heartbeat, ServerHeartbeat) for heartbeat in heartbeats)
     live = live or bool(await reader.alive(list(found.nodes)))
-    return found, live
+    return found, RUNNING if live else reader.liveness_without_heartbeats(found)
 
 
-def status_report(found: Status, *, live: bool) -> dict[str, Any]:
-    """Return a job's status as JSON-compatible values. An unfinished run without live nodes is `interrupted`."""
-    summary = report(found, time.monotonic() if live else None)
-    if not live and found.spec is not None and found.finished is None:
-        summary["state"] = "interrupted"
+def status_report(found: Status, liveness: Liveness) -> dict[str, Any]:
+    """Return a job's status as JSON-compatible values. A run without live nodes is `interrupted` or `unknown`."""
+    summary = report(found, time.monotonic() if liveness.state == "running" else None)
+    if (replacement := displayed_state(found, liveness)) is not None:
+        summary["state"], summary["reason"] = replacement
     return summary
+
+
+def unknown_state_error(job: str, liveness: Liveness) -> ControlPlaneUnreachable:
+    """Build the error for a request to a job that may be running, but cannot be reached."""
+    return ControlPlaneUnreachable(
+        f"the state of job {job!r} is unknown: {liveness.reason}",
+        hint="restore the connection to the broker (`reknit up` restarts a shared one), or send SIGTERM to `reknit "
+        f"run` on each node; if those nodes no longer exist, run `reknit stop --force --job {job}`",
+    )
 
 
 @contextlib.asynccontextmanager
 async def open_active_job(
     settings: Settings, *, must_live: bool = True
-) -> AsyncIterator[tuple[JobReader, Status, bool]]:
+) -> AsyncIterator[tuple[JobReader, Status, Liveness]]:
     """Connect to an unfinished job in order to publish a request to it.
 
     Yields:
@@ -256,9 +271,10 @@ async def open_active_job(
 
     Raises:
         UsageError: If the job has no unfinished run, or if `must_live` is set and none of its nodes is running.
+        ControlPlaneUnreachable: If `must_live` is set and it is unknown whether the job is running.
     """
     async with open_job(settings) as reader:
-        found, live = await build_status(reader)
+        found, liveness = await build_status(reader)
         if found.spec is None:
             raise UsageError(f"job {reader.job!r} was never submitted")
         if found.finished is not None:
@@ -266,10 +282,12 @@ async def open_active_job(
                 f"job {reader.job!r} has already finished: {found.finished.outcome}",
                 hint=f"run it again with `reknit run --job {reader.job} …`",
             )
-        if must_live and not live:
+        if must_live and liveness.state == "unknown":
+            raise unknown_state_error(reader.job, liveness)
+        if must_live and liveness.state == "absent":
             raise UsageError(
                 f"job {reader.job!r} was interrupted and is not running",
                 hint=f"repeat its `reknit run --job {reader.job} …` command to resume it, or run `reknit stop --job "
                 f"{reader.job}`",
             )
-        yield reader, found, live
+        yield reader, found, liveness

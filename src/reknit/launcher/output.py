@@ -30,7 +30,7 @@ _MAX_QUEUED_LINES = 100_000
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _WORDS: dict[Color, tuple[str, ...]] = {
     "green": ("ok", "completed", "running", "cleared"),
-    "yellow": ("warn", "warning", "degraded", "paused", "stopped", "interrupted", "raised"),
+    "yellow": ("warn", "warning", "degraded", "paused", "stopped", "interrupted", "unknown", "raised"),
     "cyan": ("starting",),
     "red": ("fail", "failed", "critical"),
 }

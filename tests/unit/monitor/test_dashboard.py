@@ -197,4 +197,4 @@ def test_snapshot_awaits_no_worker_when_paused_job_has_no_processes() -> None:
     view = with_event(make_view(), paused, ReducerInput("j", paused, 9.0, wall=109.0))
     assert snapshot(view, 9.0)["reason"] == "waiting for a worker"
     stored = snapshot(view, None)
-    assert (stored["state"], stored["reason"]) == ("interrupted", "")
+    assert (stored["state"], stored["reason"]) == ("unknown", "")

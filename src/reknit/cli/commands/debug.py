@@ -194,7 +194,7 @@ def flip_bit(
 async def _inject(settings: Settings, request: ChaosRequested) -> None:
     from reknit.launcher.job_reader import open_active_job
 
-    async with open_active_job(settings) as (reader, found, _live):
+    async with open_active_job(settings) as (reader, found, _liveness):
         if found.spec is None or not found.spec.chaos:
             raise UsageError(
                 f"fault injection is not enabled for job {reader.job!r}",

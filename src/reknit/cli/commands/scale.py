@@ -52,7 +52,7 @@ def _number(text: str) -> int:
 
 
 async def _scale(settings: Settings, number: int) -> None:
-    async with open_active_job(settings) as (reader, found, _live):
+    async with open_active_job(settings) as (reader, found, _liveness):
         slots = found.slots
         await reader.bus.publish(reader.job, requests.scale(found, number))
         if found.world is not None and found.world.members:

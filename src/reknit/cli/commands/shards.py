@@ -90,7 +90,7 @@ def requeue(
 
 
 async def _requeue(settings: Settings, lease: str, numbers: tuple[int, ...]) -> None:
-    async with open_active_job(settings) as (reader, found, _live):
+    async with open_active_job(settings) as (reader, found, _liveness):
         one = _find_lease(found.leases, lease, reader.job)
         if unknown := [number for number in numbers if not ranges.contains(one.failed_shards, number)]:
             raise UsageError(

@@ -79,8 +79,8 @@ def status(
     elif services:
         _show_services(settings, as_json=as_json)
     else:
-        found, live = read_job(settings, build_status)
-        summary = status_report(found, live=live)
+        found, liveness = read_job(settings, build_status)
+        summary = status_report(found, liveness)
         if as_json:
             output.document(summary)
         else:
@@ -124,7 +124,7 @@ def _show_jobs(settings: Settings, *, as_json: bool) -> None:
         output.note("no jobs have been run on this machine")
         return
     output.table(
-        ("job", "state", "last used", "directory"),
+        ("job", "state on this machine", "last used", "directory"),
         [
             (
                 r["job"],
@@ -139,9 +139,9 @@ def _show_jobs(settings: Settings, *, as_json: bool) -> None:
 
 def _show_membership(settings: Settings, *, history: bool, as_json: bool) -> None:
     if not history and not as_json:
-        found, live = read_job(settings, build_status)
+        found, liveness = read_job(settings, build_status)
         if found.world is not None:
-            _show_members(found.world, status_report(found, live=live))
+            _show_members(found.world, status_report(found, liveness))
         else:
             output.note("the job has no members yet, because no worker has registered")
         return
@@ -157,7 +157,7 @@ def _show_membership(settings: Settings, *, history: bool, as_json: bool) -> Non
 
 
 def _show_members(now: WorldChanged, summary: dict[str, Any]) -> None:
-    state = summary["state"] + (f" ({summary['reason']})" if summary["state"] == "degraded" else "")
+    state = summary["state"] + (f" ({summary['reason']})" if summary["state"] in {"degraded", "unknown"} else "")
     output.data(f"generation {now.generation}, {state}{_planned(now)}: {now.reason}")
     if now.awaiting and summary["state"] == "paused":
         output.data(f"waiting for {now.awaiting}: {ADD_WORKERS_HINT}")
@@ -215,7 +215,8 @@ def _show_nodes(settings: Settings, *, as_json: bool) -> None:
 
 async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
     async with open_job(settings) as reader:
-        status, live = await build_status(reader)
+        status, liveness = await build_status(reader)
+        live = liveness.state != "absent"  # A node that may be running is `unresponsive` instead of `gone`.
         if any(node.up and node.last_heartbeat is None for node in status.nodes.values()):
             for heartbeat in await reader.heartbeats(_HEARTBEAT_TIMEOUT):
                 if not isinstance(heartbeat, ServerHeartbeat):

@@ -15,7 +15,7 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import NonNegativeFloat
 from reknit.events import JobFinished, JobStopRequested
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, open_active_job
+from reknit.launcher.job_reader import JobReader, open_active_job, unknown_state_error
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.status.status import Status
 
@@ -26,6 +26,10 @@ def stop(
     *,
     now: Annotated[
         bool, typer.Option("--now", help="Stop immediately, without finishing the step or saving a checkpoint.")
+    ] = False,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Mark the run as stopped even if unreachable nodes may still be training."),
     ] = False,
     wait: Annotated[
         float,
@@ -44,21 +48,27 @@ def stop(
 
     All workers leave at a step boundary, after saving a final checkpoint from which the job can resume.
     """
-    asyncio.run(
-        _stop(options.settings(job=job, nats=nats), reason or "requested by reknit stop", at_once=now, wait=wait)
-    )
+    settings = options.settings(job=job, nats=nats)
+    asyncio.run(_stop(settings, reason or "requested by reknit stop", at_once=now, force=force, wait=wait))
 
 
-async def _stop(settings: Settings, reason: str, *, at_once: bool, wait: float) -> None:
-    async with open_active_job(settings, must_live=False) as (reader, found, live):
+async def _stop(settings: Settings, reason: str, *, at_once: bool, force: bool, wait: float) -> None:
+    async with open_active_job(settings, must_live=False) as (reader, found, liveness):
         assert found.spec is not None
-        if not live:
-            # No process of the job is left to handle a request. Publish the end of the run here to release the job's
-            # name.
+        unknown = liveness.state == "unknown"
+        if liveness.state == "absent" or (unknown and force):
+            # No process of the job can handle a request. Publish the end of the run here to release the job's name.
             end = JobFinished(run=found.spec.run, outcome="stopped", reason=reason, step=found.committed)
             await reader.bus.publish(reader.job, end, id=f"finished/{found.spec.run}")
-            output.note(f"job {reader.job} had been interrupted and is now marked as stopped")
+            if unknown:
+                output.warn(f"job {reader.job} is now marked as stopped, but {liveness.reason}")
+            else:
+                output.note(f"job {reader.job} had been interrupted and is now marked as stopped")
             return
+        if not reader.live:
+            raise unknown_state_error(reader.job, liveness)
+        if unknown:
+            output.warn(f"{liveness.reason}; a node receives the request when it reconnects")
         await reader.bus.publish(reader.job, JobStopRequested(reason=reason, at_once=at_once))
         output.note(f"requested that job {reader.job} stop" + (" immediately" if at_once else ""))
         if not at_once and (lost := _unsaved(found)):

@@ -33,5 +33,5 @@ async def _top(settings: Settings) -> None:
         if reader.live and output.is_terminal(sys.stdout):
             await Top(reader).run(Console())
             return
-        found, live = await build_status(reader)
-    show(status_report(found, live=live))
+        found, liveness = await build_status(reader)
+    show(status_report(found, liveness))

@@ -22,6 +22,7 @@ from reknit.events import AnyHeartbeat, DrainRequested, JobScaled, ServerHeartbe
 from reknit.launcher.job_reader import JobReader, sender_of, status_report
 from reknit.runtime.errors import ReknitError
 from reknit.status import requests
+from reknit.status.liveness import RUNNING
 from reknit.status.reducer import apply_event, apply_heartbeats
 from reknit.status.status import Status
 
@@ -29,7 +30,7 @@ from .drawing import draw
 from .screen import Action, Drain, Quit, Scale, Screen, press
 
 REDRAW_INTERVAL = 0.25  # Seconds between redraws.
-HEARTBEAT_TIMEOUT = 5.0  # Seconds without a heartbeat after which the job is shown as interrupted.
+HEARTBEAT_TIMEOUT = 5.0  # Seconds without a heartbeat after which the job is no longer shown as running.
 _NAMES = {
     b"\x1b[A": "up",
     b"\x1bOA": "up",
@@ -105,7 +106,9 @@ class Top:
     def _report(self) -> dict[str, Any]:
         self._status = apply_heartbeats(self._status, self._heartbeats.values())
         self._heartbeats.clear()
-        return status_report(self._status, live=time.monotonic() - self._last_heartbeat < HEARTBEAT_TIMEOUT)
+        if time.monotonic() - self._last_heartbeat < HEARTBEAT_TIMEOUT:
+            return status_report(self._status, RUNNING)
+        return status_report(self._status, self._reader.liveness_without_heartbeats(self._status))
 
     @contextlib.contextmanager
     def _keys(self) -> Iterator[bool]:

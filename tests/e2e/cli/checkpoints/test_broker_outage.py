@@ -38,6 +38,8 @@ def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:
     assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
 
     kill_control_plane(sandbox)
+    assert sandbox.json("status", "--job", "t")["state"] == "unknown"
+    assert "the broker is unreachable" in sandbox.call("stop", "--job", "t", code=75).shown
     poll(lambda: sources()[:1] == ["workers"], "the workers to take over again")
     wait_for_steps(second, 2)
     steps = steps_done(second)
