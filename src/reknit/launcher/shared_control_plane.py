@@ -13,8 +13,10 @@ import time
 import msgspec
 
 from reknit.bus.bus import Bus
+from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home, ProcessId, write_private
 from reknit.config.settings import ControlSettings, Settings
+from reknit.events import AnyHeartbeat, ServerHeartbeat
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
 from reknit.runtime.non_utf8_text import from_json, to_json
 from reknit.runtime.telemetry import environment
@@ -24,6 +26,7 @@ from .control_plane import DASHBOARD_PORT_FILE, SERVICES, STANDBY, ControlPlane,
 from .local_addresses import check_host
 
 _STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
+_HEARTBEAT_WINDOW = 1.0  # Seconds to wait for the heartbeats of running jobs. Nodes send four per second.
 PID_FILE = "up.json"
 
 
@@ -182,10 +185,13 @@ class _Supervisor:
         write_private(self._directory.path / PID_FILE, to_json(file, indent=2))
 
 
-def stop(home: Home, within: float) -> int:
+def stop(home: Home, within: float, *, force: bool) -> int:
     """Stop the broker and services of `reknit up`, and return the exit code.
 
     Processes that are still running after ``within`` seconds are killed.
+
+    Raises:
+        UsageError: If jobs are running on the broker and ``force`` is not set.
     """
     directory = home.up
     found = read_up_file(directory)
@@ -197,7 +203,12 @@ def stop(home: Home, within: float) -> int:
         )
         output.note(f"nothing to stop: `reknit up` is not running on this machine{more}")
         return 0
-    using = [job.name for job in home.jobs() if _uses(home, job.name)]
+    using = _running_jobs(home) if directory.controlled else []
+    if using and not force:
+        raise UsageError(
+            f"this broker is still used by {', '.join(using)}",
+            hint="stop each job with `reknit stop --job NAME`, or add --force to let the jobs train without a broker",
+        )
     if using:
         output.warn(
             f"this broker is still used by {', '.join(using)}: training continues, but the membership cannot "
@@ -213,6 +224,33 @@ def stop(home: Home, within: float) -> int:
         raise ReknitError(f"failed to stop {', '.join(f'{m.what} (pid {m.pid})' for m in left)}")
     output.note("stopped the broker and the services of `reknit up`")
     return 0
+
+
+def _running_jobs(home: Home) -> list[str]:
+    """Return the jobs that use the broker of `reknit up`, including those whose nodes all run on other machines."""
+    jobs = {job.name for job in home.jobs() if _uses(home, job.name)}
+    if (endpoint := home.up.endpoint()) is not None:
+        try:
+            jobs |= asyncio.run(_jobs_with_heartbeats(endpoint))
+        except ReknitError as error:  # It must remain possible to stop a broker that does not respond.
+            output.warn(f"failed to check for jobs on other machines: {error}")
+    return sorted(jobs)
+
+
+async def _jobs_with_heartbeats(endpoint: Endpoint) -> set[str]:
+    jobs: set[str] = set()
+
+    def on_heartbeat(job: str, heartbeat: AnyHeartbeat) -> None:
+        if not isinstance(heartbeat, ServerHeartbeat):  # Reduction servers can outlive the job's nodes.
+            jobs.add(job)
+
+    bus = await Bus.connect(endpoint, source="down", timeout=2.0)
+    try:
+        await bus.subscribe_heartbeats(on_heartbeat)
+        await asyncio.sleep(_HEARTBEAT_WINDOW)
+    finally:
+        await bus.close()
+    return jobs
 
 
 def _uses(home: Home, job: str) -> bool:

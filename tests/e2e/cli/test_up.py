@@ -90,6 +90,12 @@ def test_running_job_rejects_a_wrong_secret_and_replaces_a_frozen_service(up: Sa
     wrong = str(up.script("wrong", "another secret\n"))
     assert "--secret-file" in up.call(*command, "--node", "b", "--secret-file", wrong, "gated.py", code=77).shown
 
+    # The job's directory is hidden, as if its nodes ran on other machines.
+    elsewhere = up.directory / "control-plane-only"
+    elsewhere.mkdir()
+    (elsewhere / "up").symlink_to(up.home / "up")
+    assert "still used by j" in up.call("down", code=2, env=up.env | {"REKNIT_HOME": str(elsewhere)}).shown
+
     frozen = up.pids("reknit.services.shards")
     for pid in frozen:
         os.kill(pid, signal.SIGSTOP)
