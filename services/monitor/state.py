@@ -210,6 +210,6 @@ def flush_heartbeats(view: View) -> View:
             if heartbeat.worker not in status.workers:
                 continue
             if heartbeat.phase == "evaluate":
-                evaluated = max(evaluated, now - heartbeat.in_phase)
+                evaluated = max(evaluated, now)
         signals = signals.apply_heartbeat(heartbeat, now)
     return dataclasses.replace(view, status=status, signals=signals, evaluated=evaluated, waiting=())

@@ -20,7 +20,8 @@ STUCK_AFTER = 120.0
 EARLY_WARNING = (
     1.0  # Raise the alert this many seconds before the limit, at which the membership service evicts the worker.
 )
-USER_CODE_FACTOR = 5.0  # Multiplies the limit for the first step, and for user code between two steps.
+USER_CODE_FACTOR = 5.0
+"""Multiplies the limit for the first step, for user code between two steps, and for an evaluation batch."""
 
 
 def check_frozen_workers(view: View, _now: float) -> Iterable[Finding]:
@@ -47,7 +48,10 @@ def no_progress(view: View, now: float) -> Iterable[Finding] | None:
     limit = _limit(view)
     heartbeats = view.recent_heartbeats(now)
     threshold = limit - min(EARLY_WARNING, limit / 8)
-    slow = [p for p in heartbeats if p.phase in ("compute", "user", "evaluate") and p.in_phase > threshold]
+    # A long evaluation batch is normal. It counts only once another worker has waited for the whole limit.
+    blocks_others = any(p.phase == "reduce" and p.in_phase > threshold for p in heartbeats)
+    phases = ("compute", "user", "evaluate") if blocks_others else ("compute", "user")
+    slow = [p for p in heartbeats if p.phase in phases and p.in_phase > threshold]
     waiting = [p.worker for p in heartbeats if p.phase == "reduce"]
     findings = [
         Finding(
@@ -63,7 +67,7 @@ def no_progress(view: View, now: float) -> Iterable[Finding] | None:
     # If all workers run user code between two steps, none of them blocks another.
     between_steps = bool(heartbeats) and all(p.phase == "user" for p in heartbeats)
     return findings or [
-        *_slow_evaluations(heartbeats, limit),
+        *_slow_evaluations(heartbeats, limit * USER_CODE_FACTOR),
         *_job_stalled(view, now, limit, between_steps=between_steps),
     ]
 
@@ -105,7 +109,7 @@ def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -
     assert view.listening is not None
     first = status.moved is None
     limit = limit * USER_CODE_FACTOR if first or between_steps else limit
-    # Each micro-batch of an evaluation counts as progress, so the following step gets the full time limit.
+    # An evaluation counts as progress, so the following step gets the full time limit.
     since = max(status.moved or 0.0, status.began, view.listening, view.evaluated)
     if now - since <= limit or not status.members:
         return []

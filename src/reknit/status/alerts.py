@@ -165,8 +165,8 @@ class AlertType(enum.Enum):
         name="no-progress",
         variant="user-code",
         severity="warning",
-        description="One evaluation batch has taken longer than `--stuck-after`, or the code between two steps has "
-        "taken five times as long on all workers.",
+        description="One evaluation batch, or the code between two steps on all workers, has taken five times as long "
+        "as `--stuck-after`.",
         action="Inspect the workers with `py-spy dump`, or increase `--stuck-after`.",
     )
     RANK_HUNG = AlertDefinition(

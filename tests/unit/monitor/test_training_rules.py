@@ -148,10 +148,23 @@ def test_no_progress_ignores_long_evaluation_but_not_stuck_micro_batch() -> None
         job.advance(1, steps=0, phase=dict.fromkeys(job.workers, "evaluate"), in_phase=dict.fromkeys(job.workers, 3.0))
     assert job.alert_log() == []
     alone = {"w1-0": "wait", "w2-0": "evaluate"}
-    job.advance(2, steps=0, phase=alone, in_phase={"w1-0": 3.0, "w2-0": 21.0})
+    job.advance(2, steps=0, phase=alone, in_phase={"w1-0": 3.0, "w2-0": 101.0})
     assert ("no-progress", "w2-0", "raised") in job.alert_log()
     job.advance(2)
     assert ("no-progress", "w2-0", "cleared") in job.alert_log()
+
+
+def test_evaluation_batch_longer_than_stuck_after_raises_no_alert() -> None:
+    job = MonitoredJob("w1-0", "w2-0", stuck_after=20.0)
+    job.advance(11)
+    evaluating = dict.fromkeys(job.workers, "evaluate")
+    for seconds in range(30):
+        job.advance(1, steps=0, phase=evaluating, in_phase=dict.fromkeys(job.workers, float(seconds)))
+    next_step = {"w1-0": "reduce", "w2-0": "evaluate"}
+    job.advance(2, steps=0, phase=next_step, in_phase={"w1-0": 2.0, "w2-0": 32.0})
+    assert job.alert_log() == []
+    job.advance(2, steps=0, phase=next_step, in_phase={"w1-0": 21.0, "w2-0": 51.0})
+    assert job.alert_log("critical") == [("no-progress", "w2-0", "raised")]
 
 
 def test_no_progress_timer_restarts_after_evaluation() -> None:
