@@ -50,7 +50,7 @@ def outcome(log_state: LogState, local: LocalObservations, alive: Collection[Mem
         reason = log_state.stop.reason or "a stop was requested"
         return _finished(log_state, "stopped", reason)
     if _never_joined(log_state):
-        return _finished(log_state, "completed", "the script exited on every node without joining the ring")
+        return _finished(log_state, "completed", "the script exited with code 0 on every node")
     return None
 
 

@@ -111,7 +111,7 @@ def test_run_completes_when_scripts_succeed_without_joining() -> None:
     assert cluster.end is not None
     assert cluster.end.outcome == "completed"
     assert not cluster.worlds
-    assert "without joining the ring" in cluster.end.reason
+    assert cluster.end.reason == "the script exited with code 0 on every node"
 
 
 def test_completion_without_ring_requires_minimum_nodes() -> None:
