@@ -75,7 +75,9 @@ def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | 
             root = next((f for f in burst if f.error_type not in _SECONDARY_ERRORS), burst[0])
             log = f" (log: {root.log})" if root.log else ""
             text = f"{root.worker}: {root.text}{log}; {reason}"
-            return _finished(log_state, "failed", text, root_worker=root.worker)
+            # A worker raises in a step only after the earlier steps are committed, but their records may be lost.
+            steps = burst[-1].step if burst[-1].cause == "exception" else 0
+            return _finished(log_state, "failed", text, root_worker=root.worker, min_steps=steps)
     return None
 
 
@@ -199,13 +201,13 @@ def _never_joined(log_state: LogState) -> bool:
 
 
 def _finished(
-    log_state: LogState, how: str, reason: str, *, root_worker: str = "", state_hash: str = ""
+    log_state: LogState, how: str, reason: str, *, root_worker: str = "", state_hash: str = "", min_steps: int = 0
 ) -> JobFinished:
     return JobFinished(
         run=log_state.run,
         outcome=how,  # type: ignore[arg-type]
         reason=reason,
-        step=log_state.committed,
+        step=max(log_state.committed, min_steps),
         state_hash=state_hash,
         root_worker=root_worker,
     )

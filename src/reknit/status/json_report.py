@@ -211,7 +211,7 @@ def _in_ring_order(status: Status) -> list[Worker]:
 def _progress(status: Status, now: float | None) -> dict[str, Any]:
     heartbeats = [w.heartbeat for w in status.members if w.heartbeat is not None and now is not None]
     ahead = max(heartbeats, key=lambda p: (p.generation, p.committed), default=None)
-    committed = max(status.committed, ahead.committed if ahead else 0)
+    committed = max(status.committed, ahead.committed if ahead else 0, status.finished.step if status.finished else 0)
     terms = status.terms
     rate = (
         max((p.rate for p in heartbeats), default=0.0) if status.state in ("running", "degraded", "stopping") else 0.0

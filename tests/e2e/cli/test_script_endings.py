@@ -188,5 +188,6 @@ def test_repeated_error_is_printed_once_and_does_not_quarantine_the_node(sandbox
     run = start(sandbox, FAILS_IN_STEP_5, 1)
     assert run.wait(TIMEOUT) == 1, run.shown
     assert [event["step"] for event in events(sandbox, "t", "worker.failed")] == [5] * 4
+    assert "failed: t (5 steps of 18" in run.shown
     assert run.shown.count("Traceback (most recent call last):") == 2  # When it first occurs, and in the summary.
     assert not events(sandbox, "t", "node.quarantined")

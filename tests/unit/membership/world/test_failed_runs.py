@@ -272,3 +272,11 @@ def test_root_cause_is_error_line_and_not_hint() -> None:
     cluster.run(0.5)
     assert cluster.end is not None
     assert "StateError: it differs" in cluster.end.reason
+
+
+def test_failed_run_counts_committed_steps_when_their_records_are_lost() -> None:
+    cluster = ring_of("a-0")
+    cluster.failed("a-0", "UsageError: invalid", 9)
+    cluster.run(0.5)
+    assert cluster.end is not None
+    assert (cluster.end.outcome, cluster.end.step) == ("failed", 9)
