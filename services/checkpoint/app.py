@@ -112,6 +112,7 @@ async def _announce(bus: Bus, job: str, directory: str, manifest: Manifest, seco
         bytes=manifest.bytes,
         seconds=seconds,
         parent=manifest.parent,
+        finite=manifest.finite,
     )
     await bus.publish(job, committed, id=f"{manifest.checkpoint}-committed")
     _log.info("checkpoint committed", job=job, checkpoint=manifest.checkpoint, step=manifest.step)

@@ -583,6 +583,7 @@ def _finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> Log
         complete=complete,
         step=event.step,
         state_hash=event.state_hash,
+        nan_parameter=event.nan_parameter,
         generation=event.generation,
     )
     return end_incarnation(log_state, worker.key, ending)

@@ -205,6 +205,7 @@ class Termination:
     complete: bool = False  # Whether the worker finished after applying the run's last step.
     step: int = -1
     state_hash: str = ""
+    nan_parameter: str = ""  # A trained parameter that contained NaN when the worker finished.
     generation: int = 0  # Generation in which the worker finished; 0 if it did not finish.
 
 

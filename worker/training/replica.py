@@ -305,6 +305,13 @@ class Replica:
         finally:
             self.checkpointer.stall_seconds += time.thread_time() - cpu_start
 
+    def find_nan_parameter(self) -> str:
+        """Return the name of the first trained parameter that contains NaN, or an empty string.
+
+        Inf, buffers and frozen parameters are not checked, because masks legitimately contain non-finite values.
+        """
+        return next((name for name, parameter in self.tracked.trained() if parameter.detach().isnan().any()), "")
+
     def final_digest(self) -> int:
         """Return the digest of all tracked objects, without the optimizers if they are not serializable."""
         try:

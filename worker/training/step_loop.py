@@ -671,6 +671,7 @@ class StepLoop:
                 generation=driver.state.generation,
                 step=driver.state.total,
                 state_hash=f"{self.replica.final_digest():016x}",
+                nan_parameter=self.replica.find_nan_parameter(),
             )
         )
 

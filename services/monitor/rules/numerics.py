@@ -117,6 +117,7 @@ def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
         first = events[0] if events is not None and events[0].step <= status.not_finite else None
         reason = f"the loss has been non-finite{value} since step {status.not_finite}{_origin(first)}"
         where = f"; the latest checkpoint is at step {status.saving.step}" if status.saving.step >= 0 else ""
+        where = where if status.saving.finite else f"; {status.saving.non_finite_warning}"
         hint = f"stop the job, and check the samples and the learning rate of that step{where}"
         yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint)
 

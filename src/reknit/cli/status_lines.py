@@ -35,6 +35,8 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     lines += _gradient_lines(report)
     if report["checkpoint"]["step"] >= 0:
         lines.append(("saved", f"step {report['checkpoint']['step']}: {report['checkpoint']['path']}"))
+    if warning := report["checkpoint"]["warning"]:
+        lines.append(("warning", warning))
     if nodes := report["checkpoint"]["memory"]["nodes"]:
         held = report["checkpoint"]["memory"]
         size = format_bytes(held["bytes"]) + " each" * (len(nodes) > 1)

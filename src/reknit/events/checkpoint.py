@@ -60,6 +60,7 @@ class CheckpointCommitted(Event, frozen=True, tag="checkpoint.committed"):
     bytes: int  # Total size of the checkpoint's files in bytes.
     seconds: float  # Time taken to write the checkpoint, or 0 if the service found it already complete in storage.
     parent: str = ""  # ID of the preceding checkpoint, or empty if there is none.
+    finite: bool = True  # False if any weight is NaN or Inf.
 
 
 class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):

@@ -138,6 +138,7 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     generation: int
     step: int
     state_hash: str = ""
+    nan_parameter: str = ""  # The name of the first trained parameter that contains NaN, or empty if there is none.
 
 
 class WorkerStuck(Event, frozen=True, tag="worker.stuck"):

@@ -26,7 +26,7 @@ from reknit.events import (
 from reknit.leases.progress import describe_resumed
 from reknit.runtime.errors import ReknitError
 from reknit.status.reducer import apply_event, apply_heartbeat
-from reknit.status.status import GONE, CheckpointStatus, Status
+from reknit.status.status import GONE, Status
 
 from .control_plane import ControlPlane
 from .outcome import Failures
@@ -174,7 +174,9 @@ class Observer:
             return
         for item in candidates(listed, run=spec.run)[:1]:
             if (latest := item.manifest) is not None and is_offline_checkpoint(latest.checkpoint):
-                saving = CheckpointStatus(latest.step, latest.checkpoint, str(item.path))
+                saving = self.status.saving.after_commit(
+                    latest.step, latest.checkpoint, str(item.path), None, finite=latest.finite
+                )
                 committed = max(self.status.committed, latest.step)
                 self.status = dataclasses.replace(self.status, saving=saving, committed=committed)
 

@@ -57,6 +57,7 @@ class Failures:
     def __init__(self) -> None:
         self.all: list[Failure] = []
         self.finished: JobFinished | None = None
+        self.nan_parameter = ""  # A trained parameter that contained NaN when a worker finished.
         self._run = ""
         self._trained: set[tuple[str, int]] = set()
 
@@ -65,13 +66,14 @@ class Failures:
         match event:
             case JobSubmitted():
                 if lifecycle.is_run_start(event, self._run, over=self.finished is not None):
-                    self._run, self.finished = event.run, None
+                    self._run, self.finished, self.nan_parameter = event.run, None, ""
                     self.all.clear()
                     self._trained.clear()
             case JobFinished() if lifecycle.is_run_end(event, self._run, over=self.finished is not None):
                 self.finished = event
             case WorkerFinished():
                 self._trained.add((event.worker, event.incarnation))
+                self.nan_parameter = self.nan_parameter or event.nan_parameter
             case WorkerFailed():
                 self.all.append(
                     Failure(event.worker, event.incarnation, "", event.error, event.traceback, step=event.step)
@@ -103,10 +105,10 @@ class Failures:
     def root(self) -> Failure | None:
         """The worker failure that is reported as the run's root cause, or None if there is none.
 
-        This is the failure that the `job.finished` event names, or else the earliest one. In a completed run, only a
-        failure after the last training step counts.
+        This is the failure that the `job.finished` event names, or else the earliest one. If training has reached its
+        end, only a failure after the last training step counts.
         """
-        if self.finished is not None and self.finished.outcome == "completed":
+        if self.nan_parameter or (self.finished is not None and self.finished.outcome == "completed"):
             return next((f for f in self.all if (f.worker, f.incarnation) in self._trained), None)
         named = self.finished.root_worker if self.finished else ""
         return next((f for f in self.all if f.worker == named), self.all[0] if self.all else None)
@@ -133,6 +135,9 @@ def finish_event(
     fields = {"run": run, "step": status.committed}
     if stop_reason:
         return JobFinished(outcome="stopped", reason=stop_reason, **fields)  # type: ignore[arg-type]
+    if failures.nan_parameter:
+        reason = lifecycle.describe_nan_weights(failures.nan_parameter)
+        return JobFinished(run=run, outcome="failed", reason=reason, step=status.committed)
     if code == 0 and not fatal and status.mode != "ring":  # Only the membership service knows if all ranks finished.
         detail = f": {agent_left.reason}" if agent_left is not None else ""
         return JobFinished(run=run, outcome="stopped", reason=f"the last node has left{detail}")
@@ -190,8 +195,14 @@ class RunSummary:
 
 def final_summary(ending: RunSummary) -> list[tuple[str, Color]]:
     """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs. A root cause is listed first."""
-    if ending.status.mode != "ring":
-        return _restart_mode(ending)
+    shown = _ring_mode(ending) if ending.status.mode == "ring" else _restart_mode(ending)
+    if warning := ending.status.saving.non_finite_warning:
+        shown.append((f"  {warning}", "red"))
+    return shown
+
+
+def _ring_mode(ending: RunSummary) -> list[tuple[str, Color]]:
+    """Return the summary lines for a run in ring mode."""
     shown: list[tuple[str, Color]] = []
     after = ending.outcome == "completed" and ending.code == 1
     if ending.outcome == "failed" or after:
@@ -247,7 +258,7 @@ def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
     commands = []
     if status.terms is not None:
         commands.append(f"`reknit dashboard --job {status.job}`")
-    if status.saving.step >= 0 and outcome in {"completed", "stopped"}:
+    if status.saving.step >= 0 and status.saving.finite and outcome in {"completed", "stopped"}:
         commands.append(f"`reknit checkpoints export --job {status.job} --to model.safetensors`")
     return [(f"  next: {' or '.join(commands)}", "")] if commands else []
 

@@ -55,6 +55,11 @@ def is_interrupted(run: str, present: Collection[bool], *, over: bool) -> bool:
     return is_open(run, over=over) and bool(present) and not any(present)
 
 
+def describe_nan_weights(parameter: str) -> str:
+    """Return the reason for the failure of a run that finished with NaN in the given parameter."""
+    return f"the final weights contain NaN, first in {parameter}"
+
+
 def is_stale_leave(event: AgentLeft, seq: int, *, has_live_process: bool = False) -> bool:
     """Return whether a `node.left` event is stale because it refers to an earlier agent of the node.
 

@@ -91,6 +91,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "checkpoint": {
             "id": status.saving.checkpoint,
             **_fields(status.saving, "step path in_flight failed"),
+            "warning": status.saving.non_finite_warning,
             "memory": _in_memory(status),
         },
         "alerts": [

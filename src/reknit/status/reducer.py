@@ -289,7 +289,7 @@ def _saving(
             begun = saving.begun or event.checkpoint == saving.in_flight
             return saving if begun == saving.begun else dataclasses.replace(saving, begun=begun)
         case CheckpointCommitted():
-            return CheckpointStatus(event.step, event.checkpoint, event.path, now)
+            return saving.after_commit(event.step, event.checkpoint, event.path, now, finite=event.finite)
         case CheckpointFailed() if event.checkpoint in (saving.checkpoint, saving.failed_id):
             return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
         case CheckpointFailed():

@@ -128,6 +128,27 @@ class CheckpointStatus:
     failures: int = 0  # Number of failed checkpoints since the latest commit.
     begun: bool = False  # Whether a file of the checkpoint in progress has been written.
     restored: int = -1  # Step from which the run resumed, or -1. It is reset when the run commits a checkpoint.
+    finite: bool = True  # False if the weights in the latest checkpoint contain NaN or Inf.
+    # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if there is one.
+    last_good: tuple[int, str] | None = None
+
+    def after_commit(
+        self, step: int, checkpoint: str, path: str, at: float | None, *, finite: bool
+    ) -> CheckpointStatus:
+        """Return the status after a further checkpoint has been committed."""
+        last_good = (self.step, self.path) if self.finite and self.step >= 0 else self.last_good
+        return CheckpointStatus(step, checkpoint, path, at, finite=finite, last_good=None if finite else last_good)
+
+    @property
+    def non_finite_warning(self) -> str:
+        """A warning that names the last good checkpoint, or an empty string if the latest one has finite weights."""
+        if self.finite:
+            return ""
+        problem = f"the checkpoint of step {self.step} contains NaN or Inf"
+        if self.last_good is None:
+            return f"{problem}; this run has saved no checkpoint with finite weights"
+        step, path = self.last_good
+        return f"{problem}; the last good checkpoint is at step {step}: {path}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

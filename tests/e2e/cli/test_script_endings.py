@@ -191,3 +191,25 @@ def test_repeated_error_is_printed_once_and_does_not_quarantine_the_node(sandbox
     assert "failed: t (5 steps of 18" in run.shown
     assert run.shown.count("Traceback (most recent call last):") == 2  # When it first occurs, and in the summary.
     assert not events(sandbox, "t", "node.quarantined")
+
+
+ENDS_WITH_NAN = """
+model[0].bias.requires_grad_(False)[0] = -float("inf")  # A frozen mask is not reported.
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(data, micro_batch=10, slots=4, epochs=1, seed=0):
+        train(step)
+        if step.index == 5:
+            model[2].bias.detach()[0] = float("nan")
+print("after the loop", flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_run_fails_when_final_weights_contain_nan(sandbox: Sandbox) -> None:
+    run = start(sandbox, ENDS_WITH_NAN, 1)
+    assert run.wait(TIMEOUT) == 1, run.shown
+    assert "after the loop" in run.shown
+    assert re.search(r"failed: t .*the final weights contain NaN, first in \S*2.bias", run.shown)
+    assert "checkpoints export" not in run.shown
+    assert sandbox.json("checkpoints", "ls", "--job", "t")[0]["problem"] == "the weights contain NaN or Inf"

@@ -247,7 +247,7 @@ class FakeProcesses:
     def stop(self, *, at_once: bool = False) -> None:
         self.publish(JobStopRequested(at_once=at_once))
 
-    def finished(self, worker: str, step: int = 9, generation: int | None = None) -> None:
+    def finished(self, worker: str, step: int = 9, generation: int | None = None, *, nan_parameter: str = "") -> None:
         proc = self.workers[worker]
         proc.sends_heartbeats = False
         self.publish(
@@ -257,6 +257,7 @@ class FakeProcesses:
                 generation=self.world.generation if generation is None else generation,
                 step=step,
                 state_hash="h",
+                nan_parameter=nan_parameter,
             )
         )
 

@@ -65,14 +65,18 @@ def leave_immediately(state: State, now: float, why: str, code: int) -> Decision
 def finish(state: State, event: JobFinished, now: float) -> Decision:
     """Shut down the node at the end of the run.
 
-    If the run completed, the training scripts are allowed to finish. Otherwise the workers are stopped.
+    If training has reached its end, the scripts are allowed to finish, even if the run failed because of NaN weights.
+    Otherwise the workers are stopped.
     """
-    if event.outcome == "completed":
-        decision = Decision(replace(state, mode="finishing", why="the run completed"))
+    training = any(record.member and record.busy and not record.finished for record in state.records)
+    failed_at_end = event.outcome == "failed" and not training and any(record.finished for record in state.records)
+    if event.outcome == "completed" or failed_at_end:
+        why = f"the run failed: {event.reason}" if failed_at_end else "the run completed"
+        decision = Decision(replace(state, mode="finishing", why=why, code=1 if failed_at_end else state.code))
         for record in state.records:
             # A worker that is not a member would wait for admission forever.
             if not (record.finished or record.member):
-                after = request_exit(decision.state, record, now, state.grace, "the run completed")
+                after = request_exit(decision.state, record, now, state.grace, why)
                 decision = after.onto(decision.do)
         return decision
     if event.outcome == "stopped":

@@ -230,6 +230,7 @@ class Checkpoints:
             bytes=manifest.bytes,
             seconds=time.monotonic() - pending.start_time,
             parent=manifest.parent,
+            finite=manifest.finite,
         )
         channel.send(self._agent, channel.CheckpointEnded(committed))
 

@@ -144,6 +144,8 @@ def _row(listed: Listed, *, check: bool) -> dict[str, Any]:
             state = "verified"
         except CheckpointError as error:
             state, problem = "damaged", str(error)
+    if manifest is not None and not manifest.finite and not problem:
+        problem = "the weights contain NaN or Inf"
     return {
         "step": manifest.step if manifest else None,
         "id": manifest.checkpoint if manifest else None,

@@ -9,6 +9,7 @@ import pytest
 
 from reknit.events import (
     Alert,
+    CheckpointCommitted,
     CheckpointRestored,
     Event,
     JobFinished,
@@ -19,13 +20,14 @@ from reknit.events import (
     Terms,
     WorkerExited,
     WorkerFailed,
+    WorkerFinished,
     WorkerHeartbeat,
     WorkerRefused,
     WorkerRegistered,
     WorkerStarted,
     WorldChanged,
 )
-from reknit.launcher.outcome import Failures, RunSummary, final_summary
+from reknit.launcher.outcome import Failures, RunSummary, final_summary, finish_event, next_steps
 from reknit.launcher.progress import is_in_progress, line_of, live_line, progress_bar, progress_key
 from reknit.sampling.micro_batch_assignment import split
 from reknit.status.reducer import apply_event, apply_heartbeat
@@ -304,3 +306,23 @@ def test_progress_bar_adapts_to_the_terminal_width(width: int, expected: str) ->
     )
     running = apply_heartbeat(status(registered("w1"), registered("w2"), world("w1", "w2")), heartbeat, 1.0)
     assert progress_bar(running, width, unicode=False) == expected
+
+
+@pytest.mark.parametrize("mode", ["ring", "restart"])
+def test_summary_names_last_good_checkpoint_when_weights_are_not_finite(mode: str) -> None:
+    commits = [
+        CheckpointCommitted(checkpoint=f"r-{step}", step=step, path=f"/c/{step}", bytes=1, seconds=0.0, finite=step < 3)
+        for step in range(1, 5)
+    ]
+    found = dataclasses.replace(status(*commits), mode=mode)
+    text, _ = final_summary(RunSummary("stopped", "SIGINT", 1.0, found, Failures()))[-1]
+    assert text == "  the checkpoint of step 4 contains NaN or Inf; the last good checkpoint is at step 2: /c/2"
+    assert next_steps(found, "stopped") == []
+
+
+def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure() -> None:
+    finished = WorkerFinished(worker="w1", incarnation=1, generation=2, step=20, nan_parameter="model.bias")
+    found = failures(submitted(), exited("w2", -9), finished)
+    end = finish_event(status(), found, run="r", node="n", code=0)
+    assert (end.outcome, end.reason) == ("failed", "the final weights contain NaN, first in model.bias")
+    assert found.root is None

@@ -63,6 +63,15 @@ def test_worker_that_finished_in_previous_generation_is_removed() -> None:
     assert cluster.end.outcome == "completed"
 
 
+def test_run_fails_when_final_weights_contain_nan() -> None:
+    cluster = ring_of("a-0")
+    cluster.finished("a-0", 10, nan_parameter="model.bias")
+    cluster.run(0.5)
+    assert cluster.end is not None
+    assert (cluster.end.outcome, cluster.end.step) == ("failed", 10)
+    assert "model.bias" in cluster.end.reason
+
+
 def test_run_completes_when_last_unfinished_worker_dies() -> None:
     cluster = ring_of("a-0", "b-0")
     cluster.finished("a-0", 10)

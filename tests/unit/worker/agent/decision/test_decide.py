@@ -168,6 +168,17 @@ def test_agent_waits_for_scripts_after_run_completes() -> None:
     assert node.last(WorkerExited).last_step == 9
 
 
+def test_agent_waits_for_script_when_run_fails_after_last_step() -> None:
+    node = Node(1).train()
+    node.receive(WorkerFinished(worker="w0-0", incarnation=node.record().incarnation, generation=1, step=9))
+    node.receive(JobFinished(run="run", outcome="failed", reason="the final weights contain NaN"))
+    node.tick(1000)
+    assert not node.all(Kill)
+    assert not node.all(RequestExit)
+    node.exit(0, 0)
+    assert node.last(End).code == 1
+
+
 def test_agent_waits_for_job_finished_after_workers_exit() -> None:
     node = Node(2).train()
     for i in (0, 1):
