@@ -204,6 +204,7 @@ def _draft(state: CheckpointState, pending: PendingCheckpoint, files: Mapping[in
         terms=terms,
         generation=pending.generation,
         chain=pending.chain,
+        verified_steps=min(state.verified_steps, pending.step),
         parent=state.parent,
         workers=len(pending.writers),
         finite=pending.finite,

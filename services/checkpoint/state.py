@@ -29,6 +29,7 @@ from reknit.events import (
     JobFinished,
     JobStopRequested,
     JobSubmitted,
+    Spans,
     StepsCommitted,
     Terms,
     WorkerDying,
@@ -38,6 +39,8 @@ from reknit.events import (
     WorkerRegistered,
     WorldChanged,
 )
+from reknit.leases import ranges
+from reknit.ledger.committed_steps import record_fault
 from reknit.run import lifecycle
 from reknit.sampling.sample_order import SampleSchedule, known_schedule
 
@@ -63,6 +66,7 @@ class CheckpointState:
     ended: frozenset[str] = frozenset()  # Members that have exited since the latest membership change.
     step: int = 0  # Committed steps according to the event log, which lags by a few seconds.
     ledger: int = 0  # Committed steps that are recorded in the sample ledger.
+    verified: Spans = ()  # The steps with a valid record, in the event log or according to a restored checkpoint.
     heartbeat_step: int = 0  # Committed steps according to the heartbeats of this generation.
     request_count: int = 0  # Number of checkpoints requested in this run, according to the event log.
     # The highest multiple of `STRIDE` that the stream sequence has reached. Checkpoint IDs are counted from here. If
@@ -121,6 +125,11 @@ class CheckpointState:
         """The mapping of training steps to dataset samples, or ``None`` until the workers have reported it."""
         return known_schedule(self.terms)
 
+    @property
+    def verified_steps(self) -> int:
+        """The number of consecutive steps, from step 0 on, that have a valid record in the sample ledger."""
+        return next((end for first, end in self.verified if first == 0), 0)
+
 
 def apply_event(state: CheckpointState, event: Event, now: float, trace: str = "") -> CheckpointState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
     """Return a job's checkpoint state after applying one event from the event log."""
@@ -146,8 +155,7 @@ def apply_event(state: CheckpointState, event: Event, now: float, trace: str = "
         case AgentLeft():
             return _record_exits(state, {worker for worker, node in state.nodes.items() if node == event.node})
         case StepsCommitted() if state.spec is not None and event.run == state.spec.run:
-            step = max(state.step, event.last + 1)
-            return dataclasses.replace(state, step=step, ledger=max(state.ledger, event.last + 1))
+            return _recorded(state, event)
         case CheckpointRestored() if state.spec is not None and event.run == state.spec.run:
             return _restored(state, event, now)
         case CheckpointRequested():
@@ -173,6 +181,13 @@ def apply_heartbeat(state: CheckpointState, heartbeat: WorkerHeartbeat) -> Check
     if heartbeat.generation != state.generation or heartbeat.committed <= state.heartbeat_step:
         return state
     return dataclasses.replace(state, heartbeat_step=heartbeat.committed)
+
+
+def _recorded(state: CheckpointState, event: StepsCommitted) -> CheckpointState:
+    end, verified = event.last + 1, state.verified
+    if not record_fault(event, None):
+        verified = ranges.union(verified, ((event.first, end),))
+    return dataclasses.replace(state, step=max(state.step, end), ledger=max(state.ledger, end), verified=verified)
 
 
 def _submitted(state: CheckpointState, event: JobSubmitted, now: float) -> CheckpointState:
@@ -232,6 +247,7 @@ def _restored(state: CheckpointState, event: CheckpointRestored, now: float) -> 
         state,
         step=event.step,
         ledger=event.step,
+        verified=ranges.union(ranges.intersection(state.verified, ((0, event.step),)), ((0, event.verified_steps),)),
         heartbeat_step=event.step,
         mark=event.step,
         marked_at=now,

@@ -15,6 +15,7 @@ from collections.abc import Callable
 import msgspec
 
 from reknit.events import OrderDrawn, StepsCommitted
+from reknit.ledger.committed_steps import coverage_fault
 from reknit.runtime import msgpack_codec
 from reknit.sampling import step_time_histogram
 from reknit.worker.collective.step_agreement import Committed
@@ -127,6 +128,12 @@ class LedgerQueue:
         """Whether the event log is known to have stored the records of all committed steps."""
         with self._lock:
             return not self._records
+
+    def covers(self, first: int, end: int) -> bool:
+        """Return whether each step in `[first, end)` is stored in the event log or has a valid record in this queue."""
+        with self._lock:
+            valid = {r.of.step for r in self._records if not coverage_fault(r.of.owners, self._slots)}
+            return valid.issuperset(range(max(first, self.stored + 1), end))
 
     def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn]) -> None:
         last = batch[-1]

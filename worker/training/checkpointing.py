@@ -82,6 +82,7 @@ class Checkpointer:
         digests: The digests that a copy must match, or None if the workers do not compare their weights.
         export_script: Returns the serialized ``ScriptState``.
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
+        done: The number of completed steps in a state that the script has loaded itself.
 
     Attributes:
         checkpoint_id: The ID of the latest checkpoint, or an empty string.
@@ -99,6 +100,7 @@ class Checkpointer:
         *,
         export_script: Callable[[], bytes] = bytes,
         export_ledger: Callable[[], bytes] = bytes,
+        done: int = 0,
     ) -> None:
         context = driver.context
         self.memory = MemorySnapshots(context, tracked, export_ledger, export_script)
@@ -111,7 +113,7 @@ class Checkpointer:
         self._agreed_digests: tuple[int, int, int] = (-1, 0, 0)
         self._worker = context.worker
         self._driver = driver
-        self._offline = OfflineCommitter(driver)
+        self._offline = OfflineCommitter(driver, done)
         self._post = self._offline.report
         self._tracked = tracked
         self._snapshotter = snapshotter
@@ -481,8 +483,9 @@ _log = log.get("checkpoint")
 class OfflineCommitter:
     """Commits the checkpoints that are written without the broker, and publishes the progress of all others."""
 
-    def __init__(self, driver: RingDriver) -> None:
+    def __init__(self, driver: RingDriver, done: int) -> None:
         self._driver = driver
+        self._done = done  # The steps in a state that the script has loaded itself have no ledger records.
         self._files: dict[str, dict[int, CheckpointWritten]] = {}
 
     def started(self, checkpoint: str) -> None:
@@ -517,7 +520,7 @@ class OfflineCommitter:
         root = storage_path(context.checkpoint_dir)
         listed = list_manifests(root, context.job)
         lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
-        parent = next((item.manifest.checkpoint for item in lineage if item.manifest is not None), "")
+        parent = next((item.manifest for item in lineage if item.manifest is not None), None)
         manifest = commit(root, self._draft(files, parent))
         print_notice(
             f"checkpoint of step {manifest.step} written without the broker: {root / context.job / manifest.directory}"
@@ -530,7 +533,7 @@ class OfflineCommitter:
         except _STORAGE_ERRORS as error:
             _log.warning("failed to delete old checkpoints; will retry after the next checkpoint", reason=str(error))
 
-    def _draft(self, files: dict[int, CheckpointWritten], parent: str) -> Manifest:
+    def _draft(self, files: dict[int, CheckpointWritten], parent: Manifest | None) -> Manifest:
         context, terms, index = self._driver.context, self._driver.terms, files[INDEX_NUMBER]
         stored = {
             number: StoredFile(number=number, file=file.file, bytes=file.bytes, hash=file.hash, worker=file.worker)
@@ -545,10 +548,19 @@ class OfflineCommitter:
             terms=terms,
             generation=index.generation,
             chain=index.chain,
-            parent=parent,
+            verified_steps=self._verified_steps(index.step, parent),
+            parent=parent.checkpoint if parent is not None else "",
             workers=0,
             finite=index.finite,
         )
+
+    def _verified_steps(self, step: int, parent: Manifest | None) -> int:
+        """Extend the verified steps of the previous checkpoint with the records that this worker cannot publish."""
+        first, verified = (parent.step, parent.verified_steps) if parent is not None else (self._done, 0)
+        if verified == first and self._driver.ledger.covers(first, step):
+            return step
+        # Another run may have used a different batch size, and thus different step numbers.
+        return min(verified, step) if parent is not None and parent.run == self._driver.context.run else 0
 
     def _apply_retention(self, root: StoragePath) -> None:
         context = self._driver.context

@@ -220,6 +220,7 @@ class Session:
             (digests.weights, digests.optimizers) if context.verify_weights else None,
             export_script=script_state.export,
             export_ledger=driver.ledger.export,
+            done=done,
         )
         restorer = Restorer(driver, tracked, flat, schedule, memory_snapshots=checkpointer.memory, bus=bus, done=done)
         # With `--init-from`, the initial weights are replaced, so their digest is irrelevant.

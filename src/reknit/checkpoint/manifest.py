@@ -66,6 +66,8 @@ class Manifest(Part, frozen=True):
     terms: Terms | None = None  # The run configuration, including numerics, or None if unknown.
     generation: int = 0  # The membership generation in which the checkpoint was taken.
     chain: int = 0  # Rolling hash of the all-reduce results up to the last committed step.
+    verified_steps: int = 0
+    """The number of steps, from step 0 on, whose sample ledger records were checked when the checkpoint was saved."""
     parent: str = ""  # ID of the previous checkpoint in the lineage, or empty for the first.
     workers: int = 0  # Number of workers that held this state, or 0 if unknown.
     bytes: int = 0  # Total size of all files.
@@ -85,6 +87,12 @@ class Manifest(Part, frozen=True):
         """All data files of the checkpoint: the index file, followed by the files with the tensor data."""
         return (self.index, *self.chunks)
 
+    def verified_steps_at(self, step: int) -> int:
+        """Return `verified_steps` for a run that resumes at `step`, which differs if the batch size has changed."""
+        if self.verified_steps == self.step:
+            return step
+        return self.verified_steps if step == self.step else 0
+
 
 def draft_manifest(
     files: Iterable[StoredFile],
@@ -99,6 +107,7 @@ def draft_manifest(
     finite: bool,
     terms: Terms | None = None,
     chain: int = 0,
+    verified_steps: int = 0,
     measured: Mapping[str, float] | None = None,
 ) -> Manifest:
     """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
@@ -121,6 +130,7 @@ def draft_manifest(
         terms=terms,
         generation=generation,
         chain=chain,
+        verified_steps=verified_steps,
         parent=parent,
         workers=workers,
         bytes=index.bytes + sum(chunk.bytes for chunk in chunks),

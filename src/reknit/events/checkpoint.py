@@ -90,6 +90,7 @@ class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
     counted: int = -1
     """The checkpoint's original step count if it was written with a different batch size, and -1 otherwise."""
     memory: bool = False  # True if the state came from a worker's or node's memory instead of a checkpoint.
+    verified_steps: int = 0  # The number of steps, from step 0 on, whose sample use the checkpoint records as verified.
 
 
 class CheckpointDeleted(Event, frozen=True, tag="checkpoint.deleted"):

@@ -142,6 +142,7 @@ class StepHistory:
         self.orders: dict[int, OrderDrawn] = {}  # The order that the script's sampler drew, by epoch.
         self.rollbacks = self.lost_steps = self.computed_again = self.duplicates = self.compared = 0
         self.before = 0  # Number of steps in a state that the script loaded itself.
+        self.verified = 0  # Number of steps, from step 0 on, that a restored checkpoint records as verified.
         self.inherited: Inherited | None = None
         self.restart = False  # True in restart mode, which does not track samples.
         self.begun = False  # Whether the history has ever contained a step, including inherited ones.
@@ -268,6 +269,7 @@ class StepHistory:
         """Record that training resumed from a checkpoint, and discard the steps that had been committed after it."""
         restore = Restore(event.generation, event.step)
         self.restores.append(restore)
+        self.verified = max(min(self.verified, event.step), event.verified_steps)
         kept: list[Span] = []
         for span in self.spans:
             cut = max(span.first, event.step) if restore.fences(span.generation, span.end - 1) else span.end

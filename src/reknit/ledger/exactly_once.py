@@ -13,6 +13,7 @@ Each run has one history of committed steps, which is built from `shards.committ
 * If two records of a step have equal rolling hashes but different workers and generations, the step was recomputed with
   a bitwise identical result, and the newer record is used.
 * Any other overlap is a contradiction.
+* Steps that a restored checkpoint records as verified need no record, so a run can resume without its event log.
 
 Use `read` for an event log that does not fit in memory.
 """
@@ -21,6 +22,7 @@ from __future__ import annotations
 
 import itertools
 import sys
+from array import array
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
 import numpy as np
@@ -214,12 +216,13 @@ def prove(line: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     problems += [*_find_gaps(line), *_find_stale_records(line)]
     missing = ""
     epochs: tuple[EpochProof, ...] = ()
-    schedule = line.schedule
+    schedule, spans = line.schedule, _proven_spans(line)
+    steps = sum(span.end - span.first for span in spans)
     if schedule is not None:
         if schedule.order == "drawn":
             epochs = _drawn_epochs(line, schedule)
         elif schedule.order != "stream" and not schedule.endless:  # Otherwise the sample count is unknown.
-            epochs = _epochs(schedule, line.spans, max_counted)
+            epochs = _epochs(schedule, spans, max_counted)
             repeats = [e.epoch for e in epochs if e.steps == e.of and not e.once]
             problems += [f"epoch {epoch + 1}: the order repeats a sample" for epoch in repeats]
         ended, missing = _check_completion(line, schedule)
@@ -233,7 +236,8 @@ def prove(line: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         run=line.run,
         outcome=line.finished.outcome if line.finished else "",
         epochs=epochs,
-        steps=sum(span.end - span.first for span in line.spans),
+        steps=steps,
+        from_checkpoint=steps - sum(span.end - span.first for span in line.spans),
         steps_in_all=schedule.steps if schedule and not schedule.open_ended else 0,
         samples=sum(e.samples for e in epochs),
         rollbacks=line.rollbacks,
@@ -246,6 +250,15 @@ def prove(line: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         missing=missing,
         claim=_claim(schedule, epochs, line),
     )
+
+
+def _proven_spans(line: StepHistory) -> list[Span]:
+    """Return the committed steps, including those that only a restored checkpoint records as verified."""
+    if not line.verified:
+        return line.spans
+    stored = Span(first=0, end=line.verified, generation=0, owner=0, record=0, last_record=0, chains=array("Q"))
+    later = [span.part(max(span.first, stored.end), span.end) for span in line.spans if span.end > stored.end]
+    return [stored, *later]
 
 
 _CLAIMS = {"draws": "every generated micro-batch", "stream": "every micro-batch of each stream partition"}
@@ -267,7 +280,7 @@ def _claim(schedule: SampleSchedule | None, epochs: tuple[EpochProof, ...], line
 
 def _find_gaps(line: StepHistory) -> Iterator[str]:
     at = line.before
-    for span in line.spans:
+    for span in _proven_spans(line):
         if at < span.first:
             steps = f"step {at}" if at + 1 == span.first else f"steps {at}..{span.first - 1}"
             lost = "" if at else ": the earlier part of the event log was lost"
@@ -312,7 +325,7 @@ def _epochs(schedule: SampleSchedule, spans: Sequence[Span], max_counted: int) -
 def _drawn_epochs(line: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
     """Verify the epochs of a custom sampler, using the total and distinct sample counts that workers reported."""
     size, proofs = schedule.steps_per_epoch, []
-    for epoch, segments in _by_epoch(line.spans, size):
+    for epoch, segments in _by_epoch(_proven_spans(line), size):
         steps, drawn = sum(end - first for first, end in segments), line.orders.get(epoch)
         complete = steps == size and drawn is not None
         once = complete and drawn is not None and drawn.samples == drawn.distinct
@@ -342,7 +355,7 @@ def _check_completion(line: StepHistory, schedule: SampleSchedule) -> tuple[list
     Returns a list of problems, which is non-empty if a completed run lacks steps, and a description of the steps that
     have not run.
     """
-    count = line.end
+    count = max(line.end, line.verified)
     if count >= schedule.steps:
         return [], ""
     finished = line.finished

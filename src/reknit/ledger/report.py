@@ -34,6 +34,7 @@ class Proof:
     outcome: str = ""  # `completed`, `failed` or `stopped`, or empty if the run has not finished.
     epochs: tuple[EpochProof, ...] = ()  # One entry for each epoch with at least one committed step.
     steps: int = 0  # Number of committed steps, after rollbacks.
+    from_checkpoint: int = 0  # Those of the steps that a checkpoint records as verified, and the event log lacks.
     steps_in_all: int = 0  # Total number of steps in the run's schedule, or 0 if unknown.
     samples: int = 0  # Number of samples in the committed steps.
     rollbacks: int = 0  # Number of restores after the run had committed steps.
@@ -73,6 +74,9 @@ class Proof:
                 f"{format_count(self.generations, 'generation')}, "
                 f"{format_count(self.computed_again, 'micro-batch', 'micro-batches')} recomputed"
             )
+        if self.from_checkpoint:
+            earlier = format_count(self.from_checkpoint, "earlier step")
+            lines.append(f"  {earlier} verified when the restored checkpoint was saved")
         if self.rollbacks and not self.lost_steps:
             lines.append(
                 f"  resumed from a checkpoint {format_count(self.rollbacks, 'time')}; no recorded step was lost"

@@ -413,3 +413,14 @@ def test_non_finite_flag_is_recorded_before_upload() -> None:
     harness.publish(steps(0, 19), msgspec.structs.replace(written("r1-1", -1, "a"), waits=True, finite=False))
     assert harness.state.pending is not None
     assert not harness.state.pending.finite
+
+
+@pytest.mark.parametrize(("inherited", "first", "verified"), [(10, 10, 20), (10, 12, 10), (4, 10, 4), (0, 10, 0)])
+def test_manifest_counts_verified_steps_up_to_first_gap(inherited: int, first: int, verified: int) -> None:
+    harness = service()
+    restored = CheckpointRestored(
+        run="r1", checkpoint="r0-7", step=10, worker="a", generation=1, verified_steps=inherited
+    )
+    harness.publish(restored, steps(first, 19))
+    harness.write_all("r1-1", 20)
+    assert harness.commits()[0].verified_steps == verified

@@ -195,6 +195,21 @@ def test_resumed_run_continues_history_of_earlier_run(more_epochs: int) -> None:
     )
 
 
+@pytest.mark.parametrize(("step", "verified"), [(7, 7), (10, 10), (7, 4)])
+def test_checkpoint_proves_earlier_steps_when_event_log_is_new(step: int, verified: int) -> None:
+    events = baseline_events()
+    restored = CheckpointRestored(
+        run="r1", checkpoint="r0-1", step=step, worker="a", generation=1, chain=1, verified_steps=verified
+    )
+    proof = verify([*events[:4], restored, *events[4 + step :]])
+    if verified < step:
+        assert proof.problems == ("no record of steps 4..6, although step 7 is committed",)
+        return
+    assert proof.ok, proof.text()
+    assert (proof.steps, proof.from_checkpoint, proof.samples) == (10, step, 100)
+    assert "every sample was used in exactly one committed step per epoch" in proof.text()
+
+
 def test_state_loaded_by_script_is_reported() -> None:
     events = [JobSubmitted(run="r1", script="t.py"), registered("c", TERMS), world(1, member("c"))]
     events.append(CheckpointRestored(run="r1", checkpoint="", step=5, worker="c", generation=1))

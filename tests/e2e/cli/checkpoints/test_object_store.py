@@ -89,7 +89,8 @@ def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(sandbox: 
     assert second.process.poll() is None
     server.unavailable = False
     assert second.wait(TIMEOUT) == 0, second.shown
-    assert uploaded()[0].step == 1600
+    assert uploaded()[0].step == uploaded()[0].verified_steps == 1600
+    assert "was used in exactly one committed step per epoch" in second.shown
 
     env = sandbox.env | {"OMP_NUM_THREADS": "1"}
     baseline = subprocess.check_output([sys.executable, "train.py", "400"], cwd=sandbox.directory, env=env, text=True)

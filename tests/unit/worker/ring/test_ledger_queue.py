@@ -1,4 +1,4 @@
-"""Tests that an epoch's sample order is published with its first step, even by a worker that joined later."""
+"""Tests for the queue of sample ledger records that the event log has not stored yet."""
 
 from types import SimpleNamespace
 
@@ -23,3 +23,12 @@ def test_joining_worker_publishes_unstored_orders() -> None:
     joining.merge(member.export())
     joining.flush()
     assert [(one.first, one.last, [order.epoch for order in one.orders]) for one in log] == [(1, 2, [1, 2])]
+
+
+def test_queue_covers_only_stored_and_queued_steps() -> None:
+    queue, owners = LedgerQueue("r", 1, SimpleNamespace()), (Range(worker="a", first=0, end=1),)
+    for step in (3, 4):
+        queue.add(Record(Committed(step, 1, owners, Settled(owners=owners), 0, 0), None), publish=False)
+    assert (queue.covers(3, 5), queue.covers(0, 5), queue.covers(3, 6)) == (True, False, False)
+    queue.mark_stored(2)
+    assert queue.covers(0, 5)
