@@ -82,7 +82,9 @@ class JobEventListener:
             case JobUnverified():
                 self._on_unverified(event)
             case JobFinished() if event.run == driver.context.run and event.outcome != "completed":
-                driver.send(ev.RunEnded(f"the run has ended: {event.outcome}"))
+                # A run with NaN weights fails after its last step, and the script may still call `ring.evaluate`.
+                if not (event.outcome == "failed" and driver.state.finished):
+                    driver.send(ev.RunEnded(f"the run has ended: {event.outcome}"))
             case _:
                 pass
 

@@ -201,6 +201,7 @@ with reknit.join() as ring:
         train(step)
         if step.index == 5:
             model[2].bias.detach()[0] = float("nan")
+    ring.evaluate(data, lambda batch: {"loss": 1.0}, micro_batch=10)
 print("after the loop", flush=True)
 """
 
