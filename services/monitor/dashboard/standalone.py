@@ -1,12 +1,13 @@
 """A process that serves the dashboard of one job from its event log, without the monitor service.
 
-It raises no alerts. By default it reads the log once and disconnects from the broker. With `--live` it keeps
-following the job.
+It raises no alerts. By default it reads the log once and disconnects from the broker, and the arguments after the job's
+name are the nodes whose launchers are known to have exited. With `--live` it keeps following the job.
 """
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import functools
 import os
 import signal
@@ -22,6 +23,7 @@ from reknit.runtime import log
 from reknit.service_runner.service import run_process, to_reducer_input
 from reknit.services.monitor.exporter import MetricsCollector
 from reknit.services.monitor.state import View, flush_heartbeats, with_event, with_heartbeat
+from reknit.status.liveness import with_exited_launchers
 from reknit.status.status import Status
 
 from .auth import load_token
@@ -33,11 +35,12 @@ LIVE = "--live"
 
 def main() -> None:
     """Serve the dashboard until SIGTERM or SIGINT."""
-    job, *flags = sys.argv[1:]
-    run_process("dashboard", _run(job, live=LIVE in flags))
+    job, *arguments = sys.argv[1:]
+    live = arguments == [LIVE]
+    run_process("dashboard", _run(job, [] if live else arguments, live=live))
 
 
-async def _run(job: str, *, live: bool) -> None:
+async def _run(job: str, exited: list[str], *, live: bool) -> None:
     log.setup("dashboard")
     settings = from_environment(MonitorSettings, os.environ)
     stopped = asyncio.Event()
@@ -58,6 +61,7 @@ async def _run(job: str, *, live: bool) -> None:
         await bus.subscribe_heartbeats(on_heartbeat, job=job)
     else:
         await bus.close()  # Disconnect so that the broker can be stopped.
+        views[job] = dataclasses.replace(views[job], status=with_exited_launchers(views[job].status, exited))
 
     jobs = Jobs(
         views=lambda: views,

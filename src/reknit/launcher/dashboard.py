@@ -92,7 +92,8 @@ def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
         "REKNIT_MONITOR_TOKEN_FILE": str(directory / "token"),
     }
     command = [sys.executable, "-P", "-m", "reknit.services.monitor.dashboard.standalone", reader.job]
-    command += ["--live"] if reader.live else []
+    exited = [node for node, running in reader.directory.launchers().items() if not running]
+    command += ["--live"] if reader.live else exited
     return subprocess.Popen(
         with_parent_death_signal(command), env=os.environ | env, stdin=subprocess.DEVNULL, start_new_session=True
     )

@@ -6,7 +6,7 @@ Training continues without the broker, so missing heartbeats do not prove that a
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Literal
 
 from reknit.runtime.formatting import format_names
@@ -44,6 +44,16 @@ def liveness_without_heartbeats(status: Status, local: Mapping[str, bool], *, br
         return ABSENT
     cause = "no node responds" if broker_reachable else "the broker is unreachable"
     return Liveness("unknown", f"{cause}, and training may be continuing on {format_names(unaccounted, 4)}")
+
+
+def with_exited_launchers(status: Status, exited: Collection[str]) -> Status:
+    """Return the status with the nodes in `exited` marked as gone. A killed launcher cannot log that it has left."""
+    gone = {
+        name: dataclasses.replace(node, up=False, left="its launcher has exited", left_at=node.seen)
+        for name, node in status.nodes.items()
+        if node.up and name in exited
+    }
+    return dataclasses.replace(status, nodes={**status.nodes, **gone})
 
 
 def displayed_state(status: Status, liveness: Liveness) -> tuple[str, str] | None:

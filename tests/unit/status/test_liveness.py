@@ -8,7 +8,8 @@ import pytest
 
 from reknit.events import JobFinished, JobSubmitted, WorldChanged
 from reknit.launcher.job_reader import status_report
-from reknit.status.liveness import ABSENT, RUNNING, liveness_without_heartbeats
+from reknit.services.monitor.dashboard.snapshot import state_of
+from reknit.status.liveness import ABSENT, RUNNING, liveness_without_heartbeats, with_exited_launchers
 from reknit.status.status import Node, Status
 from support.services.history import world
 
@@ -36,6 +37,11 @@ def test_job_is_interrupted_only_when_every_node_has_exited(
     status = job(None, **up)
     liveness = liveness_without_heartbeats(status, local, broker_reachable=broker_reachable)
     assert status_report(status, liveness)["state"] == state
+
+
+@pytest.mark.parametrize(("exited", "state"), [(["a"], "unknown"), (["a", "b"], "interrupted")])
+def test_dashboard_reports_interrupted_only_when_every_launcher_has_exited(exited: list[str], state: str) -> None:
+    assert state_of(with_exited_launchers(job(a=True, b=True), exited), live=False) == state
 
 
 def test_unknown_state_names_the_cause_and_the_nodes() -> None:

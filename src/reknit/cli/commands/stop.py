@@ -68,7 +68,10 @@ async def _stop(settings: Settings, reason: str, *, at_once: bool, force: bool, 
         if not reader.live:
             raise unknown_state_error(reader.job, liveness)
         if unknown:
-            output.warn(f"{liveness.reason}; a node receives the request when it reconnects")
+            output.warn(
+                f"{liveness.reason}; a node receives the request when it reconnects. If those nodes no longer exist, "
+                "add --force"
+            )
         await reader.bus.publish(reader.job, JobStopRequested(reason=reason, at_once=at_once))
         output.note(f"requested that job {reader.job} stop" + (" immediately" if at_once else ""))
         if not at_once and (lost := _unsaved(found)):
