@@ -40,7 +40,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.leases import ranges
-from reknit.ledger.committed_steps import record_fault
+from reknit.ledger.committed_steps import Restore, end_after_restores, record_fault
 from reknit.run import lifecycle
 from reknit.sampling.sample_order import SampleSchedule, known_schedule
 
@@ -67,6 +67,7 @@ class CheckpointState:
     step: int = 0  # Committed steps according to the event log, which lags by a few seconds.
     ledger: int = 0  # Committed steps that are recorded in the sample ledger.
     verified: Spans = ()  # The steps with a valid record, in the event log or according to a restored checkpoint.
+    restores: tuple[Restore, ...] = ()  # The run's rollbacks, which void late records of earlier generations.
     heartbeat_step: int = 0  # Committed steps according to the heartbeats of this generation.
     request_count: int = 0  # Number of checkpoints requested in this run, according to the event log.
     # The highest multiple of `STRIDE` that the stream sequence has reached. Checkpoint IDs are counted from here. If
@@ -185,8 +186,8 @@ def apply_heartbeat(state: CheckpointState, heartbeat: WorkerHeartbeat) -> Check
 
 def _recorded(state: CheckpointState, event: StepsCommitted) -> CheckpointState:
     end, verified = event.last + 1, state.verified
-    if not record_fault(event, None):
-        verified = ranges.union(verified, ((event.first, end),))
+    if not record_fault(event, state.schedule):
+        verified = ranges.union(verified, ((event.first, end_after_restores(event, state.restores)),))
     return dataclasses.replace(state, step=max(state.step, end), ledger=max(state.ledger, end), verified=verified)
 
 
@@ -248,6 +249,7 @@ def _restored(state: CheckpointState, event: CheckpointRestored, now: float) -> 
         step=event.step,
         ledger=event.step,
         verified=ranges.union(ranges.intersection(state.verified, ((0, event.step),)), ((0, event.verified_steps),)),
+        restores=(*state.restores, Restore(event.generation, event.step)),
         heartbeat_step=event.step,
         mark=event.step,
         marked_at=now,

@@ -48,6 +48,7 @@ class LedgerQueue:
         self._records: list[Record] = []
         self._orders: dict[int, OrderDrawn] = {}  # The key is the step whose record includes the order.
         self._sent = -1
+        self._invalid = False  # Whether any record did not cover each slot exactly once, even if it is stored by now.
         self._last_flush = time.monotonic()
         self._previous: tuple[int, int, float] | None = None
         """The step, the generation and the time of the previous commit."""
@@ -61,6 +62,7 @@ class LedgerQueue:
             record = Record(of, record.loss, now - previous[2])
         with self._lock:
             self._records.append(record)
+            self._invalid = self._invalid or bool(coverage_fault(of.owners, self._slots))
         if publish and (now - self._last_flush >= _FLUSH_INTERVAL or len(self._records) >= _MAX_RECORDS):
             self.flush()
 
@@ -133,7 +135,7 @@ class LedgerQueue:
         """Return whether each step in `[first, end)` is stored in the event log or has a valid record in this queue."""
         with self._lock:
             valid = {r.of.step for r in self._records if not coverage_fault(r.of.owners, self._slots)}
-            return valid.issuperset(range(max(first, self.stored + 1), end))
+            return not self._invalid and valid.issuperset(range(max(first, self.stored + 1), end))
 
     def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn]) -> None:
         last = batch[-1]

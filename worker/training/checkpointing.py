@@ -556,11 +556,11 @@ class OfflineCommitter:
 
     def _verified_steps(self, step: int, parent: Manifest | None) -> int:
         """Extend the verified steps of the previous checkpoint with the records that this worker cannot publish."""
-        first, verified = (parent.step, parent.verified_steps) if parent is not None else (self._done, 0)
-        if verified == first and self._driver.ledger.covers(first, step):
-            return step
-        # Another run may have used a different batch size, and thus different step numbers.
-        return min(verified, step) if parent is not None and parent.run == self._driver.context.run else 0
+        driver = self._driver
+        first, verified = (parent.step, parent.verified_steps_for(driver.terms)) if parent is not None else (0, 0)
+        if self._done > first:
+            return 0
+        return step if verified == first and driver.ledger.covers(first, step) else min(verified, step)
 
     def _apply_retention(self, root: StoragePath) -> None:
         context = self._driver.context

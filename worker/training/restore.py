@@ -198,7 +198,7 @@ class Restorer:
                 chain=chain,
                 skipped=skipped,
                 counted=found.manifest.step if found is not None and found.manifest.step != step else -1,
-                verified_steps=found.manifest.verified_steps_at(step) if found is not None else 0,
+                verified_steps=found.manifest.verified_steps_for(driver.terms) if found is not None else 0,
             )
         driver.send(ev.StateRestored(step, chain, announcement=announcement))
         return step, chain

@@ -87,11 +87,19 @@ class Manifest(Part, frozen=True):
         """All data files of the checkpoint: the index file, followed by the files with the tensor data."""
         return (self.index, *self.chunks)
 
-    def verified_steps_at(self, step: int) -> int:
-        """Return `verified_steps` for a run that resumes at `step`, which differs if the batch size has changed."""
-        if self.verified_steps == self.step:
-            return step
-        return self.verified_steps if step == self.step else 0
+    def verified_steps_for(self, terms: Terms | None) -> int:
+        """Return `verified_steps` if a run with the configuration `terms` has the same samples in each step, or else 0.
+
+        Otherwise the run would claim a proof for batches that were never trained.
+        """
+        if self.terms is None or terms is None or _batching(self.terms) != _batching(terms):
+            return 0
+        return self.verified_steps
+
+
+def _batching(terms: Terms) -> tuple[object, ...]:
+    """Return the fields of a run configuration that can change the samples of a step when a run resumes."""
+    return terms.slots, terms.micro_batch, terms.order, terms.left_out, terms.batches, terms.drawn
 
 
 def draft_manifest(

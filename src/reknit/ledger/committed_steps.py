@@ -77,6 +77,11 @@ class Restore:
         return generation < self.generation and step >= self.step
 
 
+def end_after_restores(record: StepsCommitted, restores: Iterable[Restore]) -> int:
+    """Return the end of a record's steps, without those that the given rollbacks to a checkpoint have discarded."""
+    return min([record.last + 1, *(r.step for r in restores if record.generation < r.generation)])
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Contradiction:
     """Two conflicting reports of the same training steps in the event log, starting at `step`.
@@ -170,7 +175,7 @@ class StepHistory:
             return
         for order in record.orders:
             self.drew(order, seq)
-        end = min([record.last + 1, *(r.step for r in self.restores if record.generation < r.generation)])
+        end = end_after_restores(record, self.restores)
         if end <= record.first:
             return  # A rollback has discarded these steps.
         owner, chains = self._owner(owners_of(record.ranges)), array("Q", record.chains[: end - record.first])

@@ -424,3 +424,19 @@ def test_manifest_counts_verified_steps_up_to_first_gap(inherited: int, first: i
     harness.publish(restored, steps(first, 19))
     harness.write_all("r1-1", 20)
     assert harness.commits()[0].verified_steps == verified
+
+
+def test_late_record_of_discarded_steps_is_not_counted_as_verified() -> None:
+    harness = service()
+    restored = CheckpointRestored(run="r1", checkpoint="r0-7", step=10, worker="a", generation=2, verified_steps=10)
+    harness.publish(restored, steps(10, 19))  # The record is from generation 1.
+    assert harness.state.verified_steps == 10
+
+
+def test_verified_steps_do_not_apply_when_batches_differ() -> None:
+    harness = service()
+    harness.publish(steps(0, 19))
+    harness.write_all("r1-1", 20)
+    (manifest,) = harness.commits()
+    assert manifest.verified_steps_for(msgspec.structs.replace(TERMS, epochs=3)) == 20
+    assert manifest.verified_steps_for(msgspec.structs.replace(TERMS, micro_batch=10)) == 0

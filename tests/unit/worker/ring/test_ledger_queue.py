@@ -32,3 +32,10 @@ def test_queue_covers_only_stored_and_queued_steps() -> None:
     assert (queue.covers(3, 5), queue.covers(0, 5), queue.covers(3, 6)) == (True, False, False)
     queue.mark_stored(2)
     assert queue.covers(0, 5)
+
+
+def test_queue_covers_no_steps_when_a_stored_record_was_invalid() -> None:
+    queue, owners = LedgerQueue("r", 2, SimpleNamespace()), (Range(worker="a", first=0, end=1),)
+    queue.add(Record(Committed(0, 1, owners, Settled(owners=owners), 0, 0), None), publish=False)
+    queue.mark_stored(0)
+    assert not queue.covers(0, 1)
