@@ -1,8 +1,8 @@
 """Decides whether a run has completed, stopped or failed, and finds the root cause of a failure.
 
-A run fails if the script raises before the first step is committed, if the same step fails repeatedly, or if the
-restart limit is exceeded. The root cause is the first of the related failures in the event log, skipping secondary
-errors such as lost connections.
+A run fails if the script raises before the first step is committed, if the same step fails repeatedly, if the
+restart limit is exceeded, or if the final weights contain NaN. The root cause is the first of the related failures in
+the event log, skipping secondary errors such as lost connections.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import dataclasses
 from collections.abc import Collection, Sequence
 
 from reknit.events import JobFinished, Member
+from reknit.run.lifecycle import describe_nan_weights
 
 from .observations import node_is_gone
 from .state import Failure, LocalObservations, LogState
@@ -50,7 +51,7 @@ def outcome(log_state: LogState, local: LocalObservations, alive: Collection[Mem
         reason = log_state.stop.reason or "a stop was requested"
         return _finished(log_state, "stopped", reason)
     if _never_joined(log_state):
-        return _finished(log_state, "completed", "the script exited on every node without joining the ring")
+        return _finished(log_state, "completed", "the script exited with code 0 on every node")
     return None
 
 
@@ -75,7 +76,9 @@ def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | 
             root = next((f for f in burst if f.error_type not in _SECONDARY_ERRORS), burst[0])
             log = f" (log: {root.log})" if root.log else ""
             text = f"{root.worker}: {root.text}{log}; {reason}"
-            return _finished(log_state, "failed", text, root_worker=root.worker)
+            # A worker raises in a step only after the earlier steps are committed, but their records may be lost.
+            steps = burst[-1].step if burst[-1].cause == "exception" else 0
+            return _finished(log_state, "failed", text, root_worker=root.worker, min_steps=steps)
     return None
 
 
@@ -172,6 +175,8 @@ def _completed(log_state: LogState) -> JobFinished:
     done = [e for e in log_state.endings.values() if e.complete]
     hashes = sorted({e.state_hash for e in done if e.state_hash})
     step = max(e.step for e in done)
+    if parameter := next((e.nan_parameter for e in done if e.nan_parameter), ""):
+        return _finished(log_state, "failed", describe_nan_weights(parameter), min_steps=step)
     differ = f"; their final states differ: {', '.join(hashes)}" if len(hashes) > 1 else ""
     reason = f"{len(done)} worker{'s' if len(done) > 1 else ''} finished at step {step}{differ}"
     return _finished(log_state, "completed", reason, state_hash=hashes[0] if hashes else "")
@@ -199,13 +204,13 @@ def _never_joined(log_state: LogState) -> bool:
 
 
 def _finished(
-    log_state: LogState, how: str, reason: str, *, root_worker: str = "", state_hash: str = ""
+    log_state: LogState, how: str, reason: str, *, root_worker: str = "", state_hash: str = "", min_steps: int = 0
 ) -> JobFinished:
     return JobFinished(
         run=log_state.run,
         outcome=how,  # type: ignore[arg-type]
         reason=reason,
-        step=log_state.committed,
+        step=max(log_state.committed, min_steps),
         state_hash=state_hash,
         root_worker=root_worker,
     )

@@ -15,6 +15,7 @@ from collections.abc import Callable
 import msgspec
 
 from reknit.events import OrderDrawn, StepsCommitted
+from reknit.ledger.committed_steps import coverage_fault
 from reknit.runtime import msgpack_codec
 from reknit.sampling import step_time_histogram
 from reknit.worker.collective.step_agreement import Committed
@@ -47,6 +48,7 @@ class LedgerQueue:
         self._records: list[Record] = []
         self._orders: dict[int, OrderDrawn] = {}  # The key is the step whose record includes the order.
         self._sent = -1
+        self._invalid = False  # Whether any record did not cover each slot exactly once, even if it is stored by now.
         self._last_flush = time.monotonic()
         self._previous: tuple[int, int, float] | None = None
         """The step, the generation and the time of the previous commit."""
@@ -60,6 +62,7 @@ class LedgerQueue:
             record = Record(of, record.loss, now - previous[2])
         with self._lock:
             self._records.append(record)
+            self._invalid = self._invalid or bool(coverage_fault(of.owners, self._slots))
         if publish and (now - self._last_flush >= _FLUSH_INTERVAL or len(self._records) >= _MAX_RECORDS):
             self.flush()
 
@@ -127,6 +130,12 @@ class LedgerQueue:
         """Whether the event log is known to have stored the records of all committed steps."""
         with self._lock:
             return not self._records
+
+    def covers(self, first: int, end: int) -> bool:
+        """Return whether each step in `[first, end)` is stored in the event log or has a valid record in this queue."""
+        with self._lock:
+            valid = {r.of.step for r in self._records if not coverage_fault(r.of.owners, self._slots)}
+            return not self._invalid and valid.issuperset(range(max(first, self.stored + 1), end))
 
     def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn]) -> None:
         last = batch[-1]

@@ -66,6 +66,8 @@ class Manifest(Part, frozen=True):
     terms: Terms | None = None  # The run configuration, including numerics, or None if unknown.
     generation: int = 0  # The membership generation in which the checkpoint was taken.
     chain: int = 0  # Rolling hash of the all-reduce results up to the last committed step.
+    verified_steps: int = 0
+    """The number of steps, from step 0 on, whose sample ledger records were checked when the checkpoint was saved."""
     parent: str = ""  # ID of the previous checkpoint in the lineage, or empty for the first.
     workers: int = 0  # Number of workers that held this state, or 0 if unknown.
     bytes: int = 0  # Total size of all files.
@@ -85,6 +87,20 @@ class Manifest(Part, frozen=True):
         """All data files of the checkpoint: the index file, followed by the files with the tensor data."""
         return (self.index, *self.chunks)
 
+    def verified_steps_for(self, terms: Terms | None) -> int:
+        """Return `verified_steps` if a run with the configuration `terms` has the same samples in each step, or else 0.
+
+        Otherwise the run would claim a proof for batches that were never trained.
+        """
+        if self.terms is None or terms is None or _batching(self.terms) != _batching(terms):
+            return 0
+        return self.verified_steps
+
+
+def _batching(terms: Terms) -> tuple[object, ...]:
+    """Return the fields of a run configuration that can change the samples of a step when a run resumes."""
+    return terms.slots, terms.micro_batch, terms.order, terms.left_out, terms.batches, terms.drawn
+
 
 def draft_manifest(
     files: Iterable[StoredFile],
@@ -99,6 +115,7 @@ def draft_manifest(
     finite: bool,
     terms: Terms | None = None,
     chain: int = 0,
+    verified_steps: int = 0,
     measured: Mapping[str, float] | None = None,
 ) -> Manifest:
     """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
@@ -121,6 +138,7 @@ def draft_manifest(
         terms=terms,
         generation=generation,
         chain=chain,
+        verified_steps=verified_steps,
         parent=parent,
         workers=workers,
         bytes=index.bytes + sum(chunk.bytes for chunk in chunks),

@@ -77,6 +77,11 @@ class Restore:
         return generation < self.generation and step >= self.step
 
 
+def end_after_restores(record: StepsCommitted, restores: Iterable[Restore]) -> int:
+    """Return the end of a record's steps, without those that the given rollbacks to a checkpoint have discarded."""
+    return min([record.last + 1, *(r.step for r in restores if record.generation < r.generation)])
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Contradiction:
     """Two conflicting reports of the same training steps in the event log, starting at `step`.
@@ -142,6 +147,7 @@ class StepHistory:
         self.orders: dict[int, OrderDrawn] = {}  # The order that the script's sampler drew, by epoch.
         self.rollbacks = self.lost_steps = self.computed_again = self.duplicates = self.compared = 0
         self.before = 0  # Number of steps in a state that the script loaded itself.
+        self.verified = 0  # Number of steps, from step 0 on, that a restored checkpoint records as verified.
         self.inherited: Inherited | None = None
         self.restart = False  # True in restart mode, which does not track samples.
         self.begun = False  # Whether the history has ever contained a step, including inherited ones.
@@ -169,7 +175,7 @@ class StepHistory:
             return
         for order in record.orders:
             self.drew(order, seq)
-        end = min([record.last + 1, *(r.step for r in self.restores if record.generation < r.generation)])
+        end = end_after_restores(record, self.restores)
         if end <= record.first:
             return  # A rollback has discarded these steps.
         owner, chains = self._owner(owners_of(record.ranges)), array("Q", record.chains[: end - record.first])
@@ -268,6 +274,7 @@ class StepHistory:
         """Record that training resumed from a checkpoint, and discard the steps that had been committed after it."""
         restore = Restore(event.generation, event.step)
         self.restores.append(restore)
+        self.verified = max(min(self.verified, event.step), event.verified_steps)
         kept: list[Span] = []
         for span in self.spans:
             cut = max(span.first, event.step) if restore.fences(span.generation, span.end - 1) else span.end

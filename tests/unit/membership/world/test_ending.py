@@ -63,6 +63,15 @@ def test_worker_that_finished_in_previous_generation_is_removed() -> None:
     assert cluster.end.outcome == "completed"
 
 
+def test_run_fails_when_final_weights_contain_nan() -> None:
+    cluster = ring_of("a-0")
+    cluster.finished("a-0", 10, nan_parameter="model.bias")
+    cluster.run(0.5)
+    assert cluster.end is not None
+    assert (cluster.end.outcome, cluster.end.step) == ("failed", 10)
+    assert "model.bias" in cluster.end.reason
+
+
 def test_run_completes_when_last_unfinished_worker_dies() -> None:
     cluster = ring_of("a-0", "b-0")
     cluster.finished("a-0", 10)
@@ -111,7 +120,7 @@ def test_run_completes_when_scripts_succeed_without_joining() -> None:
     assert cluster.end is not None
     assert cluster.end.outcome == "completed"
     assert not cluster.worlds
-    assert "without joining the ring" in cluster.end.reason
+    assert cluster.end.reason == "the script exited with code 0 on every node"
 
 
 def test_completion_without_ring_requires_minimum_nodes() -> None:
