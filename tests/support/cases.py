@@ -256,6 +256,7 @@ class Skip(Case):
         x, y = batch
         loss = F.cross_entropy(self.model(x), y)
         if not torch.isfinite(loss):
+            step.skip()
             return
         step.backward(loss)
 

@@ -48,6 +48,9 @@ class Step:
     another worker fails during the step. When the iteration ends, the ``.grad`` of every tracked parameter is the mean
     over the global batch, and it is bitwise identical on all workers.
 
+    Process each micro-batch before you request the next one, on the thread that called :meth:`Ring.steps`: compute its
+    gradients or call :meth:`skip`. Otherwise the request raises a ``UsageError``.
+
     Iterating again starts a *further pass* with the current weights, as L-BFGS and SAM need. In a further pass, every
     worker computes all micro-batches of the step.
 
@@ -84,7 +87,6 @@ class Step:
         self.broken = False
         self._loss: float | None = None
         self._has_gradient = False
-        self._slots_without_loss = 0
         self._size_warning = ""
         self._iterator: weakref.ref[Generator[Any]] | None = None
         self._error: Exception | None = None
@@ -204,13 +206,28 @@ class Step:
         for name, value in metrics.items():
             slot.log(name, value)
 
+    def skip(self) -> None:
+        """Exclude the current micro-batch from the step's gradient and loss, which become means over the other ones.
+
+        Any gradients and losses of the micro-batch are discarded. Its metrics and its changes to module buffers still
+        count. Under the launcher, the script receives a skipped micro-batch a second time, so that reknit can detect
+        an error that only this worker has.
+
+        Raises:
+            UsageError: If called outside the micro-batch loop.
+
+        Example::
+
+            for x, y in step:
+                loss = F.cross_entropy(model(x), y)
+                if loss.isfinite():
+                    step.backward(loss)
+                else:
+                    step.skip()
+        """
+        self._recorder("step.skip").skip()
+
     def _recorder(self, call: str) -> SlotRecorder:
-        if self._slot is None and self.complete and self._slots_without_loss and call == "step.backward":
-            raise UsageError(
-                f"{call} was called after all micro-batches of step {self.index} had been read",
-                hint="process each micro-batch before requesting the next; do not call list(step) or wrap it in a "
-                "prefetcher, and move preprocessing into the dataset or the collate function",
-            )
         if self._slot is None:
             after = "; use step.loss and step.metrics after the loop" if self.complete else ""
             raise UsageError(
@@ -228,7 +245,7 @@ class Step:
         if self._error is None:
             raise UsageError(
                 f"the loop over the micro-batches of step {self.index} was left early",
-                hint="run `for batch in step:` to its end, even after errors; use `continue` to skip a micro-batch",
+                hint="run `for batch in step:` to its end, even after errors; step.skip() excludes a micro-batch",
             )
         raise UsageError(
             f"step {self.index} has no result, because the script caught an exception: {one_line(self._error)}",
@@ -238,15 +255,14 @@ class Step:
         ) from self._error
 
     @property
-    def backward_failed(self) -> bool:
-        """Whether a backward pass of the current micro-batch raised, and may have left partial gradients."""
-        return self._slot is not None and self._slot.broken
+    def slot_skipped(self) -> bool:
+        """Whether the script called :meth:`skip` for the current micro-batch, or a call of :meth:`backward` raised."""
+        return self._slot is not None and (self._slot.skipped or self._slot.broken)
 
     @property
-    def slot_skipped(self) -> bool:
-        """Whether the script reported no loss for the current micro-batch, or its backward pass raised."""
-        slot = self._slot
-        return slot is not None and (slot.broken or not (slot.has_loss or slot.has_weight))
+    def backward_called(self) -> bool:
+        """Whether the script passed a loss of the current micro-batch to :meth:`backward`, even with weight 0."""
+        return self._slot is not None and (self._slot.has_loss or self._slot.has_weight)
 
     def begin_slot(self, size: int, size_warning: str = "") -> None:
         """Start recording the loss and metrics of a micro-batch with ``size`` samples."""
@@ -257,7 +273,6 @@ class Step:
         """End the current micro-batch, and return the record of the losses and metrics that the script reported."""
         assert self._slot is not None
         slot, self._slot = self._slot, None
-        self._slots_without_loss += not slot.has_loss
         return slot
 
     def set_result(
@@ -300,6 +315,13 @@ class SlotRecorder:
         self._metrics: dict[str, tuple[_Scalar, _Scalar | None]] = {}
         self._zero_weight = False
         self.broken = False  # A backward pass raised, so nothing from this micro-batch may be used.
+        self.skipped = False
+
+    def skip(self) -> None:
+        """Discard the losses that were recorded, and ignore further ones."""
+        self.skipped, self._zero_weight = True, False
+        self._terms.clear()
+        self._parts.clear()
 
     @property
     def has_weight(self) -> bool:
@@ -314,8 +336,11 @@ class SlotRecorder:
     def add_loss(self, loss: torch.Tensor, weight: Any) -> float:
         """Record a loss, and return the factor by which to multiply it before the backward pass.
 
-        A factor of 0 means that the loss is a mean over no items. It is usually NaN and must not be backpropagated.
+        A factor of 0 means that the micro-batch is skipped, or that the loss is a mean over no items. Such a loss is
+        usually NaN and must not be backpropagated.
         """
+        if self.skipped:
+            return 0.0
         if loss.numel() != 1:
             raise UsageError(
                 f"the loss must be a scalar, got a tensor of shape {tuple(loss.shape)}",

@@ -33,9 +33,10 @@ import dataclasses
 import inspect
 import math
 import signal
+import threading
 import time
 from collections.abc import Generator, Iterator, Sequence
-from typing import Any, Literal, assert_never
+from typing import Any, Literal, NoReturn, assert_never
 
 import torch
 
@@ -146,6 +147,7 @@ class StepLoop:
         self._transport = transport
         self._accumulation = accumulation
         self._meter = meter
+        self._thread = threading.current_thread()
 
         self.current: Step | None = None
         self.stage: Stage = ""
@@ -211,6 +213,7 @@ class StepLoop:
 
     def micro_batches(self, step: Step) -> Generator[Any]:
         """Yield this worker's micro-batches until the step's all-reduced gradient has been written to ``.grad``."""
+        self._check_thread()
         if step is not self.current:
             raise UsageError(
                 f"cannot iterate over the micro-batches of step {step.index}, because that step has ended",
@@ -299,11 +302,11 @@ class StepLoop:
         yield from self._run_slot(step, index, slot)
 
         caught = ""
-        if self._was_skipped(step) and self.job.bus is not None:
+        if step.slot_skipped and self.job.bus is not None:
             # The script may have caught an error that only this worker has. A second attempt shows that error.
             with ExceptionTracer() as tracer:
                 yield from self._run_slot(step, index, slot, compare=True)
-            if self._was_skipped(step):
+            if step.slot_skipped:
                 caught = tracer.error
             else:
                 script_misuse.warn_once(
@@ -337,6 +340,8 @@ class StepLoop:
             raise
         for hook in self.hooks:
             hook.after_slot()
+        if not self._take_back_slot(step):
+            self._reject_read_ahead(index)
         self.timeline.computed()
 
     def after_backward(self, index: int) -> None:
@@ -431,13 +436,44 @@ class StepLoop:
         step.begin_slot(self.batches.size, self.batches.size_warning)
         return batch
 
-    def _was_skipped(self, step: Step) -> bool:
-        """Return whether the current micro-batch produced no gradient. A partial gradient is discarded."""
-        if not self.batches.size or not step.slot_skipped:
-            return False
-        if step.backward_failed:
+    def _take_back_slot(self, step: Step) -> bool:
+        """Resume after the script has had a micro-batch, and return whether the script has processed or skipped it."""
+        self._check_thread()
+        if step.slot_skipped:
             self._flat.drop_gradients()
-        return all(parameter.grad is None for parameter in self._flat.parameters)
+            for _, parameter in self.replica.tracked.trained():
+                parameter.grad = None
+            return True
+        return (
+            not self.batches.size
+            or step.backward_called
+            or any(self._flat.has_gradients())
+            # The layout does not contain the parameters that the script has just unfrozen yet.
+            or any(parameter.grad is not None for _, parameter in self.replica.tracked.trained())
+        )
+
+    def _reject_read_ahead(self, index: int) -> NoReturn:
+        """Raise the error for a micro-batch that the script has neither processed nor skipped.
+
+        A script that reads ahead looks like one that leaves out a micro-batch, but its gradients would be attributed to
+        the wrong slots. This is why a script must declare that it skips a micro-batch.
+        """
+        self._flat.check_unchanged()  # An optimizer step with `zero_grad` in the loop is the more specific cause.
+        raise UsageError(
+            f"the script requested the next micro-batch of step {index}, but an earlier one has left no gradient in "
+            "a tracked parameter",
+            hint="ring mode cannot read ahead, so remove list(step) or the prefetcher, and pass a DataLoader with "
+            "num_workers to ring.steps instead; to leave out a micro-batch on purpose, call step.skip()",
+        )
+
+    def _check_thread(self) -> None:
+        if threading.current_thread() is not self._thread:
+            raise UsageError(
+                f"a micro-batch was requested on the thread {threading.current_thread().name}, but ring.steps was "
+                f"called on {self._thread.name}",
+                hint="ring mode cannot read ahead, so iterate over the step on the thread that called ring.steps; to "
+                "load data in the background, pass a DataLoader with num_workers to ring.steps",
+            )
 
     def _end_slot(self, step: Step, index: int) -> SlotRecorder:
         recorder = step.end_slot()
@@ -509,6 +545,8 @@ class StepLoop:
         self.timeline.fetched(slot)
         if self.batches.size:
             yield batch
+        if not self._take_back_slot(step):
+            self._reject_read_ahead(index)
         self.timeline.computed()
         recorder = self._end_slot(step, index)
         if self._batch_digest is not None:
@@ -541,15 +579,18 @@ class StepLoop:
         step.broken = False
         previous = [(parameter, parameter.grad) for parameter in flat.parameters]
         flat.commit_buffers()
-        contributed = False
+        contributed, all_processed = False, True
         try:
             for slot in range(used):
                 self.driver.enter("evaluate")
                 batch = self._begin_slot(step, index, slot)
                 if self.batches.size:
                     yield batch
+                all_processed &= self._take_back_slot(step)
                 recorder = self._end_slot(step, index)
                 contributed |= recorder.weight > 0 and (recorder.has_loss or any(flat.has_gradients()))
+                if contributed and not all_processed:  # A pass that only inspects the micro-batches is harmless.
+                    self._reject_read_ahead(index)
                 self._add_slot(index, recorder, SlotNote(slot))
         except BaseException:
             self._sums.discard()

@@ -34,6 +34,6 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[str]:
                     raise MemoryError("no memory here")
                 step.backward(F.cross_entropy(model(x), y))
             except (RuntimeError, ValueError, MemoryError):
-                continue
+                step.skip()
         optimizer.step()
     return [float(p.double().sum()).hex() for p in nn.ModuleList([model]).parameters()]

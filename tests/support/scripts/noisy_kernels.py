@@ -81,7 +81,7 @@ def train(
                 output = F.linear(x.to(device), FlipLastBit.apply(model.weight, index), model.bias)
                 step.backward((output - y.to(device)).square().mean())
             except MemoryError:
-                continue
+                step.skip()
         if active_fault == "optimizer":
             optimizer.param_groups[0]["lr"] = 0.1001
         optimizer.step()

@@ -30,6 +30,9 @@ class PlainStep:
         (scaler.scale(loss) if scaler is not None else loss).backward(**options)
         self.slot_loss = (self.slot_loss or 0.0) + float(loss.detach())
 
+    def skip(self) -> None:
+        """Do nothing, because a micro-batch without a backward pass is excluded anyway."""
+
     def log(self, **metrics: Any) -> None:
         self.slot_metrics |= {name: float(value) for name, value in metrics.items()}
 

@@ -68,17 +68,22 @@ class Accumulation:
         names = ("loss", "flos", "tokens")
         return {name: step.metrics.get(name, 0.0) * (1 if name in by_items else count) for name in names}
 
-    def end(self, model: torch.nn.Module) -> None:
+    def end(self, step: Step, model: torch.nn.Module) -> None:
         """After `training_step` has returned, check that it did not bypass `accelerator.backward`.
+
+        A micro-batch without any backward pass is skipped.
 
         Raises:
             UnsupportedInRingMode: If `training_step` called `loss.backward()`, which leaves the gradient unweighted.
         """
-        if not self._calls and any(p.grad is not None for p in model.parameters()):
+        if self._calls:
+            return
+        if any(p.grad is not None for p in model.parameters()):
             raise UnsupportedInRingMode(
                 "training_step called loss.backward() directly, which is not supported in ring mode",
                 hint="call self.accelerator.backward(loss), as the Trainer does",
             )
+        step.skip()
 
 
 def detect_scaling(trainer: Any, model: torch.nn.Module, inputs: Any) -> Scaling:

@@ -178,7 +178,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
                 items = _compat.count_items(self, inputs)
                 self.accelerator.backward = sums.begin(step, items, getattr(self.accelerator, "scaler", None))
                 loss = self.training_step(model, inputs, items)
-                sums.end(model)
+                sums.end(step, model)
                 tokens = _compat.count_input_tokens(self, inputs)
                 step.log(loss=sums.share(loss), flos=(float(self.floating_point_ops(inputs)), 1), tokens=(tokens, 1))
         finally:

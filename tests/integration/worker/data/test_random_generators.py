@@ -179,7 +179,7 @@ def test_tracked_generators_do_not_depend_on_earlier_draws(capsys: pytest.Captur
             for step in ring.steps(range(24), micro_batch=2, slots=3):
                 found += [rng.random(), model[0].noise.random()]
                 for _ in step:
-                    pass
+                    step.skip()
                 found += [rng.random(), model[0].noise.random()]
         return found, stateful.rng.random()
 
@@ -202,7 +202,7 @@ def test_untracked_generator_is_not_reseeded_and_warns(
         ring.track(model=torch.nn.Linear(1, 1))
         for step in ring.steps(dataset, micro_batch=2, slots=3):
             for _ in step:
-                pass
+                step.skip()
             found.append(draw(forgotten))
     assert found == expected
     (warning,) = capsys.readouterr().err.splitlines()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import warnings
 from collections.abc import Iterator
@@ -145,7 +146,7 @@ def test_accumulated_step_cannot_be_iterated_twice() -> None:
         with reknit.join() as ring:
             ring.track(model=model)
             for step in ring.steps(DATA, micro_batch=11, slots=2, accumulate=2):
-                for x, y in (*step, *step):
+                for x, y in itertools.chain(step, step):
                     step.backward(F.mse_loss(model(x), y))
 
     with pytest.raises(UsageError, match="accumulated 2 rounds"):

@@ -61,7 +61,7 @@ def test_evaluate_supports_means_and_sum_count_pairs() -> None:
     with reknit.join() as ring:
         for step in ready(ring):
             for _ in step:
-                pass
+                step.skip()
             found = ring.evaluate(
                 DATA,
                 lambda batch: {
@@ -83,7 +83,7 @@ def test_evaluate_accepts_data_loader() -> None:
     with reknit.join() as ring:
         for step in ready(ring):
             for _ in step:
-                pass
+                step.skip()
             found = [ring.evaluate(one, lambda batch: {"x": batch[0].mean()}) for one in (DataLoader(DATA, 7), half)]
     assert [one["x"] for one in found] == [pytest.approx((SAMPLES - 1) / 2), pytest.approx(4.5)]
 
@@ -153,6 +153,7 @@ def test_evaluate_rejects_invalid_calls() -> None:
         step = next(run)
         assert ring.evaluate(DATA, measure, micro_batch=2) == {"one": 1.0}
         for _ in step:
+            step.skip()
             with pytest.raises(UsageError, match="inside the loop over the micro-batches of step 0"):
                 ring.evaluate(DATA, measure, micro_batch=2)
         with pytest.raises(UsageError, match="micro_batch must be at least 1"):

@@ -36,6 +36,7 @@ def test_metrics_are_sample_weighted_means_over_global_batch() -> None:
         ring.track(model=nn.Linear(1, 1))
         for step in ring.steps(data, micro_batch=2, slots=4):
             for (x,) in step:
+                step.skip()
                 step.log(mean=x.mean(), count=len(x), single=np.float32(0.1), flag=True, one=torch.ones(1))
             assert step.metrics["single"] == pytest.approx(np.float64(np.float32(0.1)), rel=1e-15)
             assert step.metrics["flag"] == step.metrics["one"] == 1.0
@@ -47,6 +48,7 @@ def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
     with reknit.join() as ring:
         for step in steps(ring, micro_batch=4):
             for number, (x,) in enumerate(step):
+                step.skip()
                 step.log(always=float(x.sum()))
                 if number == 1:
                     step.log(once=7.0)
@@ -58,6 +60,7 @@ def test_metrics_are_kept_in_fp64_and_may_be_nan() -> None:
     with reknit.join() as ring:
         for step in steps(ring, micro_batch=4):
             for number, _ in enumerate(step):
+                step.skip()
                 step.log(tiny=1.0 + 2.0**-50, nan=math.nan if number == 0 else 1.0, inf=math.inf)
             assert step.metrics["tiny"] == 1.0 + 2.0**-50
             assert math.isnan(step.metrics["nan"])
@@ -92,6 +95,7 @@ def test_log_and_backward_are_rejected_outside_micro_batch_loop() -> None:
             with pytest.raises(UsageError, match="outside the loop over the micro-batches of step 0"):
                 call()
         for _ in step:
+            step.skip()
             step.log(a=1.0)
             with pytest.raises(UsageError, match="'a' was logged twice"):
                 step.log(a=1.0)

@@ -54,6 +54,7 @@ def test_steps_limit_can_end_run_mid_epoch() -> None:
         for step in ring.steps(range(10), micro_batch=2, slots=2, steps=5, seed=1):
             for batch in step:
                 seen += batch.tolist()
+                step.skip()
     assert (step.index, step.epoch) == (4, 1)
     assert sorted(seen[:10]) == list(range(10))
     assert len(set(seen[10:])) == len(seen[10:]) == 8

@@ -118,6 +118,8 @@ def test_unweighted_second_term_uses_weight_of_first() -> None:
         if (y >= 0).any():
             step.backward(F.cross_entropy(model(x), y), weight=(y >= 0).sum())
             step.backward(0.1 * model.weight.square().sum())
+        else:
+            step.skip()
 
     compare(Rows(), terms, lambda model, seen: counted_together(model, seen) + 0.1 * model.weight.square().sum())
 

@@ -45,4 +45,5 @@ def test_slot_is_compared_only_when_its_batch_was_digested_before_the_script_had
         patch.setattr(loop.driver, "is_audited", lambda *_: selected_at_start)
         for _ in loop._compute_redundant_slot(step, 0, 0):
             patch.setattr(loop.driver, "is_audited", lambda *_: True)
+            step.skip()
     assert [event.batch != 0 for event in sent] == [True] * selected_at_start

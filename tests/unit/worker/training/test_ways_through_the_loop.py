@@ -106,16 +106,6 @@ def test_supported_loop_gives_same_weights(loop_body: Callable[[Any, nn.Module, 
 # Rejected loops
 
 
-def prefetch(step: Any) -> Iterator[Any]:
-    """A prefetcher that reads one batch ahead of the script."""
-    waiting = None
-    for batch in step:
-        if waiting is not None:
-            yield waiting
-        waiting = batch
-    yield waiting
-
-
 def accumulates_over_steps(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     for batch in step:
         backward(step, model, batch)
@@ -142,6 +132,7 @@ def manual_update_after_loop(step: Any, model: nn.Module, _: torch.optim.Optimiz
     parameters = list(model.parameters())
     for x, y in step:
         gradients = torch.autograd.grad(F.cross_entropy(model(x), y), parameters)
+        step.skip()
     with torch.no_grad():
         for p, g in zip(parameters, gradients, strict=True):
             p.sub_(0.1 * g)
@@ -185,20 +176,12 @@ def reads_loss_without_step_backward(step: Any, model: nn.Module, optimizer: tor
     float(step.loss)
 
 
-def listed(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    for batch in list(step):
-        backward(step, model, batch)
-    optimizer.step()
-
-
 @pytest.mark.parametrize(
     ("loop_body", "why"),
     [
-        (listed, "had been read"),
-        (wrapped(prefetch), "had been read"),
         (accumulates_over_steps, "no optimizer used the gradient of step 0.*does not accumulate"),
         (accumulates_from_second_step, "no optimizer used the gradient of step 1.*does not accumulate"),
-        (backward_after_the_loop, "weights changed after step 0"),
+        (backward_after_the_loop, "requested the next micro-batch of step 0"),
         (manual_update_after_loop, "weights changed after step 0"),
         (zeroes_too_early, "no tracked parameter received a gradient in step 0"),
         (another_model, "no tracked parameter received a gradient in step 0"),

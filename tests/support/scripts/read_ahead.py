@@ -1,0 +1,44 @@
+"""Ways to request a micro-batch before the previous one was processed, and a training script that uses them."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+
+from support.scripts.passes import ROWS, net
+
+
+def one_ahead(step: Any) -> Iterator[Any]:
+    """Hold the following micro-batch while the script processes the current one, as a CUDA prefetcher does."""
+    batches = iter(step)
+    current = next(batches, None)
+    while current is not None:
+        following = next(batches, None)
+        yield current
+        current = following
+
+
+READERS: dict[str, Callable[[Any], Iterable[Any]]] = {
+    "list": list,
+    "one_ahead": one_ahead,
+    "pairwise": lambda step: (first for first, _ in itertools.pairwise(step)),
+}
+
+
+def train(ring: Any, _gate: Any, reader: str, slots: int, plain_backward: bool, **_: Any) -> None:
+    """Train on the micro-batches that the named reader yields."""
+    model = net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(ROWS, micro_batch=8, slots=slots):
+        for x, y in READERS[reader](step):
+            loss = F.cross_entropy(model(x), y)
+            if plain_backward:
+                loss.backward()
+            else:
+                step.backward(loss)
+        optimizer.step()
