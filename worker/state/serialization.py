@@ -219,8 +219,11 @@ def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
         hasher.update(raw(tensor).data)
         return 0
 
-    for name, tensor in (*tracked.parameters(), *tracked.buffers()):
-        take(tensor, name)
+    for name, parameter in tracked.parameters():
+        take(parameter, name)
+    for name, buffer in tracked.buffers():
+        check_tensor(buffer, name)
+        take(buffer.detach().clone(), name)  # A NumPy view would prevent the forward pass from resizing the buffer.
     for name, other in tracked.others.items():
         if optimizers and isinstance(other, torch.optim.Optimizer):
             Encoder(take).encode(other.state_dict(), name)

@@ -11,6 +11,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.ao.nn import qat
+from torch.ao.quantization import get_default_qat_qconfig
 from torch.utils.data import TensorDataset
 
 import reknit
@@ -220,6 +222,29 @@ def test_buffers_of_torch_layers_need_no_declaration(wrap: Callable[[nn.Module],
     before = next(layer.buffers()).clone()
     train_first_layer(layer)
     assert not torch.equal(next(layer.buffers()), before)
+
+
+def per_channel_layer(*, fused: bool) -> nn.Module:
+    qconfig = get_default_qat_qconfig("x86", version=int(fused))
+    return qat.Linear(8, 8, qconfig=qconfig)
+
+
+@pytest.mark.usefixtures("one_thread")
+@pytest.mark.parametrize("fused", [False, True])
+def test_per_channel_observer_is_named_in_error_when_first_step_resizes_it(fused: bool) -> None:
+    with pytest.raises(UsageError, match=r"model\.0\.weight_fake_quant\.scale changes its shape") as caught:
+        train_first_layer(per_channel_layer(fused=fused))
+    assert "forward pass before ring.track" in caught.value.hint
+
+
+@pytest.mark.usefixtures("one_thread")
+@pytest.mark.parametrize("fused", [False, True])
+def test_per_channel_observer_is_updated_when_forward_pass_precedes_tracking(fused: bool) -> None:
+    layer = per_channel_layer(fused=fused)
+    layer(torch.zeros(1, 8))
+    before = layer.get_buffer("weight_fake_quant.scale").clone()
+    train_first_layer(layer)
+    assert not torch.equal(layer.get_buffer("weight_fake_quant.scale"), before)
 
 
 def test_merge_rejects_unknown_buffer_and_method() -> None:
