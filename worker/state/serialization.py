@@ -30,6 +30,11 @@ from .tracked import OURS, TensorLocation, Tracked, signature_line
 Memory = memoryview | bytearray | bytes
 
 _COPY_TOGETHER = 64 * 1024 * 1024  # Bytes copied per call without the GIL, which takes a few milliseconds.
+_STRUCTURE_HINT = (
+    "either the state belongs to a different model, or the script added, replaced, pruned or parametrized a layer "
+    "during training, which a new worker does not repeat; make such changes before ring.track, and to prune later, "
+    "call torch.nn.utils.prune.identity there (see docs/how-to/ring-recipes.md)"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -322,15 +327,13 @@ def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
 def _check_places(places: dict[str, TensorLocation], saved: dict[str, tuple[str, int | None]], layout: Layout) -> None:
     for name in places:
         if name not in saved:
-            raise StateError(
-                f"the saved state does not contain {name}", hint="check that the state belongs to this model"
-            )
+            raise StateError(f"the saved state does not contain {name}", hint=_STRUCTURE_HINT)
     for name, (kind, number) in saved.items():
         place = places.get(name)
         if place is None and kind == "parameter":
             raise StateError(
                 f"the saved state contains {name}, but no tracked module has this parameter",
-                hint="check that the state belongs to this model",
+                hint=_STRUCTURE_HINT,
             )
         if place is None or "parameter" not in (kind, place.kind) or (number is None and place.tensor is None):
             continue

@@ -86,6 +86,17 @@ class BufferModule(nn.Module):
         return x / (self.scale + 1) * self.mask[0, 0] * self.cache[0, 0].to(x.dtype)
 
 
+def initial_model(case: str) -> Net:
+    """Return the model as the case sets it up before training."""
+    model = Net()
+    if case == "unfrozen":
+        model.requires_grad_(False)
+        model.head.requires_grad_(True)
+    if case == "masked":
+        prune.identity(model.second, "weight")
+    return model
+
+
 def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, criterion: Any) -> None:
     """Apply the modification that the case makes before the micro-batches of step `at`."""
     if case == "unfrozen":
@@ -120,6 +131,8 @@ def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, cri
         optimizer.add_param_group({"params": new_parameters})
     elif case == "pruned" and at == CHANGES:
         prune.l1_unstructured(model.second, "weight", amount=0.5)
+    elif case == "masked" and at in (CHANGES, 6 * CHANGES):
+        prune.l1_unstructured(model.second, "weight", amount=0.5, importance_scores=model.second.weight_orig.detach())
 
 
 def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[str]:
@@ -127,11 +140,8 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
     torch.manual_seed(1)
     x = torch.randn(SAMPLES, 8)
     data = TensorDataset(x, (x.sum(1) > 0).long(), torch.arange(SAMPLES))
-    model = Net()
+    model = initial_model(case)
     keeping = BufferModule() if case == "buffers" else None
-    if case == "unfrozen":
-        model.requires_grad_(False)
-        model.head.requires_grad_(True)
     criterion = nn.CrossEntropyLoss()
     teacher = copy.deepcopy(model).requires_grad_(False) if case == "teacher" else None
     values = reknit.Values(grown=0)

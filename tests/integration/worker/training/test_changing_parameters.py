@@ -37,10 +37,10 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
 
 
 CASES = ["unfrozen", "buffers", "replaced", "counter"]
-MORE_CASES = ["in turns", "two halves", "pruned", "settings", "teacher"]
+MORE_CASES = ["in turns", "two halves", "pruned", "masked", "settings", "teacher"]
 REFUSED = {
     "replaced": r"model\.(first|second)",  # w3's script has not created these layers.
-    "pruned": r"model\.second",
+    "pruned": r"model\.second.*prune\.identity",
 }
 
 
@@ -49,7 +49,7 @@ REFUSED = {
 def test_result_matches_single_worker_after_death_and_join(case: str, endpoint: Endpoint, tmp_path: Path) -> None:
     expected = alone(SCRIPT, tmp_path, case=case)
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case=case, pace=0.005) as group:
-        group.verifies = case in {"settings", "counter", "teacher"}
+        group.verifies = case in {"settings", "counter", "teacher", "masked"}
         group.start("w0", "w1", "w2", hold={"w1": (CHANGES + 1, 0)})
         group.world("w0", "w1", "w2")
         group.held("w1")
