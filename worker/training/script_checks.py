@@ -269,7 +269,7 @@ def _version(gradient: torch.Tensor | None) -> int:
 class ExceptionTracer:
     """Records the exceptions that reach the script's own functions on this thread, even if they are caught.
 
-    ``except RuntimeError: continue`` drops a micro-batch for a reason that may be specific to one worker, such as a
+    ``except RuntimeError: step.skip()`` drops a micro-batch for a reason that may be specific to one worker, such as a
     lack of memory. Python does not report caught exceptions, so the step loop computes a dropped micro-batch again
     inside this context manager. It does nothing if a debugger has installed a trace function.
     """

@@ -254,9 +254,8 @@ class Step:
             "the collate function",
         ) from self._error
 
-    @property
-    def slot_skipped(self) -> bool:
-        """Whether the script called :meth:`skip` for the current micro-batch, or a call of :meth:`backward` raised."""
+    def has_skipped_slot(self) -> bool:
+        """Return whether the script called :meth:`skip` for the current micro-batch, or :meth:`backward` raised."""
         return self._slot is not None and (self._slot.skipped or self._slot.broken)
 
     @property

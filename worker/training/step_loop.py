@@ -36,7 +36,7 @@ import signal
 import threading
 import time
 from collections.abc import Generator, Iterator, Sequence
-from typing import Any, Literal, NoReturn, assert_never
+from typing import Any, Literal, assert_never
 
 import torch
 
@@ -302,11 +302,11 @@ class StepLoop:
         yield from self._run_slot(step, index, slot)
 
         caught = ""
-        if step.slot_skipped and self.job.bus is not None:
+        if step.has_skipped_slot() and self.job.bus is not None:
             # The script may have caught an error that only this worker has. A second attempt shows that error.
             with ExceptionTracer() as tracer:
-                yield from self._run_slot(step, index, slot, compare=True)
-            if step.slot_skipped:
+                yield from self._run_slot(step, index, slot, is_retry=True)
+            if step.has_skipped_slot():
                 caught = tracer.error
             else:
                 script_misuse.warn_once(
@@ -320,14 +320,15 @@ class StepLoop:
             trace = self.driver.state.trace
             self.driver.sink.span("step.recompute", started, started + seconds, trace, step=index, slot=slot)
 
-    def _run_slot(self, step: Step, index: int, slot: int, *, compare: bool = False) -> Generator[Any]:
+    def _run_slot(self, step: Step, index: int, slot: int, *, is_retry: bool = False) -> Generator[Any]:
         """Yield one micro-batch to the script, which runs the forward and backward passes."""
-        batch = self._begin_slot(step, index, slot, compare=compare)
+        batch = self._begin_slot(step, index, slot, compare=is_retry)
         self._follow_layout(index)
-        is_last = self.overlap.enabled and not self.driver.has_free_slot()
-        if is_last:
-            self._submit_sums()
-        self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch, last=is_last)
+        if not is_retry:  # The first attempt may have sent gradients, which `overlap.end` must still check.
+            is_last = self.overlap.enabled and not self.driver.has_free_slot()
+            if is_last:
+                self._submit_sums()
+            self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch, last=is_last)
         self.timeline.fetched(slot)
         for hook in self.hooks:
             hook.before_slot(index)
@@ -341,7 +342,7 @@ class StepLoop:
         for hook in self.hooks:
             hook.after_slot()
         if not self._take_back_slot(step):
-            self._reject_read_ahead(index)
+            raise _unprocessed_slot_error(index)
         self.timeline.computed()
 
     def after_backward(self, index: int) -> None:
@@ -437,33 +438,19 @@ class StepLoop:
         return batch
 
     def _take_back_slot(self, step: Step) -> bool:
-        """Resume after the script has had a micro-batch, and return whether the script has processed or skipped it."""
+        """Discard the gradients of a skipped micro-batch, and return whether the script has processed or skipped it."""
         self._check_thread()
-        if step.slot_skipped:
-            self._flat.drop_gradients()
-            for _, parameter in self.replica.tracked.trained():
+        # The layout does not yet contain the parameters that the script has just unfrozen, and may have frozen again.
+        trainable = self.replica.tracked.trainable
+        if step.has_skipped_slot():
+            for _, parameter in trainable():
                 parameter.grad = None
             return True
         return (
             not self.batches.size
             or step.backward_called
-            or any(self._flat.has_gradients())
-            # The layout does not contain the parameters that the script has just unfrozen yet.
-            or any(parameter.grad is not None for _, parameter in self.replica.tracked.trained())
-        )
-
-    def _reject_read_ahead(self, index: int) -> NoReturn:
-        """Raise the error for a micro-batch that the script has neither processed nor skipped.
-
-        A script that reads ahead looks like one that leaves out a micro-batch, but its gradients would be attributed to
-        the wrong slots. This is why a script must declare that it skips a micro-batch.
-        """
-        self._flat.check_unchanged()  # An optimizer step with `zero_grad` in the loop is the more specific cause.
-        raise UsageError(
-            f"the script requested the next micro-batch of step {index}, but an earlier one has left no gradient in "
-            "a tracked parameter",
-            hint="ring mode cannot read ahead, so remove list(step) or the prefetcher, and pass a DataLoader with "
-            "num_workers to ring.steps instead; to leave out a micro-batch on purpose, call step.skip()",
+            or any(self._flat.has_gradients())  # This is faster than `trainable`, which visits all modules.
+            or any(parameter.grad is not None for _, parameter in trainable())
         )
 
     def _check_thread(self) -> None:
@@ -546,7 +533,7 @@ class StepLoop:
         if self.batches.size:
             yield batch
         if not self._take_back_slot(step):
-            self._reject_read_ahead(index)
+            raise _unprocessed_slot_error(index)
         self.timeline.computed()
         recorder = self._end_slot(step, index)
         if self._batch_digest is not None:
@@ -590,7 +577,7 @@ class StepLoop:
                 recorder = self._end_slot(step, index)
                 contributed |= recorder.weight > 0 and (recorder.has_loss or any(flat.has_gradients()))
                 if contributed and not all_processed:  # A pass that only inspects the micro-batches is harmless.
-                    self._reject_read_ahead(index)
+                    raise _unprocessed_slot_error(index)
                 self._add_slot(index, recorder, SlotNote(slot))
         except BaseException:
             self._sums.discard()
@@ -779,6 +766,21 @@ class StepLoop:
         if left:
             self.ended = True
             raise Left(left)
+
+
+def _unprocessed_slot_error(index: int) -> UsageError:
+    """Return the error for a micro-batch that the script has neither processed nor skipped.
+
+    A script that reads ahead looks like one that leaves out a micro-batch, but its gradients would be attributed to the
+    wrong slots. The message itself names ``step.skip``, because alerts and the run's outcome do not include the hint.
+    """
+    return UsageError(
+        f"the script requested the next micro-batch of step {index}, but an earlier one has no gradient; "
+        "call step.skip() to leave out a micro-batch",
+        hint="if you did not intend to leave one out, check that the model is tracked, and remove any code that reads "
+        "ahead, such as list(step) or a prefetcher; to load data in the background, pass a DataLoader with "
+        "num_workers to ring.steps",
+    )
 
 
 def _interrupt_script() -> None:

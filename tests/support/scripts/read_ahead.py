@@ -1,4 +1,4 @@
-"""Ways to request a micro-batch before the previous one was processed, and a training script that uses them."""
+"""Ways to request a micro-batch before the previous one was processed, and training scripts that use them."""
 
 from __future__ import annotations
 
@@ -42,3 +42,17 @@ def train(ring: Any, _gate: Any, reader: str, slots: int, plain_backward: bool, 
             else:
                 step.backward(loss)
         optimizer.step()
+
+
+def continue_on_one_worker(ring: Any, _gate: Any, **_: Any) -> list[str]:
+    """Train and return the weight sums. In step 1, w1 leaves out its micro-batches without `step.skip`."""
+    model = net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(ROWS, micro_batch=8, slots=4):
+        for x, y in step:
+            if (ring.id, step.index) == ("w1", 1):
+                continue
+            step.backward(F.cross_entropy(model(x), y))
+        optimizer.step()
+    return [float(p.double().sum()).hex() for p in model.parameters()]

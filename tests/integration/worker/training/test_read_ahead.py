@@ -14,7 +14,7 @@ from torch import nn
 
 import reknit
 from reknit.config.child_process_env import Endpoint
-from reknit.events import StepsCommitted
+from reknit.events import StepsCommitted, WorkerFailed
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
@@ -42,7 +42,8 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
 def test_reading_ahead_is_rejected(reader: str, slots: int, plain_backward: bool, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=f"{TOO_EARLY} 0") as error:
         alone(SCRIPT, tmp_path, reader=reader, slots=slots, plain_backward=plain_backward)
-    assert "step.skip()" in error.value.hint
+    assert "call step.skip()" in str(error.value)
+    assert "prefetcher" in error.value.hint
 
 
 @pytest.mark.slow
@@ -57,6 +58,21 @@ def test_reading_ahead_is_rejected_when_each_worker_has_one_slot(
         group.world("w0", "w1")
         until(lambda: f"{TOO_EARLY} 0" in group.failure("w0") + group.failure("w1"), group.diagnostics)
         assert not group.of(StepsCommitted)
+
+
+@pytest.mark.slow
+def test_peer_completes_run_when_one_worker_continues_without_skip(endpoint: Endpoint, tmp_path: Path) -> None:
+    script = f"{read_ahead.__name__}:continue_on_one_worker"
+    expected = alone(script, tmp_path)
+    with WorkerGroup(endpoint, tmp_path, script) as group:
+        group.start("w0", "w1")
+        group.world("w0", "w1")
+        until(lambda: group.of(WorkerFailed), group.diagnostics)
+        (failed,) = group.of(WorkerFailed)
+        assert (failed.worker, failed.step, failed.usage_error) == ("w1", 1, True)
+        assert "call step.skip()" in failed.error
+        group.world("w0")
+        assert group.finish("w0") == {"w0": expected}
 
 
 def test_reading_ahead_is_rejected_when_it_starts_late_in_run() -> None:
@@ -141,3 +157,26 @@ def test_plain_backward_is_accepted_when_only_newly_unfrozen_parameters_get_grad
         return model
 
     assert equal(in_turns(plain_backward=True), in_turns(plain_backward=False))
+
+
+@pytest.mark.parametrize("skips", [False, True])
+def test_gradient_is_recognized_when_parameter_is_unfrozen_only_inside_micro_batch(skips: bool) -> None:
+    model = net()
+    first, _, last = model.children()
+    last.requires_grad_(False)
+    with reknit.join() as ring:
+        ring.track(model=model)
+        for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=1):
+            for x, y in step:
+                last.requires_grad_(True)
+                F.cross_entropy(last(first(x).detach()), y).backward()
+                last.requires_grad_(False)
+                if skips:
+                    step.skip()
+            assert [p.grad is None for p in last.parameters()] == [skips, skips]
+
+
+def test_training_is_accepted_when_it_runs_entirely_on_another_thread() -> None:
+    with ThreadPoolExecutor(1) as pool:
+        model = pool.submit(train, plain).result()
+    assert equal(model, train(plain))
