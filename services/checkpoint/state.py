@@ -186,7 +186,7 @@ def apply_heartbeat(state: CheckpointState, heartbeat: WorkerHeartbeat) -> Check
 
 def _recorded(state: CheckpointState, event: StepsCommitted) -> CheckpointState:
     end, verified = event.last + 1, state.verified
-    if not record_fault(event, state.schedule):
+    if not record_fault(event, state.sample_schedule):
         verified = ranges.union(verified, ((event.first, end_after_restores(event, state.restores)),))
     return dataclasses.replace(state, step=max(state.step, end), ledger=max(state.ledger, end), verified=verified)
 

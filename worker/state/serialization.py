@@ -30,6 +30,11 @@ from .tracked import OURS, TensorLocation, Tracked, signature_line
 Memory = memoryview | bytearray | bytes
 
 _COPY_TOGETHER = 64 * 1024 * 1024  # Bytes copied per call without the GIL, which takes a few milliseconds.
+_STRUCTURE_HINT = (
+    "either the state belongs to a different model, or the script added, replaced, pruned or parametrized a layer "
+    "during training, which a new worker does not repeat; make such changes before ring.track, and to prune later, "
+    "call torch.nn.utils.prune.identity there (see docs/how-to/ring-recipes.md)"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -219,8 +224,11 @@ def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
         hasher.update(raw(tensor).data)
         return 0
 
-    for name, tensor in (*tracked.parameters(), *tracked.buffers()):
-        take(tensor, name)
+    for name, parameter in tracked.parameters():
+        take(parameter, name)
+    for name, buffer in tracked.buffers():
+        check_tensor(buffer, name)
+        take(buffer.detach().clone(), name)  # A NumPy view would prevent the forward pass from resizing the buffer.
     for name, other in tracked.others.items():
         if optimizers and isinstance(other, torch.optim.Optimizer):
             Encoder(take).encode(other.state_dict(), name)
@@ -319,15 +327,13 @@ def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
 def _check_places(places: dict[str, TensorLocation], saved: dict[str, tuple[str, int | None]], layout: Layout) -> None:
     for name in places:
         if name not in saved:
-            raise StateError(
-                f"the saved state does not contain {name}", hint="check that the state belongs to this model"
-            )
+            raise StateError(f"the saved state does not contain {name}", hint=_STRUCTURE_HINT)
     for name, (kind, number) in saved.items():
         place = places.get(name)
         if place is None and kind == "parameter":
             raise StateError(
                 f"the saved state contains {name}, but no tracked module has this parameter",
-                hint="check that the state belongs to this model",
+                hint=_STRUCTURE_HINT,
             )
         if place is None or "parameter" not in (kind, place.kind) or (number is None and place.tensor is None):
             continue

@@ -33,6 +33,7 @@ import dataclasses
 import inspect
 import math
 import signal
+import threading
 import time
 from collections.abc import Generator, Iterator, Sequence
 from typing import Any, Literal, assert_never
@@ -146,6 +147,7 @@ class StepLoop:
         self._transport = transport
         self._accumulation = accumulation
         self._meter = meter
+        self._thread = threading.current_thread()
 
         self.current: Step | None = None
         self.stage: Stage = ""
@@ -211,6 +213,7 @@ class StepLoop:
 
     def micro_batches(self, step: Step) -> Generator[Any]:
         """Yield this worker's micro-batches until the step's all-reduced gradient has been written to ``.grad``."""
+        self._check_thread()
         if step is not self.current:
             raise UsageError(
                 f"cannot iterate over the micro-batches of step {step.index}, because that step has ended",
@@ -299,11 +302,11 @@ class StepLoop:
         yield from self._run_slot(step, index, slot)
 
         caught = ""
-        if self._was_skipped(step) and self.job.bus is not None:
+        if step.has_skipped_slot() and self.job.bus is not None:
             # The script may have caught an error that only this worker has. A second attempt shows that error.
             with ExceptionTracer() as tracer:
-                yield from self._run_slot(step, index, slot, compare=True)
-            if self._was_skipped(step):
+                yield from self._run_slot(step, index, slot, is_retry=True)
+            if step.has_skipped_slot():
                 caught = tracer.error
             else:
                 script_misuse.warn_once(
@@ -317,14 +320,15 @@ class StepLoop:
             trace = self.driver.state.trace
             self.driver.sink.span("step.recompute", started, started + seconds, trace, step=index, slot=slot)
 
-    def _run_slot(self, step: Step, index: int, slot: int, *, compare: bool = False) -> Generator[Any]:
+    def _run_slot(self, step: Step, index: int, slot: int, *, is_retry: bool = False) -> Generator[Any]:
         """Yield one micro-batch to the script, which runs the forward and backward passes."""
-        batch = self._begin_slot(step, index, slot, compare=compare)
+        batch = self._begin_slot(step, index, slot, compare=is_retry)
         self._follow_layout(index)
-        is_last = self.overlap.enabled and not self.driver.has_free_slot()
-        if is_last:
-            self._submit_sums()
-        self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch, last=is_last)
+        if not is_retry:  # The first attempt may have sent gradients, which `overlap.end` must still check.
+            is_last = self.overlap.enabled and not self.driver.has_free_slot()
+            if is_last:
+                self._submit_sums()
+            self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch, last=is_last)
         self.timeline.fetched(slot)
         for hook in self.hooks:
             hook.before_slot(index)
@@ -337,6 +341,8 @@ class StepLoop:
             raise
         for hook in self.hooks:
             hook.after_slot()
+        if not self._take_back_slot(step):
+            raise _unprocessed_slot_error(index)
         self.timeline.computed()
 
     def after_backward(self, index: int) -> None:
@@ -431,13 +437,30 @@ class StepLoop:
         step.begin_slot(self.batches.size, self.batches.size_warning)
         return batch
 
-    def _was_skipped(self, step: Step) -> bool:
-        """Return whether the current micro-batch produced no gradient. A partial gradient is discarded."""
-        if not self.batches.size or not step.slot_skipped:
-            return False
-        if step.backward_failed:
-            self._flat.drop_gradients()
-        return all(parameter.grad is None for parameter in self._flat.parameters)
+    def _take_back_slot(self, step: Step) -> bool:
+        """Discard the gradients of a skipped micro-batch, and return whether the script has processed or skipped it."""
+        self._check_thread()
+        # The layout does not yet contain the parameters that the script has just unfrozen, and may have frozen again.
+        trainable = self.replica.tracked.trainable
+        if step.has_skipped_slot():
+            for _, parameter in trainable():
+                parameter.grad = None
+            return True
+        return (
+            not self.batches.size
+            or step.backward_called
+            or any(self._flat.has_gradients())  # This is faster than `trainable`, which visits all modules.
+            or any(parameter.grad is not None for _, parameter in trainable())
+        )
+
+    def _check_thread(self) -> None:
+        if threading.current_thread() is not self._thread:
+            raise UsageError(
+                f"a micro-batch was requested on the thread {threading.current_thread().name}, but ring.steps was "
+                f"called on {self._thread.name}",
+                hint="ring mode cannot read ahead, so iterate over the step on the thread that called ring.steps; to "
+                "load data in the background, pass a DataLoader with num_workers to ring.steps",
+            )
 
     def _end_slot(self, step: Step, index: int) -> SlotRecorder:
         recorder = step.end_slot()
@@ -509,6 +532,8 @@ class StepLoop:
         self.timeline.fetched(slot)
         if self.batches.size:
             yield batch
+        if not self._take_back_slot(step):
+            raise _unprocessed_slot_error(index)
         self.timeline.computed()
         recorder = self._end_slot(step, index)
         if self._batch_digest is not None:
@@ -541,15 +566,18 @@ class StepLoop:
         step.broken = False
         previous = [(parameter, parameter.grad) for parameter in flat.parameters]
         flat.commit_buffers()
-        contributed = False
+        contributed, all_processed = False, True
         try:
             for slot in range(used):
                 self.driver.enter("evaluate")
                 batch = self._begin_slot(step, index, slot)
                 if self.batches.size:
                     yield batch
+                all_processed &= self._take_back_slot(step)
                 recorder = self._end_slot(step, index)
                 contributed |= recorder.weight > 0 and (recorder.has_loss or any(flat.has_gradients()))
+                if contributed and not all_processed:  # A pass that only inspects the micro-batches is harmless.
+                    raise _unprocessed_slot_error(index)
                 self._add_slot(index, recorder, SlotNote(slot))
         except BaseException:
             self._sums.discard()
@@ -739,6 +767,21 @@ class StepLoop:
         if left:
             self.ended = True
             raise Left(left)
+
+
+def _unprocessed_slot_error(index: int) -> UsageError:
+    """Return the error for a micro-batch that the script has neither processed nor skipped.
+
+    A script that reads ahead looks like one that leaves out a micro-batch, but its gradients would be attributed to the
+    wrong slots. The message itself names ``step.skip``, because alerts and the run's outcome do not include the hint.
+    """
+    return UsageError(
+        f"the script requested the next micro-batch of step {index}, but an earlier one has no gradient; "
+        "call step.skip() to leave out a micro-batch",
+        hint="if you did not intend to leave one out, check that the model is tracked, and remove any code that reads "
+        "ahead, such as list(step) or a prefetcher; to load data in the background, pass a DataLoader with "
+        "num_workers to ring.steps",
+    )
 
 
 def _interrupt_script() -> None:
