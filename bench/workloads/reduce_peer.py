@@ -164,9 +164,9 @@ class RingPeer:
     def _buffer(self, slot: int, floats: int) -> Buffer:
         gradients = filled(slot, floats)
         if self._bf16:
-            import ml_dtypes
+            import torch
 
-            gradients = gradients.view(np.float32).astype(ml_dtypes.bfloat16).view(np.uint8)
+            gradients = torch.from_numpy(gradients).view(torch.float32).bfloat16().view(torch.uint8).numpy()
         return np.concatenate([gradients, filled(slot, self._trailer)]) if self._trailer else gradients
 
     def _drain(self) -> None:

@@ -2,7 +2,7 @@
 
 Each connection has a thread that waits for the description of a round and sends keepalive frames. When all workers of a
 round have sent it, one more thread computes the round. That thread reads the terms of each chunk in the canonical
-order, so terms that arrive early wait in the kernel's socket buffers. The server therefore holds at most three chunks
+order, so terms that arrive early wait in the kernel's socket buffers. The server therefore holds only a few chunks
 per round, and TCP's flow control slows down a worker that is ahead of the others.
 """
 

@@ -15,7 +15,7 @@ import functools
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -50,6 +50,15 @@ class Peers(Protocol):
         """Send `size` bytes to the next worker while receiving as many from the previous one."""
 
 
+class _Place(NamedTuple):
+    """The position of a chunk on the connection to its server."""
+
+    connection: ServerConnection
+    piece: int  # The chunk's index in its round.
+    before: int  # The number of sums that precede it on the connection.
+    window: int
+
+
 class Transfer:
     """The chunks of one buffer on their way through the reduction servers.
 
@@ -68,24 +77,25 @@ class Transfer:
         self._servers = dict(zip(chunks, servers, strict=True))
         self._number = number
         self._monitor = monitor
-        # For each chunk: the connection, the chunk's index in the round, and the number of sums that precede it.
-        self._places: dict[Chunk, tuple[ServerConnection, int, int]] = {}
+        self._places: dict[Chunk, _Place] = {}
 
     def chunks_of(self, servers: Collection[str]) -> list[Chunk]:
         """Return the chunks that are assigned to the given servers."""
         return [chunk for chunk, server in self._servers.items() if server in servers]
 
-    def begin(self, connection: ServerConnection, described: Round, chunks: Sequence[Chunk], result: Buffer) -> None:
-        """Start the round of one server."""
+    def begin(
+        self, connection: ServerConnection, described: Round, chunks: Sequence[Chunk], result: Buffer, window: int
+    ) -> None:
+        """Start the round of one server. See `plan.window` for the last argument."""
         into = [result[chunk.start : chunk.end if self.role.downloads else chunk.start].data for chunk in chunks]
         before = connection.begin(described, into)
-        self._places |= {chunk: (connection, piece, before + piece) for piece, chunk in enumerate(chunks)}
+        self._places |= {chunk: _Place(connection, n, before + n, window) for n, chunk in enumerate(chunks)}
 
     def upload(self, chunk: Chunk, terms: Sequence[Buffer]) -> None:
         """Queue this worker's terms of a chunk, one for each of `role.uploads`. This does not block."""
         for term in terms:
-            connection, piece, _ = self._places[chunk]
-            connection.upload(self._number, piece, term.data)
+            connection, piece, before, window = self._places[chunk]
+            connection.upload(self._number, piece, term.data, after=before + 1 - window)
 
     def wait(self, chunk: Chunk, timeout: float | None = None) -> bool:
         """Wait until a chunk's sum is in the result. Only a worker that downloads can call this.
@@ -93,7 +103,8 @@ class Transfer:
         Returns:
             False if the chunk's server has failed, or has not sent the sum within `timeout` seconds.
         """
-        connection, _, before = self._places[chunk]
+        assert self.role.downloads
+        connection, _, before, _ = self._places[chunk]
         connection.awaited = before + 1
         if not self._monitor.wait_until(lambda: connection.received > before or connection.closed.is_set(), timeout):
             connection.close()
@@ -228,7 +239,8 @@ class ServerExchange:
                 chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in share),
                 probe=probe,
             )
-            transfer.begin(self._agreed[server], described, share, result)
+            window = plan.window(max(chunk.nbytes for chunk in share), self._measured.get(server))
+            transfer.begin(self._agreed[server], described, share, result, window)
         return transfer
 
     # ------------------------------------------------------------------------------------------------------ The choice

@@ -23,6 +23,8 @@ _LATENCY = 0.001
 _MIN_SPEEDUP = 1.1  # A smaller predicted gain is within the error of the measurements.
 _CHUNKS_PER_SERVER = 32  # The first sum returns only after the first chunk was uploaded, so a share needs many chunks.
 _MIN_CHUNK, _MAX_CHUNK = 64 << 10, 256 << 10  # Smaller chunks cost too much CPU time.
+_MIN_WINDOW = 4  # In chunks.
+_WINDOW_SECONDS = 0.01  # Several round trips in a data center.
 
 
 class Connected(msgspec.Struct, frozen=True, array_like=True):
@@ -209,6 +211,16 @@ def chunk_size(gradient_bytes: int, servers: Collection[str]) -> int:
     """Return the size of a chunk in bytes. It is a power of two."""
     wanted = gradient_bytes // (_CHUNKS_PER_SERVER * len(servers))
     return 1 << (min(max(wanted, _MIN_CHUNK), _MAX_CHUNK).bit_length() - 1)
+
+
+def window(chunk_bytes: int, measured: Measurement | None) -> int:
+    """Return how many chunks a worker may upload to a server ahead of the sums that the server has returned.
+
+    Without a limit, a worker's connections fill the queues of the network and advance at different speeds. In the
+    benchmark, the all-reduce then took a quarter longer.
+    """
+    in_flight = 0.0 if measured is None else _WINDOW_SECONDS * measured.rate / measured.nodes
+    return max(_MIN_WINDOW, int(in_flight / chunk_bytes))
 
 
 def assign(count: int, shares: Mapping[str, float]) -> list[str]:

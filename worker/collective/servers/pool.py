@@ -32,12 +32,6 @@ SILENCE = 2.0
 """Seconds without any data after which a server is considered frozen or unreachable."""
 _MIN_PAUSE, _MAX_PAUSE = 0.02, 10.0  # Seconds between attempts to connect. The pause doubles after each failure.
 _MAX_WELCOME = 256
-_WINDOW_DIVISOR, _MIN_WINDOW = 32, 4
-"""A worker uploads only this fraction of a round, but at least this many chunks, ahead of the sums that it has.
-
-Otherwise its connections compete for the link, fill the queues of the network and advance at different speeds. The
-all-reduce then took a quarter longer. A path with high latency has no such limit, because it needs more data in flight.
-"""
 
 _log = log.get("reduction")
 
@@ -57,7 +51,7 @@ class ServerConnection:
         id: The ID that the server has assigned to the connection.
         host: The server's address without its port.
         received: The number of sums that have been received.
-        awaited: The number of sums from which on each one calls `wake`.
+        awaited: `wake` is called only once `received` has reached this value.
         draining: Whether the server has asked its workers to disconnect.
         closed: Set when the connection has ended. After that, it writes to no buffer.
     """
@@ -75,7 +69,6 @@ class ServerConnection:
         self._outgoing: queue.SimpleQueue[_Frame | None] = queue.SimpleQueue()
         self._progress = threading.Condition()
         self._has_window = not tcp.has_high_latency(sock)
-        self._first_after = 0  # The value of `_Frame.after` for the first chunk of the latest round.
 
     def begin(self, described: Round, into: Sequence[memoryview]) -> int:
         """Start a round, and return the number of sums that precede it.
@@ -83,15 +76,14 @@ class ServerConnection:
         `into` has the memory for the sum of each chunk, which is empty if this worker is not a receiver.
         """
         before, self._requested = self._requested, self._requested + len(into)
-        window = max(_MIN_WINDOW, len(into) // _WINDOW_DIVISOR) if self._has_window else self._requested
-        self._first_after = before + 1 - window
         self._expected.extend((described.number, piece, view) for piece, view in enumerate(into))
         self._outgoing.put(_Frame(Kind.ROUND, described.number, 0, msgpack_codec.encode(described)))
         return before
 
-    def upload(self, number: int, piece: int, term: memoryview) -> None:
-        """Queue a term of the latest round. It is not copied, so it must not change until the round has ended."""
-        self._outgoing.put(_Frame(Kind.REDUCE, number, piece, term, self._first_after + piece))
+    def upload(self, number: int, piece: int, term: memoryview, *, after: int) -> None:
+        """Queue a term, which must not change until the round has ended. It is sent once `after` sums have arrived."""
+        # A path with high latency needs more data in flight than the window allows.
+        self._outgoing.put(_Frame(Kind.REDUCE, number, piece, term, after if self._has_window else 0))
 
     def close(self) -> None:
         """End the connection, and wait until it no longer writes to any buffer."""

@@ -101,6 +101,11 @@ def test_shares_follow_the_bandwidth_of_each_machine() -> None:
     assert choice.shares == {"a": 0.125, "b": 0.125, "c": 0.75}
 
 
+def test_window_grows_with_the_bandwidth_of_a_connection() -> None:
+    rates = (None, Measurement(GBIT, 4, "x"), Measurement(100 * GBIT, 4, "x"))
+    assert [plan.window(256 << 10, measured) for measured in rates] == [4, 4, 119]
+
+
 def test_auto_ignores_servers_on_the_workers_machines() -> None:
     offers = offers_of(["server-0", "server-1", "c"], [1] * 3)
     assert plan.candidates(offers, list(SERVERS), automatic=True) == ["s2", "s3"]
