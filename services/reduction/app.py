@@ -83,8 +83,9 @@ class _Service:
                 await self._bus.follow(self._on_event, job=self._context.job, areas=("job", "reduction"))
                 self._live = True
                 self._bus.on_loss.append(self._offer)
-                _log.info("ready", job=self._context.job, address=self._server.address)
                 self._offer()
+                if self._error is None:
+                    _log.info("ready", job=self._context.job, address=self._server.address)
                 sending = tasks.start(self._send_heartbeats())
                 await self._stop.wait()
                 if self._error is not None:

@@ -24,6 +24,8 @@ def drain(status: Status, target: str, reason: str = "", *, replace: bool = Fals
     job, nodes = status.job, [node.node for node in status.nodes.values() if node.up]
     present = [w for w in status.workers.values() if w.state not in GONE] if status.ringless else status.members
     known = sorted({*nodes, *(worker.worker for worker in present)})
+    if target in status.servers and target not in known:
+        raise UsageError(f"{target} is a reduction server", hint="to drain it, send SIGTERM to its process")
     if target not in known:
         hint = did_you_mean(target, known, "available")
         raise UsageError(f"job {job!r} has no node or worker {target!r}", hint=hint)

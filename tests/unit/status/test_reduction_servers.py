@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from reknit.cli import status_lines
 from reknit.events import (
     Event,
@@ -13,11 +15,13 @@ from reknit.events import (
     ServerHeartbeat,
 )
 from reknit.launcher.progress import line_of
+from reknit.runtime.errors import UsageError
 from reknit.service_runner.reducer_types import Decision, ReducerInput
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from reknit.services.monitor.dashboard.snapshot import snapshot
 from reknit.services.monitor.state import View
+from reknit.status import requests
 from reknit.status.json_report import report
 from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import Status
@@ -39,6 +43,12 @@ def status_after(*events: Event) -> Status:
 
 def states(status: Status, now: float) -> list[str]:
     return [server["state"] for server in report(status, now)["reduction"]["servers"]]
+
+
+def test_drain_command_explains_how_to_drain_a_server() -> None:
+    with pytest.raises(UsageError) as raised:
+        requests.drain(status_after(JOINED), "s")
+    assert "SIGTERM" in raised.value.hint
 
 
 def test_status_lists_servers_and_choice() -> None:
