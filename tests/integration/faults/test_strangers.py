@@ -78,9 +78,14 @@ def invalid_clients(scenario: Scenario) -> Iterator[list[int]]:
 @pytest.mark.parametrize("step", range(1, 5))
 def test_ring_recovers_despite_garbage_and_stale_handshakes(step: int) -> None:
     with Scenario("abcd", total=8) as scenario, invalid_clients(scenario) as done:
+
+        def follows(faults: int, generation: int) -> bool:
+            # The flood can also cause a new generation, so the numbers of the generations are not known in advance.
+            return len(scenario.broke) == faults and generation > scenario.broke[-1][0].generation
+
         scenario.at(lambda m: m.what == "REDUCE" and m.step == step, scenario.kills("to"))
-        scenario.at(lambda m: m.generation == 2 and m.what == "TOKEN", scenario.resets())
-        scenario.at(lambda m: m.generation == 3 and m.what == "FINAL", scenario.silences("sender"))
+        scenario.at(lambda m: follows(1, m.generation) and m.what == "TOKEN", scenario.resets())
+        scenario.at(lambda m: follows(2, m.generation) and m.what == "FINAL", scenario.silences("sender"))
         scenario.play()
     assert all(done)
 
