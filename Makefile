@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-tensorflow lint format docs bench bench-peers coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-tensorflow lint format docs bench bench-peers soak coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -107,6 +107,13 @@ bench: setup  ## Run the benchmarks
 # torchft is not a dependency of the project, so it is not installed in .venv.
 bench-peers: setup  ## Install torchft for the benchmarks, in an environment outside this directory
 	$(BIN)/python bench/harness/torchft_venv.py
+
+SOAK_MINUTES ?= 10
+SOAK_MODES ?= ring restart
+soak: setup  ## Inject random faults into a job, for SOAK_MINUTES in each mode
+	for mode in $(SOAK_MODES); do \
+		$(BIN)/python bench/soak.py --mode $$mode --minutes $(SOAK_MINUTES) $(if $(SOAK_SEED),--seed $(SOAK_SEED)) --json || exit; \
+	done
 
 coverage: setup  ## Run the tests with coverage, in every process they start
 	$(BIN)/coverage run $(BIN)/pytest

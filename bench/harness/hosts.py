@@ -50,8 +50,11 @@ class Host:
     port: str
 
 
-def own_network() -> None:
+def own_network(*namespaces: str) -> None:
     """Re-execute this program in a new network namespace. Returns only in the re-executed process.
+
+    Args:
+        namespaces: Options of `unshare` that create further namespaces, such as `--mount`.
 
     Raises:
         NoNetworks: If the namespace cannot be created.
@@ -63,6 +66,7 @@ def own_network() -> None:
         raise NoNetworks(f"{' and '.join(missing)} not found")
     stderr_text = ""
     for unshare in (["unshare", "--net"], ["unshare", "--user", "--map-root-user", "--net"]):
+        unshare.extend(namespaces)
         tried = subprocess.run([*unshare, "true"], capture_output=True, text=True, check=False)
         if tried.returncode == 0:
             os.environ[_MARK] = "1"

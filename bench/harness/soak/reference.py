@@ -1,0 +1,65 @@
+"""Computes what the soak test's run is compared with: a run without failures, and reknit's own ledger."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from workloads.soak_records import NODES, write_length
+
+from harness.job import NAME, SCRIPTS
+from harness.soak.cluster import Cluster
+from harness.soak.commands import REKNIT, wait_for
+from harness.soak.records import Records
+
+_TORCHRUN = (sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={NODES}", "--local-addr=127.0.0.1")
+
+
+async def failure_free_digests(cluster: Cluster, steps: int) -> Mapping[int, set[str]]:
+    """Train at least `steps` steps without pacing, and return the digests of the weights after each step.
+
+    The reference for ring mode is a plain loop in one process, and the reference for restart mode is torchrun.
+    """
+    directory = cluster.directory / "reference"
+    directory.mkdir()
+    write_length(directory, steps)
+    records = Records(directory)
+    if cluster.mode == "ring":
+        command = [sys.executable, str(SCRIPTS / "soak_plain_loop.py"), str(directory)]
+    else:
+        command = [*_TORCHRUN, str(SCRIPTS / "soak_restart.py"), str(directory), "0"]
+    code, log = await _run(cluster, "reference", command, seconds=300.0 + steps)
+    if code:
+        raise OSError(f"the reference run exited with code {code}; see {log}")
+    records.update()
+    return records.digests
+
+
+async def ledger_problems(cluster: Cluster, steps: int) -> list[str]:
+    """Return the problems that `reknit ledger verify` finds in a completed run in ring mode."""
+    command = [*REKNIT, "ledger", "verify", f"--job={NAME}", f"--nats={cluster.service_key}", "--json"]
+    # The shell keeps the command's warnings out of the JSON document.
+    code, log = await _run(cluster, "ledger", ["sh", "-c", '"$@" > ledger.json', "sh", *command], seconds=700.0)
+    try:
+        proof = json.loads((cluster.directory / "ledger.json").read_text())
+    except ValueError:
+        return [f"`reknit ledger verify` exited with code {code}; see {log}"]
+    problems = [f"ledger: {problem}" for problem in proof["problems"]]
+    return problems if proof["steps"] == steps else [*problems, f"the ledger has {proof['steps']} of {steps} steps"]
+
+
+async def _run(cluster: Cluster, name: str, command: Sequence[str], seconds: float) -> tuple[int, Path]:
+    """Run a command outside the simulated machines, and return its exit code and its log file."""
+    directory = cluster.directory
+    log = directory / "logs" / f"{name}.log"
+    env = {
+        "OMP_NUM_THREADS": "1",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "REKNIT_HOME": str(directory / "home"),
+        "TMPDIR": str(directory),
+    }
+    process = cluster.tracker.start(command, tag=name, log=log, env=env, cwd=directory)
+    await wait_for(f"the {name} command", lambda: process.poll() is not None, seconds)
+    return process.returncode, log

@@ -1,0 +1,59 @@
+"""Samples the memory and the file descriptors of reknit's processes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import defaultdict
+
+import psutil
+
+from harness.soak.cluster import Cluster
+from harness.soak.machine import Machine
+from harness.soak.schedule import SERVICES
+
+_INTERVAL = 4.0
+_WARMUP = 15.0
+"""The age in seconds below which a process is not measured, because it may still be importing modules."""
+
+
+class Resources:
+    """Time series of the resident memory in MB and of the number of open file descriptors.
+
+    Each process has a series, which shows its leaks. Each role also has one, which shows growth across restarts, such
+    as that from replaying a longer event log.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.rss_mb: dict[str, list[float]] = defaultdict(list)
+        self.descriptors: dict[str, list[float]] = defaultdict(list)
+
+    async def sample(self) -> None:
+        """Take measurements until the task is canceled."""
+        while True:
+            await asyncio.sleep(_INTERVAL)
+            for machine in self._cluster.with_role("node", "reduction", *SERVICES):
+                roles = self._roles(machine)
+                for pid in machine.pids():
+                    with contextlib.suppress(psutil.Error):
+                        self._measure(psutil.Process(pid), machine, roles.get(pid))
+
+    def _roles(self, machine: Machine) -> dict[int, str]:
+        assert machine.process is not None
+        if machine.role != "node":
+            return {machine.process.pid: machine.role}
+        agents = dict.fromkeys(self._cluster.agents(machine), "agent")
+        return {machine.process.pid: "launcher", **agents, **dict.fromkeys(self._cluster.workers(machine), "worker")}
+
+    def _measure(self, process: psutil.Process, machine: Machine, role: str | None) -> None:
+        if time.time() - process.create_time() < _WARMUP:
+            return
+        rss_mb, descriptors = process.memory_info().rss / 1e6, process.num_fds()
+        names = [f"{role or 'child'} process {process.pid} on {machine.name}"]
+        if role:
+            names.append(f"all {role} processes")
+        for name in names:
+            self.rss_mb[name].append(rss_mb)
+            self.descriptors[name].append(descriptors)
