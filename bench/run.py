@@ -25,6 +25,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "freeze": ("recovery.py", "--event", "freeze", "--count", "3"),
     "drain": ("recovery.py", "--event", "drain", "--count", "3"),
     "all_killed": ("all_killed.py", "--kills", "2"),
+    "goodput": ("goodput.py", "--quick"),
     "state": ("state.py", "--scripts", "ema", "fsdp"),
     "join": ("join.py", "--joins", "3"),
     "monitor": ("monitor.py", "--calm", "30", "--only", "worker-lost,worker-stuck,straggler,memory-low:growth"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import socket
+import subprocess
 from pathlib import Path
 
 from harness.job import SCRIPTS
@@ -32,7 +33,8 @@ class Torchft(Processes):
     def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:
         super().__init__(offspring, directory)
         self.event = event
-        self._names = [f"replica{i}" for i in range(workers)]
+        self.nodes = [f"replica{i}" for i in range(workers)]
+        self.launchers: dict[str, subprocess.Popen[bytes]] = {}
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
             self._port = free.getsockname()[1]
@@ -41,7 +43,7 @@ class Torchft(Processes):
         """Start the lighthouse and all replicas."""
         command = [str(self.python.parent / "torchft_lighthouse"), "--bind", f"127.0.0.1:{self._port}"]
         self._run("lighthouse", [*command, *self.lighthouse])
-        for name in self._names:
+        for name in self.nodes:
             self.restore(name)
 
     def victims(self) -> dict[str, set[int]]:
@@ -55,12 +57,15 @@ class Torchft(Processes):
     def restore(self, victim: str) -> None:
         """Start a replica, after killing its previous process if that is still frozen."""
         self.offspring.kill(victim)
-        script = str(SCRIPTS / "steps_torchft.py")
-        self._run(victim, [str(self.python), script, str(self.steps), victim, str(len(self._names))])
+        self.launchers[victim] = self._run(victim, [str(self.python), *self.script_command(victim)])
 
-    def _run(self, tag: str, command: list[str]) -> None:
+    def script_command(self, replica: str) -> list[str]:
+        """Return the training script of a replica and its arguments."""
+        return [str(SCRIPTS / "steps_torchft.py"), str(self.steps), replica, str(len(self.nodes))]
+
+    def _run(self, tag: str, command: list[str]) -> subprocess.Popen[bytes]:
         env = {"TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{self._port}", "OMP_NUM_THREADS": "1"}
-        self.offspring.start(command, tag=tag, log=self.directory / "printed.log", env=env, cwd=self.directory)
+        return self.offspring.start(command, tag=tag, log=self.directory / "printed.log", env=env, cwd=self.directory)
 
     def recovered_at(self, _before: set[int], survivors: set[int], at: float) -> float | None:
         """Return the time by which all survivors had committed a step in a newer quorum."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import socket
+import subprocess
 import sys
 from pathlib import Path
 
@@ -28,6 +29,9 @@ class Torchrun(Processes):
     events = ("kill-worker", "kill-node", "freeze")
     settings = SETTINGS
     warmup_seconds = 10.0
+    script = "steps_torchrun.py"
+    rendezvous = ""
+    """Additional comma-separated settings for `--rdzv-conf`."""
 
     def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:
         super().__init__(offspring, directory)
@@ -35,6 +39,7 @@ class Torchrun(Processes):
         if event == "freeze":
             self.within = 60.0  # The freeze is not detected, because the collective's timeout is 30 minutes.
         self.nodes = [f"n{i}" for i in range(workers if event == "kill-node" else 1)]
+        self.launchers: dict[str, subprocess.Popen[bytes]] = {}
         self._each = workers // len(self.nodes)
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
@@ -68,11 +73,15 @@ class Torchrun(Processes):
         if len(self.nodes) > 1:
             command += ["--nnodes", f"1:{len(self.nodes)}", "--rdzv-backend", "c10d", "--rdzv-id", "bench"]
             command += ["--rdzv-endpoint", f"127.0.0.1:{self._port}"]
+            # All nodes share one address, so the fastest one would otherwise host the store.
+            is_host = f"is_host={node == self.nodes[0]}"
+            command += ["--rdzv-conf", f"{is_host},{self.rendezvous}" if self.rendezvous else is_host]
         else:
             command += ["--standalone"]
         env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "OMP_NUM_THREADS": "1"}
-        command += [str(SCRIPTS / "steps_torchrun.py"), *self.script_args]
-        self.offspring.start(command, tag=node, log=self.directory / "printed.log", env=env, cwd=self.directory)
+        command += [str(SCRIPTS / self.script), *self.script_args]
+        log = self.directory / "printed.log"
+        self.launchers[node] = self.offspring.start(command, tag=node, log=log, env=env, cwd=self.directory)
 
     def recovered_at(self, before: set[int], _survivors: set[int], at: float) -> float | None:
         """Return the time at which a restarted process first completed a step."""

@@ -1,0 +1,183 @@
+"""Measures goodput on spot instances, compared with torchrun and torchft: `python bench/goodput.py --json`.
+
+Goodput is the number of useful samples per second, as a share of the same system's failure-free rate. Repeated steps
+are not useful. The systems run one after another on four nodes with one worker each. Each system warms up, trains
+without failures to measure its rate, and then experiences the same synthetic trace of 120 s:
+
+      0 s   Node 3 is killed without notice.
+     20 s   Node 3 returns.
+     40 s   Node 2 receives a notice (SIGTERM to its launcher), and is killed 5 s later.
+     60 s   Node 1 is killed without notice, which leaves two nodes.
+     80 s   Node 2 returns.
+    100 s   Node 1 returns.
+
+All systems train the same MLP with 12 micro-batches per step. A sleep of 0.1 s per micro-batch stands for the
+computation on a GPU and dominates the step time. Without it, the loss of a node would free CPU time for the others.
+
+The results for each system are:
+
+    goodput             Useful samples per second, divided by the failure-free rate.
+    events              For each event, the stall of the whole job and the time until a new node trained.
+    useful_seconds      For each second of the trace, the progress in seconds of failure-free training.
+    unexpected_exits    Launchers that exited by themselves. The benchmark restarts them at once.
+
+The exit status is 1 unless both modes of reknit have a higher goodput than both peers. draw_goodput.py draws the
+report, and goodput_sim.py extrapolates it. See docs/benchmarks.md for the settings of the peers.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+import tempfile
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from harness import machine, spot_systems, torchft_venv
+from harness.job import NotInTime, wait_for
+from harness.offspring import ProcessTracker
+from harness.shock import WHOLE_WITHIN
+from harness.spot_systems import SpotRestart, SpotRing, SpotSystem, SpotTorchft, SpotTorchrun
+from harness.spot_trace import QUICK_TRACE, TRACE, Trace, event_costs, progress, steps_per_second, useful_steps
+from harness.steplog import StepRecord
+
+MODES: dict[str, type[SpotSystem]] = {"reknit": SpotRing, "reknit-restart": SpotRestart}
+PEERS: dict[str, type[SpotSystem]] = {"torchrun": SpotTorchrun, "torchft": SpotTorchft}
+SYSTEMS = MODES | PEERS
+WARMUP_SECONDS = 15.0
+BASELINE_SECONDS = 15.0
+"""Seconds of training in which the failure-free rate is measured."""
+GLOBAL_BATCH = spot_systems.MICRO_BATCHES * spot_systems.MICRO_BATCH
+
+
+def replay(system: SpotSystem, trace: Trace, start: float) -> int:
+    """Replay a trace from the wall-clock time `start`, and return the number of launchers that exited unexpectedly."""
+    pending, present, unexpected_exits = trace.actions(), set(range(trace.nodes)), 0
+    while (now := time.time() - start) < trace.seconds:
+        while pending and pending[0].at <= now:
+            action = pending.pop(0)
+            node = system.nodes[action.node]
+            if action.kind == "return":
+                system.restore(node)
+                present.add(action.node)
+                continue
+            present.discard(action.node)
+            if action.kind == "notice":
+                system.launchers[node].terminate()
+            else:
+                system.offspring.kill(node)
+                system.launchers[node].wait()
+        # A scheduler would restart a crashed launcher, so a crash must not cost a node for the rest of the trace.
+        for node in [system.nodes[index] for index in present]:
+            if system.launchers[node].poll() is not None:
+                unexpected_exits += 1
+                system.offspring.kill(node)
+                system.restore(node)
+        time.sleep(0.02)
+    return unexpected_exits
+
+
+def summary(records: list[StepRecord], trace: Trace, start: float) -> dict[str, Any]:
+    """Return the results of one system, given that its replay began at the wall-clock time `start`."""
+    steps = useful_steps(records)
+    baseline = [step for step in steps if start - BASELINE_SECONDS <= step.time <= start]
+    rate = steps_per_second(steps, start - BASELINE_SECONDS, start)
+    if not rate or statistics.median(step.nodes for step in baseline) != trace.nodes:
+        return {"error": "the system did not train on all nodes before the trace"}
+    curve = [progress(records, start, start + second) for second in range(int(trace.seconds) + 1)]
+    return {
+        "goodput": round(curve[-1] / trace.seconds / rate, 4),
+        "useful_samples_per_s": round(curve[-1] / trace.seconds * GLOBAL_BATCH, 1),
+        "failure_free_samples_per_s": round(rate * GLOBAL_BATCH, 1),
+        "events": [asdict(cost) for cost in event_costs(steps, trace, start)],
+        "useful_seconds": [round(count / rate, 2) for count in curve],
+    }
+
+
+def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
+    """Run one system through the warmup, the failure-free period and the trace, and return its results."""
+    with ProcessTracker() as offspring:
+        system = SYSTEMS[name](offspring, directory, trace)
+
+        def all_nodes_train() -> bool:
+            return any(step.nodes == trace.nodes for step in useful_steps(system.reader.look()))
+
+        try:
+            system.start()
+            wait_for(f"{trace.nodes} training nodes", all_nodes_train, WHOLE_WITHIN, every=0.2)
+        except NotInTime as error:
+            _log((directory / "printed.log").read_text(errors="replace")[-2000:])
+            return {"error": str(error)}
+        time.sleep(WARMUP_SECONDS + BASELINE_SECONDS)
+        start = time.time()
+        unexpected_exits = replay(system, trace, start)
+        system.stop()
+    results = summary(system.reader.look(), trace, start)
+    results |= {"unexpected_exits": unexpected_exits, "settings": system.settings}
+    if isinstance(system, SpotTorchrun):
+        saves = [json.loads(line) for line in (system.steps / "saves.log").read_text().splitlines()]
+        results["checkpoint"] = {key: round(statistics.median(save[key] for save in saves), 3) for key in saves[0]}
+    if isinstance(system, SpotTorchft):
+        results["version"] = torchft_venv.version(system.python)
+    return results
+
+
+def misses(systems: dict[str, dict[str, Any]]) -> list[str]:
+    """Return a message for each system without a result, and for each mode of reknit that does not beat a peer."""
+    goodput = {name: results["goodput"] for name, results in systems.items() if "goodput" in results}
+    messages = [f"{name} was not measured: {systems[name]['error']}" for name in systems if name not in goodput]
+    return messages + [
+        f"the goodput of {mode} is {goodput[mode]}, which is not above the {goodput[peer]} of {peer}"
+        for mode in MODES
+        for peer in PEERS
+        if mode in goodput and peer in goodput and goodput[mode] <= goodput[peer]
+    ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="replay only the first half of the trace")
+    parser.add_argument("--only", choices=SYSTEMS, help="measure one system; the exit status is then 1")
+    parser.add_argument(
+        "--torchft-python", type=Path, metavar="PATH", help="Python interpreter that has torchft installed"
+    )
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep each system's logs in a new subdirectory of DIR")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
+    args = parser.parse_args()
+    trace = QUICK_TRACE if args.quick else TRACE
+    document: dict[str, Any] = {"machine": machine.describe(), "trace": asdict(trace)}
+    document["upper_bound"] = round(trace.capacity(trace.seconds) / trace.seconds, 4)
+    systems: dict[str, dict[str, Any]] = {name: {"error": "--only excludes it"} for name in SYSTEMS}
+    with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as temporary:
+        for name in [args.only] if args.only else SYSTEMS:
+            try:
+                if name == "torchft":
+                    SpotTorchft.python = torchft_venv.python(args.torchft_python)
+            except torchft_venv.NotInstalled as error:
+                systems[name] = {"error": str(error)}
+                continue
+            systems[name] = measure(name, trace, Path(args.keep or temporary, name).absolute())
+            _log(f"{name}: {json.dumps({k: v for k, v in systems[name].items() if k != 'useful_seconds'})}")
+    document |= {"systems": systems, "misses": misses(systems)}
+    if args.json:
+        print(json.dumps(document, indent=2))
+    else:
+        print(f"upper bound: {document['upper_bound']:.1%}")
+        for name, results in systems.items():
+            if "goodput" in results:
+                print(f"{name}: {results['goodput']:.1%} of {results['failure_free_samples_per_s']} samples per second")
+    for miss in document["misses"]:
+        _log(f"missed: {miss}")
+    return 1 if document["misses"] else 0
+
+
+def _log(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

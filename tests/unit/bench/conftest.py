@@ -1,0 +1,7 @@
+"""Makes the benchmarks' `harness` package importable."""
+
+import sys
+from pathlib import Path
+
+# The directory comes last, so that scripts such as bench/state.py cannot hide other modules.
+sys.path.append(str(Path(__file__).parents[3] / "bench"))
