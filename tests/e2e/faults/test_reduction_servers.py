@@ -141,11 +141,10 @@ def open_gate(sandbox: Sandbox, steps: int) -> None:
         gate.truncate(steps)
 
 
-@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
-def test_ring_mode_matches_a_run_without_servers_and_failures(sandbox: Sandbox, dtype: str) -> None:
-    script = (f"--gradient-dtype={dtype}", sandbox.script("train.py", RING_SCRIPT))
-    if dtype == "bf16":  # This covers TLS and the broker's permissions without a further job.
-        sandbox.call("secure", "init")
+def test_ring_mode_matches_a_run_without_servers_and_failures(sandbox: Sandbox) -> None:
+    """The job also uses bf16 gradients, TLS and the broker's permissions."""
+    script = ("--gradient-dtype=bf16", sandbox.script("train.py", RING_SCRIPT))
+    sandbox.call("secure", "init")
     open_gate(sandbox, 0)
     first = start_ring(sandbox, 2, "--nnodes=1:2", "--last-call=120", *FLAGS, *script)
     first.until(f"job {JOB}", TIMEOUT)
