@@ -138,9 +138,17 @@ def _worker_reported(attempts: Attempts, event: WorkerLeaving | WorkerExited) ->
     if attempt is not None and attempt.rank_of(*process) is not None:
         if isinstance(event, WorkerExited):
             attempt = dataclasses.replace(attempt, exits=put(attempt.exits, event.worker, event))
-        elif not attempt.planned and not _has_failed(attempt):
-            attempt = dataclasses.replace(attempt, planned=event.reason)
+        if not attempt.planned and not _has_failed(attempt):
+            attempt = dataclasses.replace(attempt, planned=_reason_to_stop(event))
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
+
+
+def _reason_to_stop(event: WorkerLeaving | WorkerExited) -> str:
+    """Return why an event stops an attempt in which nothing has failed, or an empty string if it does not."""
+    if isinstance(event, WorkerLeaving):
+        return event.reason
+    # An agent that has not yet received the ranks' assignment stops its idle processes without `worker.leaving`.
+    return f"node {event.node} stopped its processes during the start" if event.expected and event.code else ""
 
 
 def _record_rank_failure(log_state: LogState, failure: WorkerFailed) -> LogState:

@@ -189,6 +189,18 @@ def test_spare_node_causes_no_restart_and_replaces_a_drained_node() -> None:
     assert (cluster.layout, cluster.failures, cluster.end) == ("ccbb", [], None)
 
 
+def test_ranks_restart_when_an_agent_stops_its_processes_before_it_receives_their_ranks() -> None:
+    """Otherwise the other ranks would wait in `init_process_group`, which does not count as a hang."""
+    cluster = Cluster("ab")
+    cluster.stop_others(0, 1)
+    cluster.desk.publish(AgentLeft(node="b"))
+    assert cluster.desk.events(WorldChanged)[-1].status == "paused"
+    cluster.stop_others(2, 3)
+    cluster.ready("a")
+    cluster.join("c")
+    assert (cluster.layout, cluster.failures, cluster.end) == ("aacc", [], None)
+
+
 def test_node_rank_determines_the_order() -> None:
     cluster = Cluster("", min_nodes=2, max_nodes=2)
     for node, node_rank in (("a", 1), ("b", 0)):
