@@ -239,8 +239,11 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
     lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.worker not in attempt.exits]
     if not lost and not failed:  # A node that was declared lost has returned and stopped its ranks.
         lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.node in attempt.lost]
-    # Without an exception, an exit code may be any program's reaction to the loss of a peer.
-    if lost and not any(exit_.error is not None for exit_ in primary):
+    # Without an exception, an exit code may be any program's reaction to the loss of a peer. SIGKILL is not.
+    independent = [
+        e for e in primary if e.error is not None or (e.code == -signal.SIGKILL and e.node not in attempt.lost)
+    ]
+    if lost and not independent:
         rank, member = lost[0]
         return _failure(attempt, rank, f"node {member.node} was lost: {attempt.lost[member.node]}")
     if not failed:

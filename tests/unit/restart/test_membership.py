@@ -220,6 +220,15 @@ def test_root_cause_does_not_depend_on_the_order_of_exits(order: tuple[int, ...]
     assert [(failure.rank, failure.traceback) for failure in cluster.failures] == [(2, "Traceback")]
 
 
+@pytest.mark.parametrize(("rank", "code", "root"), [(2, -9, "rank 2 on b"), (2, 1, "node a"), (0, -9, "node a")])
+def test_root_cause_is_a_lost_node_unless_a_rank_on_another_node_was_killed(rank: int, code: int, root: str) -> None:
+    cluster = Cluster("ab")
+    cluster.exit(rank, code)
+    cluster.desk.publish(AgentLeft(node="a"))
+    cluster.stop_others(0, 1, rank)
+    assert cluster.failures[0].error.startswith(root)
+
+
 def test_same_failure_twice_in_a_row_fails_the_run() -> None:
     cluster = Cluster("a")
     cluster.fail(0)
