@@ -60,7 +60,11 @@ async def enter(
     joining = JoiningNode(order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous)
     while True:
         run_state = await _read_lifecycle(bus, order.job, screen)
-        attended = not run_state.open or run_state.mode == "ring" or await _has_live_launcher(bus, order, run_state)
+        attended = (
+            not run_state.open
+            or run_state.mode == "ring"
+            or await has_live_launcher(bus, order.job, order.node, run_state)
+        )
         others = await responding_nodes(bus, order.job, run_state.nodes) if run_state.open else set()
         decision = await _decide(order, run_state, joining, others | directory.claimed(), attended=attended)
         if isinstance(decision, ExitDecision):
@@ -122,15 +126,16 @@ async def _decide(
     return lifecycle.decide_join(order.job, run_state, joining, alive, attended=attended)
 
 
-async def _has_live_launcher(bus: Bus, order: LaunchSpec, run_state: lifecycle.RunState) -> bool:
+async def has_live_launcher(bus: Bus, job: str, node: str, run_state: lifecycle.RunState) -> bool:
     """Return whether any `reknit run` process is still taking part in the job's unfinished run.
 
     A launcher cannot reply just after it has submitted the run, or while it reconnects to a restarted broker. The
     request is therefore repeated for a few seconds, unless the event log shows that all other nodes have left.
+    Another node may replace the run in the meantime, so launchers of other runs do not count.
     """
-    others_left = bool(run_state.parts) and set(run_state.nodes) <= {order.node}
+    others_left = bool(run_state.parts) and set(run_state.nodes) <= {node}
     deadline = time.monotonic() + (0.0 if others_left else _LIVENESS_TIMEOUT)
-    while not await _has_active_run(bus, order.job):
+    while not await _has_active_run(bus, job, run_state.run):
         if time.monotonic() >= deadline:
             return False
         await asyncio.sleep(_RETRY_INTERVAL)
@@ -161,12 +166,13 @@ async def _read_lifecycle(bus: Bus, job: str, screen: Screen) -> lifecycle.RunSt
         await asyncio.sleep(_RETRY_INTERVAL)
 
 
-async def _has_active_run(bus: Bus, job: str) -> bool:
-    """Return True if a launcher reports an active run of the job, regardless of the event log."""
+async def _has_active_run(bus: Bus, job: str, run: str = "") -> bool:
+    """Return True if a launcher reports that `run` (by default, any run) is active, regardless of the event log."""
     try:
-        return bool(await bus.ask(run_service(job), ACTIVE_RUN))
+        reply = await bus.ask(run_service(job), ACTIVE_RUN)
     except ControlPlaneUnreachable:
         return True  # A launcher is subscribed, but did not reply in time.
+    return reply == run.encode() if run else bool(reply)
 
 
 def resume_message(spec: JobSubmitted, job: str) -> str:
