@@ -98,6 +98,44 @@ def read_latest(
     return None, ()
 
 
+def read_latest_on_all_ranks(
+    checkpoint_dir: Path | str,
+    job: str,
+    read: Callable[[Path], T],
+    all_gather: Callable[[str], Sequence[str]],
+    *,
+    run: str,
+    resume: bool = False,
+    after: str = "",
+) -> tuple[T | None, tuple[str, ...]]:
+    """Like `read_latest`, but load the latest checkpoint that every rank can read. All ranks must call this function.
+
+    If a file is damaged in an object store, the node that wrote it may still have an intact copy in its local cache.
+    The ranks therefore compare their choices with `all_gather`, which returns the argument of each rank.
+
+    Raises:
+        CheckpointError: If only some ranks find a checkpoint, and in the same cases as `read_latest`.
+    """
+    rejected: set[str] = set()
+
+    def read_unless_rejected(path: Path) -> tuple[str, T]:
+        if path.name in rejected:
+            raise CheckpointError(f"{path.name}: some ranks cannot read it")
+        return path.name, read(path)
+
+    while True:
+        found, skipped = read_latest(checkpoint_dir, job, read_unless_rejected, run=run, resume=resume, after=after)
+        names = set(all_gather(found[0] if found is not None else ""))
+        if len(names) == 1:
+            return found[1] if found is not None else None, skipped
+        if "" in names:
+            raise CheckpointError(
+                f"the ranks found different checkpoints in {checkpoint_dir}",
+                hint="use a --checkpoint-dir that all nodes share, or an object store",
+            )
+        rejected.add(max(names))  # The names start with the step.
+
+
 def run_of_listed(listed: Listed) -> str:
     """Return the run that wrote a checkpoint, using the directory name if the manifest is unreadable."""
     if listed.manifest is not None and not listed.problem:

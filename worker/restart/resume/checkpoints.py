@@ -26,7 +26,7 @@ import numpy.typing as npt
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import remove_directory, remove_leftover_files
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
-from reknit.checkpoint.latest import candidates, read_latest
+from reknit.checkpoint.latest import candidates, read_latest_on_all_ranks
 from reknit.checkpoint.local_cache import list_checkpoints, mark_uploaded
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
@@ -110,16 +110,17 @@ class Checkpoints:
         return manifest
 
     def open_latest(self) -> _CheckpointSource | None:
-        """Return the latest intact checkpoint, or ``None`` if there is no checkpoint at all.
+        """Return the latest checkpoint that all ranks can read, or ``None`` if there is no checkpoint at all.
 
         Raises:
-            CheckpointError: If all checkpoints are damaged, or the ranks do not find the same one.
+            CheckpointError: If all checkpoints are damaged, or only some ranks find one.
         """
         context = self._context
-        source, skipped = read_latest(
+        source, skipped = read_latest_on_all_ranks(
             context.checkpoint_dir,
             context.job,
             _CheckpointSource,
+            lambda name: self._group.all_gather(name, str),
             run=context.run,
             resume=context.resume,
             after=context.resume_run,
@@ -127,11 +128,6 @@ class Checkpoints:
         for reason in skipped:
             self._group.report(f"warning: skipped a checkpoint: {reason}")
         self._parent = source.manifest.checkpoint if source is not None else ""
-        if len(set(self._group.all_gather(self._parent, str))) > 1:
-            raise CheckpointError(
-                f"the ranks found different checkpoints in {context.checkpoint_dir}",
-                hint="use a --checkpoint-dir that all nodes share, or an object store",
-            )
         return source
 
     def start(self, written: WrittenPart, items: Items) -> None:
