@@ -474,7 +474,7 @@ class Launch:
         self._plane.stop()
         self._claims.close()
         if self._submitted:
-            self._directory.note(None, self._node, ended=self._ended)
+            self._write_run_file(None, ended=self._ended)
         for pid in process_supervisor.sweep():
             self._notify(f"failed to kill process {pid}: it is blocked in the kernel", True)
 
@@ -538,4 +538,11 @@ class Launch:
             script=self._order.spec.script,
             since=self._since,
         )
-        self._directory.note(run, self._node, self._spec.checkpoint_dir)
+        self._write_run_file(run, self._spec.checkpoint_dir)
+
+    def _write_run_file(self, run: NodeRun | None, checkpoint_dir: str = "", *, ended: str = "") -> None:
+        """Update or remove this node's entry in run.json. Training does not need the file, so a failure only warns."""
+        try:
+            self._directory.note(run, self._node, checkpoint_dir, ended=ended)
+        except UsageError as error:
+            self._notify(f"{error}; `reknit status` may show outdated processes for this node", True)
