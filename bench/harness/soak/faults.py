@@ -44,6 +44,13 @@ def _select(cluster: Cluster, fault: Fault) -> tuple[Machine, list[int]]:
     raise NotDelivered("the target is not running")
 
 
+def is_target_running(cluster: Cluster, fault: Fault) -> bool:
+    """Return whether any node has the worker or agent that a fault targets. Other targets count as running."""
+    if fault.target not in {"worker", "agent"}:
+        return True
+    return any(_processes(cluster, node, fault.target) for node in cluster.with_role("node"))
+
+
 def _send(number: signal.Signals, pids: Iterable[int]) -> list[int]:
     """Send a signal to processes, and return those that received it."""
     received = []

@@ -11,8 +11,8 @@ from workloads.soak_records import STEPS_PER_EPOCH, write_length
 
 from harness.soak import brokers, schedule
 from harness.soak.cluster import Cluster
-from harness.soak.commands import Timeline
-from harness.soak.faults import ACTIONS, NotDelivered
+from harness.soak.commands import Timeline, holds_within
+from harness.soak.faults import ACTIONS, NotDelivered, is_target_running
 from harness.soak.schedule import Burst, Fault, Moment
 
 STALL_SECONDS = 240.0
@@ -83,6 +83,8 @@ class Scenario:
         timeout = _MOMENT_TIMEOUTS.get(fault.moment, _DEFAULT_MOMENT_TIMEOUT)
         if not await self._observer.wait_for_moment(fault.moment, timeout):
             fault = dataclasses.replace(fault, moment="step")
+        if fault.moment == "startup":  # An agent forks its first worker only after it has imported torch.
+            await holds_within(timeout, lambda: is_target_running(self._cluster, fault))
         await asyncio.sleep(fault.delay)
         self._timeline.log(f"injecting {fault.kind} at {fault.moment} for {fault.seconds:g} s", show=False)
         try:
