@@ -115,11 +115,18 @@ class Scenario:
             pending.append(f"step {steps + 1}")
         if self._observer.checkpoint_at < healed_at - _CHECKPOINT_AGE:
             pending.append("a checkpoint")
+        return pending + self._pending_for_infrastructure()
+
+    def _pending_for_infrastructure(self) -> list[str]:
+        down = [machine for machine in self._cluster.machines if machine.role != "node" and not machine.is_running]
         unhealthy = [broker for broker in self._cluster.with_role("broker") if not brokers.is_healthy(broker)]
+        pending = [f"the restart of {machine.name}" for machine in down]
         return pending + [f"the health check of {broker.name}" for broker in unhealthy]
 
     def _pending_for_end(self) -> list[str]:
         pending = [f"the exit of {node.name}" for node in self._cluster.with_role("node") if node.is_running]
+        # The ledger check needs the brokers, and the checkpoint service needs the object store in order to exit.
+        pending += self._pending_for_infrastructure()
         return pending if self._observer.finished else ["the completion of the run", *pending]
 
     async def _wait_until_done(self, find_pending: Callable[[], list[str]]) -> None:
