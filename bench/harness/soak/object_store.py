@@ -51,6 +51,7 @@ class ObjectStore:
         tracker.start(command, tag=TAG, log=directory / "logs" / f"{TAG}.log", env={}, cwd=directory)
         await wait_for("the S3 server", _is_listening)
         boto3.client("s3").create_bucket(Bucket=_BUCKET)
+        list_manifests(storage_path(URL), NAME)  # Loads the S3 client now, which would otherwise delay a fault.
 
     def corrupt_latest_checkpoint(self, pick: int) -> str:
         """Flip a bit in the latest checkpoint, and return the path of the file, or an empty string if none was changed.
