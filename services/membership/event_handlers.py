@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import signal
 from collections.abc import Iterable
 from typing import Literal
 
@@ -523,6 +524,8 @@ def _summary(event: WorkerFailed) -> str:
 
 
 def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
+    if event.code == 128 + signal.SIGTERM:  # A worker exits with this code if it receives SIGTERM before it joins.
+        return "external"
     if event.code >= 0 and not event.signal:
         return "exit"
     return "external" if quarantine.is_external(event) else "crash"
