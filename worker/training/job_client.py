@@ -31,6 +31,7 @@ from reknit.worker.ring.ring_thread import RingThread
 from reknit.worker.ring.verification import Diverged
 
 from .checkpointing import Checkpointer
+from .current_session import BROKER_TIMEOUT
 from .fault_injection import FaultInjector
 from .registration import Registration
 
@@ -156,12 +157,16 @@ class JobClient:
                 WorldChanged(generation=1, run=context.run, status="running", members=(member,), reason=reason)
             )
             return
-        self.bus.follow(self._events.on_event, job=context.job, areas=_SUBSCRIBED_AREAS, from_seq=0)
+        self.bus.call(
+            lambda bus: bus.follow(
+                self._events.on_event, job=context.job, areas=_SUBSCRIBED_AREAS, from_seq=0, deadline=BROKER_TIMEOUT
+            )
+        )
         if (servers := self._servers) is not None:
             self.bus.follow(lambda received: servers.on_event(received.event), job=context.job, areas=("reduction",))
         self.bus.every(heartbeats.INTERVAL, self._send_heartbeat)
         self.register(-1)
-        latest = self.bus.call(lambda bus: bus.last(context.job, WorldChanged))
+        latest = self.bus.call(lambda bus: bus.last(context.job, WorldChanged, BROKER_TIMEOUT))
         if latest is not None:  # The run is in progress, so this worker joins it.
             self._events.on_event(latest)
 

@@ -249,6 +249,7 @@ class Bus:
         job: str = "*",
         areas: Sequence[str] | None = None,
         from_seq: int = 1,
+        deadline: float = 10.0,
     ) -> LogSubscription:
         """Subscribe to events, and return once all stored events have been delivered.
 
@@ -259,6 +260,7 @@ class Bus:
             job: Name of the job, or `*` for all jobs.
             areas: Event categories from `events.AREAS`. None selects all except `results`, whose events are large.
             from_seq: Sequence number to start from. 0 delivers only new events.
+            deadline: Timeout in seconds for finding the end of the event log if `from_seq` is 0.
         """
         filters = self._filters(job, areas)
 
@@ -271,7 +273,7 @@ class Bus:
                     _log.error("event callback failed", subject=stored.subject, seq=stored.seq, exc_info=error)
 
         if from_seq == 0:
-            from_seq = (await self._event_log.ensure(time.monotonic() + 10.0)).last + 1
+            from_seq = (await self._event_log.ensure(time.monotonic() + deadline)).last + 1
         follow = LogSubscription(self._connection, self._event_log, filters, sink)
         self._follows.add(follow)
         try:

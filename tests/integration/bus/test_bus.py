@@ -362,11 +362,15 @@ async def test_reads_wait_for_broker_restart(broker: Broker) -> None:
         broker.kill()
         with pytest.raises(ControlPlaneUnreachable):
             await bus.backlog(deadline=0.2)
+        with pytest.raises(ControlPlaneUnreachable):
+            await bus.follow(lambda _received: None, from_seq=0, deadline=0.0)
+        following = asyncio.create_task(bus.follow(lambda _received: None, from_seq=0, deadline=30.0))
         reading = asyncio.create_task(bus.backlog(deadline=30.0))
         lookup = asyncio.create_task(bus.last("j", WorldChanged, deadline=30.0))
         await asyncio.sleep(0.1)
         broker.start()
         assert (await reading)[0] == await lookup
+        assert (await following).last == 1
 
 
 async def test_compare_and_set_ignores_undecodable_messages(endpoint: Endpoint) -> None:
