@@ -388,6 +388,8 @@ def _assign_files(
 ) -> PendingCheckpoint:
     writers = event.writers or tuple(state.members) or (event.worker,)
     parts = assign(file_numbers(event.chunks), writers)
+    # A worker that was admitted after the snapshot only has the name of a writer, but not its copy of the state.
+    replaced = {worker for worker in writers if state.admitted_in.get(worker, 0) > event.generation}
     return dataclasses.replace(
         pending,
         step=event.step,
@@ -395,6 +397,7 @@ def _assign_files(
         chain=event.chain,
         generation=event.generation,
         writers=writers,
+        gone=pending.gone | replaced,
         owners={number: worker for worker, numbers in parts.items() for number in numbers},
     )
 

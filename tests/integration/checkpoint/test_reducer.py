@@ -191,6 +191,15 @@ def test_restarted_writer_counts_as_lost() -> None:
     assert [f.lost for f in harness.failures()] == [("b",)]
 
 
+def test_writer_counts_as_lost_when_it_is_replaced_before_first_report() -> None:
+    """The ring stalls after the snapshot, so the replacement joins before the other writers can report."""
+    harness = service()
+    survivors = member("b"), member("c")
+    harness.publish(steps(0, 19), world(2, *survivors, removed=("a",)), world(3, member("a", 2), *survivors))
+    harness.publish(written("r1-1", 2, "b"))
+    assert [f.lost for f in harness.failures()] == [("a",)]
+
+
 def test_checkpoint_is_not_replaced_when_all_writers_are_lost() -> None:
     harness = service()
     harness.publish(steps(0, 19), written("r1-1", 0, "a"), world(2, status="paused", removed=("a", "b", "c")))
