@@ -11,7 +11,6 @@ from collections.abc import Mapping
 
 from reknit.checkpoint import policy
 from reknit.checkpoint.manifest import StoredFile, checkpoint_id, draft_manifest, file_numbers
-from reknit.checkpoint.storage import is_address
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -158,7 +157,7 @@ def _fault(state: CheckpointState, pending: PendingCheckpoint, now: float) -> st
     if lost := lost_writers(pending):
         return f"lost {', '.join(lost)} during the write; {describe_missing(pending)}"
     timeout = TIMEOUT_AFTER_END if state.over else TIMEOUT
-    if state.spec is not None and is_address(state.spec.checkpoint_dir):
+    if pending.waits:
         timeout = UPLOAD_TIMEOUT
     if now - pending.progressed_at > timeout:
         detail = describe_missing(pending)

@@ -11,7 +11,7 @@ from reknit.runtime.formatting import format_names
 
 TIMEOUT = 60.0  # Seconds without a new file after which a checkpoint is aborted.
 UPLOAD_TIMEOUT = 600.0
-"""Replaces `TIMEOUT` for checkpoints in an object store, because uploads can be slow."""
+"""Replaces `TIMEOUT` once a worker has started to upload a file to an object store, because uploads can be slow."""
 TIMEOUT_AFTER_END = 15.0  # The timeout after the run has finished, when workers only complete pending writes.
 
 

@@ -44,6 +44,14 @@ def test_object_store_checkpoint_is_committed_after_upload() -> None:
     assert len(harness.commits()) == 1
 
 
+def test_object_store_checkpoint_has_short_timeout_when_no_upload_has_started() -> None:
+    """All workers that had received the request were replaced, so no worker takes the snapshot."""
+    harness = service(checkpoint_dir="s3://b/x")
+    harness.publish(steps(0, 19), steps(20, 21))
+    harness.tick(TIMEOUT + 5, every=5)
+    assert [f.reason for f in harness.failures()] == ["no progress for 60 s; no worker has written a file"]
+
+
 def test_checkpoint_fails_when_writer_dies_before_its_upload() -> None:
     harness = service(checkpoint_dir="s3://b/x")
     harness.publish(steps(0, 19), *(msgspec.structs.replace(written("r1-1", n, "a"), waits=True) for n in (-1, 0, 1)))
