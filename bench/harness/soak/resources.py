@@ -16,6 +16,8 @@ from harness.soak.schedule import SERVICES
 _INTERVAL = 4.0
 _WARMUP = 15.0
 """The age in seconds below which a process is not measured, because it may still be importing modules."""
+_PRELOADING = "reknit forkserver: preloading"
+"""The title of the second forkserver until its imports are complete, which takes long at its low CPU priority."""
 
 
 class Resources:
@@ -36,9 +38,21 @@ class Resources:
             await asyncio.sleep(_INTERVAL)
             for machine in self._cluster.with_role("node", "reduction", *SERVICES):
                 roles = self._roles(machine)
-                for pid in machine.pids():
+                for pid in self._started_pids(machine):
                     with contextlib.suppress(psutil.Error):
                         self._measure(psutil.Process(pid), machine, roles.get(pid))
+
+    def _started_pids(self, machine: Machine) -> list[int]:
+        """Return a machine's processes, without those that may not have imported torch yet.
+
+        In restart mode, a rank and the `TCPStore` process import torch only when all nodes are ready, at any age.
+        """
+        cluster = self._cluster
+        if cluster.mode != "restart" or machine.role != "node":
+            return machine.pids()
+        if cluster.observer.records.pids[machine.name].intersection(cluster.workers(machine)):
+            return machine.pids()
+        return [pid for pid, role in self._roles(machine).items() if role != "worker"]
 
     def _roles(self, machine: Machine) -> dict[int, str]:
         assert machine.process is not None
@@ -48,7 +62,7 @@ class Resources:
         return {machine.process.pid: "launcher", **agents, **dict.fromkeys(self._cluster.workers(machine), "worker")}
 
     def _measure(self, process: psutil.Process, machine: Machine, role: str | None) -> None:
-        if time.time() - process.create_time() < _WARMUP:
+        if time.time() - process.create_time() < _WARMUP or _PRELOADING in " ".join(process.cmdline()):
             return
         rss_mb, descriptors = process.memory_info().rss / 1e6, process.num_fds()
         names = [f"{role or 'child'} process {process.pid} on {machine.name}"]
