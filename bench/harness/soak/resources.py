@@ -46,12 +46,15 @@ class Resources:
         """Return a machine's processes, without those that may not have imported torch yet.
 
         In restart mode, a rank and the `TCPStore` process import torch only when all nodes are ready, at any age.
+        A ring worker loads the S3 client only after it has reached the broker, which faults can delay.
         """
         cluster = self._cluster
-        if cluster.mode != "restart" or machine.role != "node":
+        if machine.role != "node":
             return machine.pids()
         if cluster.observer.records.pids[machine.name].intersection(cluster.workers(machine)):
             return machine.pids()
+        if cluster.mode == "ring":
+            return sorted(set(machine.pids()).difference(cluster.workers(machine)))
         return [pid for pid, role in self._roles(machine).items() if role != "worker"]
 
     def _roles(self, machine: Machine) -> dict[int, str]:
