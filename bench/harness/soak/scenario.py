@@ -11,8 +11,8 @@ from workloads.soak_records import STEPS_PER_EPOCH, write_length
 
 from harness.soak import brokers, schedule
 from harness.soak.cluster import Cluster
-from harness.soak.commands import Timeline
-from harness.soak.faults import ACTIONS, NotDelivered
+from harness.soak.commands import Timeline, holds_within
+from harness.soak.faults import ACTIONS, NotDelivered, is_target_running
 from harness.soak.schedule import Burst, Fault, Moment
 
 STALL_SECONDS = 240.0
@@ -83,6 +83,8 @@ class Scenario:
         timeout = _MOMENT_TIMEOUTS.get(fault.moment, _DEFAULT_MOMENT_TIMEOUT)
         if not await self._observer.wait_for_moment(fault.moment, timeout):
             fault = dataclasses.replace(fault, moment="step")
+        if fault.moment == "startup":  # An agent forks its first worker only after it has imported torch.
+            await holds_within(timeout, lambda: is_target_running(self._cluster, fault))
         await asyncio.sleep(fault.delay)
         self._timeline.log(f"injecting {fault.kind} at {fault.moment} for {fault.seconds:g} s", show=False)
         try:
@@ -113,11 +115,18 @@ class Scenario:
             pending.append(f"step {steps + 1}")
         if self._observer.checkpoint_at < healed_at - _CHECKPOINT_AGE:
             pending.append("a checkpoint")
+        return pending + self._pending_for_infrastructure()
+
+    def _pending_for_infrastructure(self) -> list[str]:
+        down = [machine for machine in self._cluster.machines if machine.role != "node" and not machine.is_running]
         unhealthy = [broker for broker in self._cluster.with_role("broker") if not brokers.is_healthy(broker)]
+        pending = [f"the restart of {machine.name}" for machine in down]
         return pending + [f"the health check of {broker.name}" for broker in unhealthy]
 
     def _pending_for_end(self) -> list[str]:
         pending = [f"the exit of {node.name}" for node in self._cluster.with_role("node") if node.is_running]
+        # The ledger check needs the brokers, and the checkpoint service needs the object store in order to exit.
+        pending += self._pending_for_infrastructure()
         return pending if self._observer.finished else ["the completion of the run", *pending]
 
     async def _wait_until_done(self, find_pending: Callable[[], list[str]]) -> None:

@@ -44,6 +44,14 @@ def test_object_store_checkpoint_is_committed_after_upload() -> None:
     assert len(harness.commits()) == 1
 
 
+def test_object_store_checkpoint_has_short_timeout_when_no_upload_has_started() -> None:
+    """All workers that had received the request were replaced, so no worker takes the snapshot."""
+    harness = service(checkpoint_dir="s3://b/x")
+    harness.publish(steps(0, 19), steps(20, 21))
+    harness.tick(TIMEOUT + 5, every=5)
+    assert [f.reason for f in harness.failures()] == ["no progress for 60 s; no worker has written a file"]
+
+
 def test_checkpoint_fails_when_writer_dies_before_its_upload() -> None:
     harness = service(checkpoint_dir="s3://b/x")
     harness.publish(steps(0, 19), *(msgspec.structs.replace(written("r1-1", n, "a"), waits=True) for n in (-1, 0, 1)))
@@ -189,6 +197,15 @@ def test_restarted_writer_counts_as_lost() -> None:
     harness.publish(steps(0, 19), written("r1-1", 0, "a"))
     harness.publish(world(2, member("a"), member("b", 2), member("c")))
     assert [f.lost for f in harness.failures()] == [("b",)]
+
+
+def test_writer_counts_as_lost_when_it_is_replaced_before_first_report() -> None:
+    """The ring stalls after the snapshot, so the replacement joins before the other writers can report."""
+    harness = service()
+    survivors = member("b"), member("c")
+    harness.publish(steps(0, 19), world(2, *survivors, removed=("a",)), world(3, member("a", 2), *survivors))
+    harness.publish(written("r1-1", 2, "b"))
+    assert [f.lost for f in harness.failures()] == [("a",)]
 
 
 def test_checkpoint_is_not_replaced_when_all_writers_are_lost() -> None:
