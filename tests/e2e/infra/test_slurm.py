@@ -23,6 +23,8 @@ pytestmark = pytest.mark.timeout(900)
 
 FILES = Path(__file__).parents[3] / "infra" / "slurm"
 PREEMPTIONS = int(os.environ.get("REKNIT_PREEMPTIONS", "2"))
+# Without --ring, the first generation would be a start of ranks, and the first ring would count as an unplanned change.
+ELASTIC_RING = ("--array=1-3", FILES / "elastic.sbatch", "--ring", "--last-call=120")
 
 
 @pytest.fixture
@@ -52,7 +54,7 @@ def assert_only_graceful_changes(slurm: Slurm) -> None:
 def test_preempted_node_leaves_gracefully_and_rejoins(slurm: Slurm, tmp_path: Path) -> None:
     notes, train = script(slurm, 100_000)
     slurm("reknit", "up", "--host", ADDRESS)
-    slurm("sbatch", "-Jt", "--array=1-3", FILES / "elastic.sbatch", "--last-call=120", *train)
+    slurm("sbatch", "-Jt", *ELASTIC_RING, *train)
     wait_until_training_together(notes, 3)
     for turn in range(PREEMPTIONS):
         slurm("sbatch", "-Jurgent", "-phigh", "-o/dev/null", "--wrap=true")
@@ -76,7 +78,7 @@ def test_preempted_node_leaves_gracefully_and_rejoins(slurm: Slurm, tmp_path: Pa
 def test_node_leaves_gracefully_at_its_time_limit_and_when_cancelled(slurm: Slurm) -> None:
     notes, train = script(slurm, 100_000)
     slurm("reknit", "up", "--host", ADDRESS)
-    job = slurm("sbatch", "--parsable", "-Jt", "--array=1-3", FILES / "elastic.sbatch", "--last-call=120", *train)
+    job = slurm("sbatch", "--parsable", "-Jt", *ELASTIC_RING, *train)
     wait_until_training_together(notes, 3)
     slurm("scontrol", "update", f"JobId={job.strip()}_3", "TimeLimit=2")
     wait_until_training_together(notes, 2)
