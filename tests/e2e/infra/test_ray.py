@@ -19,9 +19,10 @@ import pytest
 from support.agents import until
 from support.launchers import Command, Sandbox
 from support.runs.hosts import Hosts, NoHosts
+from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, repeated_steps, wait_for_restart
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = pytest.mark.timeout(900)
 
 PROGRAM = Path(__file__).parents[3] / "infra" / "ray" / "reknit_on_ray.py"
 RAY = Path(sys.executable).with_name("ray")
@@ -63,6 +64,8 @@ def start(sandbox: Sandbox) -> Iterator[Start]:
             env = sandbox.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": directory, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
             env["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
             env |= {"RAY_health_check_period_ms": "500", "RAY_DEDUP_LOGS": "0"}
+            # torch.distributed looks up host names, but this namespace reaches no name server.
+            env |= {"GLOO_SOCKET_IFNAME": "lo", "RES_OPTIONS": "timeout:1 attempts:1"}
 
             def command(*words: object) -> Command:
                 return Command(sandbox, [*head.wrap, *map(str, words)], env, subprocess.PIPE)
@@ -93,23 +96,30 @@ def raylet(notes: StepLog, worker: str) -> psutil.Process:
     return next(parent for parent in psutil.Process(pid).parents() if parent.name() == "raylet")
 
 
+def drain_machine(start: Start, machine: psutil.Process) -> None:
+    (node,) = (word.partition("=")[2] for word in machine.cmdline() if word.startswith("--node_id"))
+    why = ["--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=test", "--deadline-remaining-seconds=120"]
+    assert start(RAY, "drain-node", f"--node-id={node}", *why).wait() == 0
+
+
+def kill_machine(machine: psutil.Process) -> None:
+    for process in (machine, *machine.children(recursive=True)):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
+
+
 def test_autoscaler_replaces_drained_and_lost_nodes(start: Start, sandbox: Sandbox) -> None:
     notes, driver = StepLog(sandbox.directory / "steps"), train(start, 40)
     try:
         drained, lost = wait_until_training_together(notes, 2)
-        (node,) = (word.partition("=")[2] for word in raylet(notes, drained).cmdline() if word.startswith("--node_id"))
-        why = ["--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=test", "--deadline-remaining-seconds=120"]
-        assert start(RAY, "drain-node", f"--node-id={node}", *why).wait() == 0
+        drain_machine(start, raylet(notes, drained))
         assert wait_until_training_together(notes, 1) == {lost}
         wait_until_training_together(notes, 2)
         home = f"REKNIT_HOME={sandbox.home}/ray/t"
         worlds = start("env", home, sys.executable, "-m", "reknit", "status", "--membership", "--history", "--json")
         assert worlds.wait() == 0, worlds.shown
         assert [w["planned"] for w in json.loads("".join(worlds.out))][-2:] == [True, True]
-        machine = raylet(notes, lost)
-        for process in (machine, *machine.children(recursive=True)):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.kill()
+        kill_machine(raylet(notes, lost))
         wait_until_training_together(notes, 1)
         assert not wait_until_training_together(notes, 2) & {drained, lost}
         (sandbox.directory / "steps" / "go").touch()
@@ -137,3 +147,24 @@ def test_job_exits_with_the_driver_and_the_same_command_resumes(start: Start, sa
             )
         finally:
             print(driver.shown)
+
+
+def test_state_resumes_exactly_after_a_stop_a_drain_and_a_lost_node(start: Start, sandbox: Sandbox) -> None:
+    command = (sys.executable, PROGRAM, "--job=t", "--nnodes=2", "--", STATE_SCRIPT, "steps")
+    notes, drivers = StepLog(sandbox.directory / "steps"), [start(*command)]
+    try:
+        ranks = wait_until_training_together(notes, 2)
+        drivers[0].signal(signal.SIGTERM)
+        assert drivers[0].wait(120) == 143
+        drivers.append(start(*command))
+        ranks = wait_for_restart(notes, ranks)
+        drain_machine(start, raylet(notes, min(ranks)))
+        ranks = wait_for_restart(notes, ranks)
+        assert not repeated_steps(notes, 2), "a planned change repeated steps"
+        kill_machine(raylet(notes, min(ranks)))
+        wait_for_restart(notes, ranks)
+        sandbox.open("steps/go")
+        assert drivers[1].wait(180) == 0
+    finally:
+        print(*(driver.shown for driver in drivers), sep="\n")
+    assert_resumed_exactly(notes, 2)

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from support.agents import until
+from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, wait_for_restart
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
 from support.servers.slurm import ADDRESS, Slurm, cluster
@@ -102,6 +103,31 @@ def test_multi_node_job_resumes_when_it_is_requeued(slurm: Slurm, tmp_path: Path
     assert min(s.step for s in notes.read() if s.time > at) == last + 1
     slurm("reknit", "ledger", "verify", "--job=t")
     assert_matches_baseline(notes, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "submission",
+    [("-N3", FILES / "nodes.sbatch"), ("--array=1-3", FILES / "elastic.sbatch", "--nnodes=3")],
+    ids=["all-nodes", "one-node"],
+)
+def test_state_resumes_exactly_when_nodes_are_preempted(slurm: Slurm, submission: tuple[object, ...]) -> None:
+    """A multi-node job is preempted as a whole, and needs a checkpoint. A job array keeps snapshots on two nodes."""
+    steps = slurm.directory / "steps"
+    steps.mkdir()
+    if "--array=1-3" in submission:
+        slurm("reknit", "up", "--host", ADDRESS)
+    checkpoints = slurm.directory / "checkpoints"
+    flags = (f"--checkpoint-dir={checkpoints}", "--checkpoint-every-seconds=5")
+    slurm("sbatch", "-Jt", *submission, *flags, STATE_SCRIPT, steps)
+    notes = StepLog(steps)
+    ranks = wait_until_training_together(notes, 3)
+    until(lambda: any(checkpoints.glob("t/step-*/manifest.json")), "a checkpoint", 120, 0.5)
+    slurm("sbatch", "-Jurgent", "-phigh", "-o/dev/null", "--wrap=true")
+    wait_for_restart(notes, ranks)
+    (steps / "go").touch()
+    until(lambda: not slurm("squeue", "-h"), "the job has finished", 240, 0.5)
+    assert set(slurm.states("t")) == {"COMPLETED"}
+    assert_resumed_exactly(notes, 3)
 
 
 def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm: Slurm) -> None:
