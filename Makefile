@@ -8,11 +8,11 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-tensorflow lint format docs bench bench-peers soak coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-tensorflow test-schedulers lint format docs bench bench-peers soak coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: $(STAMP)  ## Create .venv and install reknit in editable mode, with the test dependencies
 
@@ -82,6 +82,14 @@ $(TENSORFLOW)/.ready: | $(READY)
 
 test-tensorflow: setup $(TENSORFLOW)/.ready  ## Install tensorflow-cpu under build/ and test --tf-config with it
 	TENSORFLOW_PYTHON="$(CURDIR)/$(TENSORFLOW)/bin/python" $(BIN)/pytest -m slow tests/e2e/restart/test_tensorflow.py
+
+# Ray's actors import reknit, so both must be in the same environment.
+$(VENV)/.ray: $(READY)
+	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[ray]'
+	@touch $@
+
+test-schedulers: setup $(VENV)/.ray  ## Install Ray, and test both modes under Slurm and Ray; needs root and Slurm
+	$(BIN)/pytest -m slow --no-skips tests/e2e/infra/test_slurm.py tests/e2e/infra/test_ray.py
 
 lint: setup  ## Check style, formatting, types and layers
 	$(BIN)/ruff check

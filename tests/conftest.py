@@ -46,6 +46,20 @@ def endpoint(broker: Broker) -> Endpoint:
     return broker.endpoint
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-skips", action="store_true", help="fail a test instead of skipping it")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """With ``--no-skips``, report a skipped test as failed, so that a missing program does not look like a success."""
+    report = yield
+    if isinstance(report.longrepr, tuple) and item.config.getoption("--no-skips"):  # Only skips have a tuple.
+        _file, _line, reason = report.longrepr
+        report.outcome, report.longrepr = "failed", reason
+    return report
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
     """Use one process more than there are CPUs, because many tests wait for timers of the processes that they start."""
