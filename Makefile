@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-tensorflow test-schedulers lint format docs bench bench-peers soak coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-tensorflow test-schedulers test-wheel lint format docs bench bench-peers soak coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -90,6 +90,10 @@ $(VENV)/.ray: $(READY)
 
 test-schedulers: setup $(VENV)/.ray  ## Install Ray, and test both modes under Slurm and Ray; needs root and Slurm
 	$(BIN)/pytest -m slow --no-skips tests/e2e/infra/test_slurm.py tests/e2e/infra/test_ray.py
+
+# The default of PYTHON is a list of candidates, so the interpreter of .venv is tested unless PYTHON is given.
+test-wheel: setup  ## Install the wheel in a new environment of PYTHON, and follow the quickstart there
+	WHEEL_PYTHON="$(if $(filter file,$(origin PYTHON)),$(BIN)/python,$(PYTHON))" $(BIN)/pytest -s tests/release/check_wheel.py
 
 lint: setup  ## Check style, formatting, types and layers
 	$(BIN)/ruff check
