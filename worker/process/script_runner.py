@@ -51,7 +51,9 @@ def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | No
         module: Whether ``script`` is a module name, as with ``python -m``.
     """
     main = ModuleType("__main__")
-    vars(main).update(__builtins__=builtins, __annotations__={})
+    vars(main).update(__builtins__=builtins)
+    if sys.version_info < (3, 14):  # Later versions evaluate annotations lazily, and this entry would hide them.
+        vars(main).update(__annotations__={})
     sys.modules["__main__"] = sys.modules["__mp_main__"] = main
     sys.argv = [script, *args]
     try:
