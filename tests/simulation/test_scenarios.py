@@ -29,7 +29,6 @@ def test_invariants_hold(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(100, 100 + int(os.environ.get("REKNIT_SCENARIOS", "6"))))
 def test_invariants_hold_in_long_scenarios(seed: int) -> None:
     """REKNIT_SCENARIOS sets the number of scenarios. Each takes several seconds."""

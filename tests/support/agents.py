@@ -30,9 +30,9 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.runtime.errors import ControlPlaneUnreachable
+from support.timeouts import TIMEOUT
 
 E = TypeVar("E")
-TIMEOUT = 30.0
 
 
 def until(condition: Callable[[], E | None], what: str, seconds: float = TIMEOUT, every: float = 0.01) -> E:

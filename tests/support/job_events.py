@@ -7,8 +7,7 @@ from typing import Any
 
 from support.agents import until
 from support.launchers import Sandbox
-
-TIMEOUT = 180.0  # Only reached if a test fails.
+from support.timeouts import TIMEOUT
 
 
 class JobEvents:

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
 from support.saved_files import saved_files
+from support.timeouts import TIMEOUT
 
 SCRIPTS = Path(__file__).parent / "torchrun_scripts"
-TIMEOUT = 400.0  # Only reached if a test fails.
 
 
 def torchrun(ranks: int, *flags: str) -> list[str]:

@@ -16,6 +16,7 @@ from typing import Any
 import psutil
 
 from support.agents import until
+from support.timeouts import TIMEOUT
 
 REKNIT = [sys.executable, "-m", "reknit.cli"]
 WITHOUT_TORCH = {"REKNIT_PRELOAD_MODULES": "reknit.worker.training.process_main"}
@@ -62,7 +63,7 @@ class Command:
     def shown(self) -> str:
         return "\n".join([*self.out, *self.err])
 
-    def until(self, text: str, within: float = 60.0) -> None:
+    def until(self, text: str, within: float = TIMEOUT) -> None:
         """Wait until the command's output contains the text."""
         with contextlib.suppress(AssertionError):
             until(lambda: text in self.shown or self.process.poll() is not None, text, within)
@@ -70,7 +71,7 @@ class Command:
             self._settle(2.0)
         assert text in self.shown, f"{text!r} not in\n{self.shown}"
 
-    def wait(self, within: float = 60.0) -> int:
+    def wait(self, within: float = TIMEOUT) -> int:
         try:
             code = self.process.wait(within)
         except subprocess.TimeoutExpired:
@@ -116,7 +117,7 @@ class Sandbox:
         self.commands.append(command)
         return command
 
-    def call(self, *args: str, code: int | None = 0, within: float = 60.0, **more: Any) -> Command:
+    def call(self, *args: str, code: int | None = 0, within: float = TIMEOUT, **more: Any) -> Command:
         command = self.start(*args, **more)
         got = command.wait(within)
         assert code is None or got == code, f"exit code {got}, not {code}:\n{command.shown}"
@@ -141,7 +142,7 @@ class Sandbox:
     def pids(self, of: str) -> list[int]:
         return sorted(pid for pid, command in self.processes().items() if of in command)
 
-    def assert_no_processes(self, within: float = 15.0) -> None:
+    def assert_no_processes(self, within: float = 60.0) -> None:
         with contextlib.suppress(AssertionError):
             until(lambda: not self.processes(), "all processes to exit", within)
         assert not self.processes(), "processes are still running"

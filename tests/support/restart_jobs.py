@@ -8,10 +8,10 @@ from typing import Any
 
 from support.agents import until
 from support.launchers import Command, Sandbox
+from support.timeouts import TIMEOUT
 
 SCRIPT = Path(__file__).parent / "scripts" / "scripted_rank.py"
 JOB = "scripted"
-TIMEOUT = 180.0  # Only reached if a test fails.
 
 
 def preloading_forkservers(sandbox: Sandbox) -> list[int]:

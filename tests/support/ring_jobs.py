@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 from support.launchers import Command, Sandbox
+from support.timeouts import TIMEOUT
 
 JOB = "j"
-TIMEOUT = 240.0  # Only reached if a test fails.
 
 
 def start_ring(sandbox: Sandbox, workers: int, *args: str | Path, node: str = "n", **variables: str) -> Command:

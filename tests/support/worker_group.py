@@ -33,11 +33,10 @@ from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
 from reknit.events import Event, JobSubmitted, Member, WorkerCaughtUp, WorkerHeartbeat, WorkerRegistered, WorldChanged
+from support.timeouts import TIMEOUT
 
-WITHIN = 60.0
 
-
-def until(condition: Callable[[], object], what: Callable[[], str], within: float = WITHIN) -> None:
+def until(condition: Callable[[], object], what: Callable[[], str], within: float = TIMEOUT) -> None:
     """Poll until `condition()` is truthy. On a timeout, fail with the description that `what` returns."""
     end = time.monotonic() + within
     while not condition():
@@ -182,7 +181,7 @@ class WorkerGroup:
         for name in names:
             (self.directory / f"{point}.{name}.wanted").touch()
 
-    def finish(self, *names: str, within: float = WITHIN) -> dict[str, Any]:
+    def finish(self, *names: str, within: float = TIMEOUT) -> dict[str, Any]:
         """Wait until the scripts of these workers have returned, and return their results by worker."""
 
         def done() -> bool:

@@ -9,9 +9,8 @@ import pytest
 
 from support.agents import until
 from support.launchers import WITHOUT_TORCH, Sandbox
-from support.runs.probes import TIMEOUT, events, poll
-
-pytestmark = pytest.mark.timeout(300)
+from support.runs.probes import events, poll
+from support.timeouts import TIMEOUT
 
 # Each attempt at a shard appends a line to that shard's file. The files "kill" and "raise" inject faults into f4.
 SCRIPT = """
@@ -55,7 +54,7 @@ def test_all_shards_complete_when_the_launcher_and_later_a_worker_are_killed(san
 
     sandbox.open("gate")
     sandbox.open("kill")
-    sandbox.call("run", "--job", "j", "--nproc-per-node", "3", "s.py", within=TIMEOUT)
+    sandbox.call("run", "--job", "j", "--nproc-per-node", "3", "s.py")
     assert len(attempts(sandbox)) == 10
     assert not (sandbox.directory / "kill").exists()
     assert attempts(sandbox)["f4"] >= 2
@@ -70,7 +69,7 @@ def test_next_run_processes_only_the_failed_shard(sandbox: Sandbox) -> None:
     sandbox.open("gate")
     sandbox.open("raise")
     command = ("run", "--job", "j", "--nproc-per-node", "2", "s.py")
-    run = sandbox.call(*command, code=1, within=TIMEOUT)
+    run = sandbox.call(*command, code=1)
     assert "ValueError: f4 is damaged" in run.shown
     (row,) = sandbox.json("shards", "show", "files")
     assert (row["shards"], row["reason"]) == ("2", "ValueError: f4 is damaged")
@@ -78,5 +77,5 @@ def test_next_run_processes_only_the_failed_shard(sandbox: Sandbox) -> None:
     (sandbox.directory / "raise").unlink()
     before = attempts(sandbox)
     assert len(before) == 10
-    sandbox.call(*command, within=TIMEOUT)
+    sandbox.call(*command)
     assert attempts(sandbox) == before | {"f4": before["f4"] + 1}

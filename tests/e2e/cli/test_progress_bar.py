@@ -10,11 +10,8 @@ import struct
 import subprocess
 import termios
 
-import pytest
-
 from support.launchers import REKNIT, Sandbox
-
-pytestmark = pytest.mark.timeout(300)
+from support.timeouts import TIMEOUT
 
 ERASE_LINE = "\r\x1b[2K"
 RING_SCRIPT = """
@@ -47,7 +44,7 @@ def run_on_terminal(sandbox: Sandbox, *args: str) -> str:
         with contextlib.suppress(OSError):  # Reading fails with EIO after the last process has closed the terminal.
             while chunk := os.read(controller, 65536):
                 written += chunk
-        assert process.wait(30) == 0, written.decode()
+        assert process.wait(TIMEOUT) == 0, written.decode()
     finally:
         process.kill()
         process.wait()

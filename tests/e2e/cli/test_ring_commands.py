@@ -18,17 +18,8 @@ import pytest
 from support.agents import until
 from support.ipv6 import has_ipv6
 from support.launchers import REKNIT, Command, Sandbox
-from support.runs.probes import (
-    TIMEOUT,
-    TRAINING,
-    committed_steps,
-    latest_checkpoint_step,
-    members,
-    poll,
-    wait_for_steps,
-)
-
-pytestmark = pytest.mark.timeout(400)
+from support.runs.probes import TRAINING, committed_steps, latest_checkpoint_step, members, poll, wait_for_steps
+from support.timeouts import TIMEOUT
 
 
 class Terminal:

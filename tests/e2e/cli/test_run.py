@@ -16,9 +16,8 @@ import pytest
 
 from support.agents import until
 from support.launchers import REKNIT, WITHOUT_TORCH, Sandbox
-from support.runs.probes import GATED, GATED_RING, TIMEOUT, events, poll, wait_for_scripts
-
-pytestmark = pytest.mark.timeout(300)
+from support.runs.probes import GATED, GATED_RING, events, poll, wait_for_scripts
+from support.timeouts import TIMEOUT
 
 IGNORES_SIGNALS = f"""
 import signal, subprocess

@@ -16,9 +16,8 @@ import pytest
 
 from support.agents import until
 from support.launchers import Command, Sandbox
-from support.runs.probes import TIMEOUT, events, latest_checkpoint_step, members, poll
-
-pytestmark = pytest.mark.timeout(400)
+from support.runs.probes import events, latest_checkpoint_step, members, poll
+from support.timeouts import TIMEOUT
 
 SETUP = """
 import hashlib, os, pathlib, signal, sys, time

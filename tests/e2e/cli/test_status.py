@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 from support.launchers import WITHOUT_TORCH, Command, Sandbox
-from support.runs.probes import GATED, TIMEOUT, events, poll, wait_for_scripts
-
-pytestmark = pytest.mark.timeout(300)
+from support.runs.probes import GATED, events, poll, wait_for_scripts
+from support.timeouts import TIMEOUT
 
 SERVICES = {f"reknit-{name}" for name in ("membership", "shards", "checkpoint", "monitor")}
 

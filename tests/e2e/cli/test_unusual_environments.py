@@ -6,11 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from support.launchers import WITHOUT_TORCH, Sandbox
-
-pytestmark = pytest.mark.timeout(300)
 
 UNUSUAL_NAME = "ho me' \"$x ü\\ {a} #c \udccf\udcf0"
 """Spaces, quotes, non-ASCII letters, and bytes that are not valid UTF-8."""

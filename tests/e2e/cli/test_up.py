@@ -13,9 +13,8 @@ from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.launcher.embedded_broker import Broker
 from support.agents import until
 from support.launchers import WITHOUT_TORCH, Sandbox
-from support.runs.probes import GATED, TIMEOUT, events, poll, wait_for_scripts
-
-pytestmark = pytest.mark.timeout(300)
+from support.runs.probes import GATED, events, poll, wait_for_scripts
+from support.timeouts import TIMEOUT
 
 
 @pytest.fixture(scope="module")

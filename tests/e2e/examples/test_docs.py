@@ -17,10 +17,8 @@ from safetensors.torch import load_file
 from support.agents import until
 from support.documentation import CodeBlock, code_blocks, program
 from support.launchers import Command, Sandbox
+from support.timeouts import TIMEOUT
 
-pytestmark = pytest.mark.timeout(600)
-
-TIMEOUT = 240.0
 QUICKSTART = program("docs/quickstart.md", "train.py")
 SUBSCRIBER = program("docs/how-to/alerts.md", "watch_alerts.py")
 # The secured job below runs the two programs above. A program that appears on several pages runs only once.
@@ -56,14 +54,14 @@ def start_subscriber(sandbox: Sandbox, env: dict[str, str], *args: str) -> Comma
 def test_program_completes(cluster: Sandbox, block: CodeBlock, tmp_path: Path) -> None:
     script = tmp_path / block.title
     script.write_text(block.code)
-    cluster.call("run", "--nproc-per-node", "2", str(script), within=TIMEOUT)
+    cluster.call("run", "--nproc-per-node", "2", str(script))
 
 
 def test_subscriber_receives_only_the_latest_run_without_credentials(cluster: Sandbox) -> None:
     """The first run fails and raises an alert. The second run of the job completes, and raises no alert."""
     for exit_code in (1, 0):
         script = cluster.script("exit.py", f"import sys; sys.exit({exit_code})")
-        cluster.call("run", "--job", "twice", "--max-restarts", "0", str(script), code=exit_code, within=TIMEOUT)
+        cluster.call("run", "--job", "twice", "--max-restarts", "0", str(script), code=exit_code)
         if exit_code:
             until(lambda: "job-failed" in cluster.call("alerts", "--job", "twice").shown, "the alert", TIMEOUT)
         endpoint = str(cluster.home / "up" / "endpoint.json")

@@ -13,8 +13,6 @@ import torch
 
 from support.launchers import Sandbox
 
-pytestmark = pytest.mark.timeout(600)
-
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
@@ -47,7 +45,7 @@ def test_restart_demo_matches_torchrun(sandbox: Sandbox) -> None:
 
 @pytest.mark.parametrize("script", ["level1_unchanged.py", "level3_ring.py"])
 def test_example_reduces_its_loss(sandbox: Sandbox, script: str) -> None:
-    run = sandbox.call("run", "--nproc-per-node", "2", str(EXAMPLES / script), within=500.0)
+    run = sandbox.call("run", "--nproc-per-node", "2", str(EXAMPLES / script))
     assert float(re.findall(r"loss (\d+\.\d+)", "\n".join(run.out))[-1]) < 1.0
 
 
@@ -56,7 +54,7 @@ def test_embed_gives_the_same_vectors_with_one_and_two_workers(sandbox: Sandbox)
     run_python(sandbox, "embed.py")
     expected = torch.load(result)
     result.unlink()
-    sandbox.call("run", "--nproc-per-node", "2", str(EXAMPLES / "embed.py"), within=240.0)
+    sandbox.call("run", "--nproc-per-node", "2", str(EXAMPLES / "embed.py"))
     actual = torch.load(result)
     assert actual["files"] == expected["files"]
     assert torch.equal(actual["vectors"], expected["vectors"])

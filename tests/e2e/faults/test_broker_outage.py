@@ -13,8 +13,6 @@ import pytest
 
 from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job, send_signal
 
-pytestmark = pytest.mark.timeout(600)
-
 LONG_OUTAGE_STEPS = 40
 """These steps take at least 8 s, which exceeds the timeouts of the failure detector."""
 SHORT_OUTAGE_SECONDS = 3.0

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from support.launchers import Sandbox
 
 SCRIPT = """
@@ -28,10 +26,9 @@ if late_after_loop:
 """
 
 
-@pytest.mark.timeout(300)
 def test_run_completes_without_failures_when_workers_finish_late(sandbox: Sandbox) -> None:
     sandbox.script("train.py", SCRIPT)
-    sandbox.call("run", "--ring", "--job=t", "--node=n", "--nproc-per-node=4", "train.py", within=200)
+    sandbox.call("run", "--ring", "--job=t", "--node=n", "--nproc-per-node=4", "train.py")
     assert not {row["event"]["kind"] for row in sandbox.json("events")} & {"ring.broken", "worker.failed"}
     ledger = sandbox.json("ledger", "verify")
     assert (ledger["ok"], ledger["outcome"], ledger["steps"]) == (True, "completed", 20)

@@ -10,12 +10,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 EXACT = Path(__file__).parents[3] / "bench" / "exact.py"
 
 
-@pytest.mark.timeout(900)
 def test_weights_are_bitwise_identical_for_all_histories_when_gradient_noise_sets_the_batch_size() -> None:
     histories = ("--only=alone", "--only=in mid-step")
     done = subprocess.run(

@@ -28,8 +28,6 @@ from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wa
 from support.runs.timings import record
 from support.runs.wall_clock import WallClock
 
-pytestmark = pytest.mark.timeout(600)
-
 LONG_PATH = Path(__file__).parents[3] / "bench" / "workloads" / "long_path.sh"
 LINKS = {"a": (0.25, 0.5, 1000), "b": (0.25, 0.5, 1000), "c": (14.75, 0.5, 20)}
 """Each host's link to the switch: latency in milliseconds, packet loss in percent, and Mbit/s."""

@@ -8,14 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import nats
-import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
 from support.agents import until
 from support.launchers import Sandbox
-from support.runs.multi_host_job import TIMEOUT, send_signal
+from support.runs.multi_host_job import send_signal
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
+from support.timeouts import TIMEOUT
 
 SUBJECTS = ("reknit.t.heartbeat.n-0", "live.reknit.t.world.changed")
 MESSAGES_PER_SUBJECT = 50_000
@@ -31,7 +31,6 @@ async def flood(endpoint: Endpoint) -> None:
     await client.drain()
 
 
-@pytest.mark.timeout(600)
 def test_no_event_is_lost_when_the_broker_is_flooded(sandbox: Sandbox) -> None:
     notes = StepLog(sandbox.directory)
     sandbox.script("train.py", SCRIPT)

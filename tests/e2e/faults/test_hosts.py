@@ -15,8 +15,6 @@ import pytest
 from support.runs.multi_host_job import MultiHostJob, multi_host_job, send_signal
 from support.runs.timings import record
 
-pytestmark = pytest.mark.timeout(600)
-
 SEND_GARBAGE = """
 import contextlib, random, socket, sys, time
 rng, connections = random.Random(0), []

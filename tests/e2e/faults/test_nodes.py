@@ -10,10 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from support.runs.multi_host_job import CONTROL_PLANE, TIMEOUT, MultiHostJob, multi_host_job, send_signal
+from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job, send_signal
 from support.runs.timings import record
-
-pytestmark = pytest.mark.timeout(600)
+from support.timeouts import TIMEOUT
 
 
 @pytest.fixture(scope="module")

@@ -12,9 +12,9 @@ import pytest
 from support.agents import until
 from support.job_events import JobEvents
 from support.launchers import WITH_TORCH, Command, Sandbox
-from support.ring_jobs import JOB, TIMEOUT, finish, start_ring
+from support.ring_jobs import JOB, finish, start_ring
+from support.timeouts import TIMEOUT
 
-pytestmark = pytest.mark.timeout(900)
 STEPS = 200
 
 # A step starts only if its index is less than the size of the file `gate`.

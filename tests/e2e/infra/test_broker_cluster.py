@@ -14,11 +14,10 @@ import pytest
 from support.agents import until
 from support.clusters import Cluster
 from support.launchers import Command, Sandbox
-from support.runs.multi_host_job import TIMEOUT, send_signal
+from support.runs.multi_host_job import send_signal
 from support.runs.step_notes import SCRIPT, Step, StepLog, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
-
-pytestmark = pytest.mark.timeout(600)
+from support.timeouts import TIMEOUT
 
 
 @dataclasses.dataclass
@@ -111,6 +110,6 @@ def test_no_step_or_generation_is_lost_or_duplicated(job: ClusterJob) -> None:
     generations = [world["generation"] for world in job.sandbox.json("status", "--membership", "--history", "--job=t")]
     assert generations == list(range(1, len(generations) + 1))
     assert job.sandbox.json("ledger", "verify", "--job=t")["ok"]
-    job.sandbox.call("stop", "--job=t", within=TIMEOUT)
+    job.sandbox.call("stop", "--job=t")
     job.launchers["a"].wait(TIMEOUT)
     assert_matches_baseline(job.notes, job.sandbox.directory)

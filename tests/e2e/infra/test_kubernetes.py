@@ -19,8 +19,6 @@ from support.launchers import Sandbox
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 from support.servers.kubernetes import SPACE, Kubernetes, cluster, is_ready
 
-pytestmark = pytest.mark.timeout(600)
-
 INFRA = Path(__file__).parents[3] / "infra"
 JOBS = "/apis/batch/v1/namespaces/reknit/jobs"
 

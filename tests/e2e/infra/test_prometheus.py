@@ -20,11 +20,10 @@ import yaml
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.tiny import TINY
+from support.timeouts import TIMEOUT
 
 INFRA = Path(__file__).parents[3] / "infra"
 DASHBOARD = json.loads((INFRA / "grafana" / "dashboard.json").read_text())
-pytestmark = pytest.mark.timeout(400)
-TIMEOUT = 120.0  # Only reached if the test fails.
 
 
 def installed(name: str) -> str:

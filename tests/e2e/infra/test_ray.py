@@ -22,8 +22,6 @@ from support.runs.hosts import Hosts, NoHosts
 from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, repeated_steps, wait_for_restart
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 
-pytestmark = pytest.mark.timeout(900)
-
 PROGRAM = Path(__file__).parents[3] / "infra" / "ray" / "reknit_on_ray.py"
 RAY = Path(sys.executable).with_name("ray")
 MEMORY = 80 << 20

@@ -20,8 +20,6 @@ from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wa
 from support.runs.timings import record
 from support.servers.slurm import ADDRESS, Slurm, cluster
 
-pytestmark = pytest.mark.timeout(900)
-
 FILES = Path(__file__).parents[3] / "infra" / "slurm"
 PREEMPTIONS = int(os.environ.get("REKNIT_PREEMPTIONS", "2"))
 # Without --ring, the first generation would be a start of ranks, and the first ring would count as an unplanned change.

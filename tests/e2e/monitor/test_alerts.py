@@ -21,9 +21,7 @@ from reknit.status.reducer import apply_event
 from reknit.status.status import Status, sort_by_severity
 from support.agents import until
 from support.launchers import Sandbox
-from support.runs.probes import TIMEOUT
-
-pytestmark = pytest.mark.timeout(400)
+from support.timeouts import TIMEOUT
 
 STUCK_AFTER = 12
 SAVE_EVERY = 8

@@ -6,8 +6,6 @@ import os
 import re
 import signal
 
-import pytest
-
 from support.agents import until
 from support.launchers import Sandbox
 from support.servers.browser import (
@@ -94,7 +92,6 @@ class Page:
 
 
 @needs_chromium
-@pytest.mark.timeout(400)
 def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandbox: Sandbox) -> None:
     script = sandbox.script("train.py", SCRIPT)
     run = sandbox.start("run", "--ring", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script))
@@ -149,7 +146,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
         assert errors(driver) == []  # After the stop, failed requests are expected.
         page.click("#actions button.danger")
         page.click("#dialog button.main")
-        assert run.wait(60.0) == 143, run.shown
+        assert run.wait() == 143, run.shown
 
         # The job and its broker have exited. `reknit dashboard` serves the dashboard from the event log.
         assert "reknit dashboard --job seen" in run.shown

@@ -5,13 +5,10 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-import pytest
-
 from support.launchers import WITHOUT_TORCH, Sandbox
 from support.promises import workload
-from support.promises.ring_job import TIMEOUT, Json
+from support.promises.ring_job import Json
 
-pytestmark = pytest.mark.timeout(600)
 LEASE_SCRIPT = str(Path(workload.__file__).with_name("lease_script.py"))
 
 
@@ -21,7 +18,7 @@ def of_kind(rows: list[Json], kind: str) -> list[Json]:
 
 def test_lease_processes_every_item_when_a_worker_is_killed(sandbox: Sandbox) -> None:
     (sandbox.directory / "done").mkdir()
-    sandbox.call("run", "--nproc-per-node", "2", LEASE_SCRIPT, env=sandbox.env | WITHOUT_TORCH, within=TIMEOUT)
+    sandbox.call("run", "--nproc-per-node", "2", LEASE_SCRIPT, env=sandbox.env | WITHOUT_TORCH)
     victim = int((sandbox.directory / "killed").read_text())
     exit_codes = {event["pid"]: event["code"] for event in of_kind(sandbox.json("events"), "worker.exited")}
     assert exit_codes[victim] == -signal.SIGKILL

@@ -15,7 +15,6 @@ import pytest
 from support.launchers import kill_control_plane
 from support.promises.ring_job import JOB, WORKER_LOST_ALERT, RingJob, kill, members, ring_job
 
-pytestmark = pytest.mark.timeout(600)
 WORKERS = {"a": 2, "b": 1}
 
 

@@ -13,9 +13,9 @@ import pytest
 
 from support.launchers import WITH_TORCH, Command, Sandbox
 from support.promises import workload
-from support.promises.ring_job import TIMEOUT, Json
+from support.promises.ring_job import Json
+from support.timeouts import TIMEOUT
 
-pytestmark = pytest.mark.timeout(600)
 DDP_SCRIPT = str(Path(workload.__file__).with_name("ddp_script.py"))
 STATE_SCRIPT = str(Path(workload.__file__).with_name("state_script.py"))
 
@@ -35,7 +35,7 @@ def run_torchrun(directory: Path, script: str, ranks: int) -> list[Json]:
 
 def run_with_kill(sandbox: Sandbox, script: str, ranks: int, kill_at: int) -> list[Json]:
     env = sandbox.env | {"OMP_NUM_THREADS": "1", "KILL_AT": str(kill_at)}
-    sandbox.call("run", "--standalone", f"--nproc-per-node={ranks}", script, env=env, within=TIMEOUT)
+    sandbox.call("run", "--standalone", f"--nproc-per-node={ranks}", script, env=env)
     events = [row["event"] for row in sandbox.json("events", "--area", "worker")]
     assert -signal.SIGKILL in [event["code"] for event in events if event["kind"] == "worker.exited"]
     sandbox.assert_no_processes()

@@ -11,10 +11,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from support.promises.ring_job import JOB, TIMEOUT, RingJob, ring_job
+from support.promises.ring_job import JOB, RingJob, ring_job
 from support.promises.workload import STEPS_PER_EPOCH
-
-pytestmark = pytest.mark.timeout(600)
+from support.timeouts import TIMEOUT
 
 
 @pytest.fixture(scope="module")

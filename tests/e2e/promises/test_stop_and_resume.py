@@ -17,8 +17,6 @@ import reknit
 from support.promises.ring_job import Json, Mark, RingJob, Worker, kill, ring_job
 from support.promises.workload import digest
 
-pytestmark = pytest.mark.timeout(600)
-
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:

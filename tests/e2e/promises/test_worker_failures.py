@@ -23,7 +23,6 @@ from prometheus_client.parser import text_string_to_metric_families
 from support.promises.ring_job import (
     CHECKPOINT_FAILED_ALERT,
     JOB,
-    TIMEOUT,
     WORKER_DIVERGED_ALERT,
     WORKER_LOST_ALERT,
     Json,
@@ -35,8 +34,7 @@ from support.promises.ring_job import (
     ring_job,
 )
 from support.servers.collector import Collector, collector
-
-pytestmark = pytest.mark.timeout(600)
+from support.timeouts import TIMEOUT
 
 
 class Webhook(ThreadingHTTPServer):

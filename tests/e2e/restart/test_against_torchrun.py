@@ -12,20 +12,10 @@ from contextlib import suppress
 import pytest
 
 from support.agents import until
-from support.launcher_comparison import (
-    TIMEOUT,
-    Outcome,
-    reknit_run,
-    result_line,
-    run,
-    run_in_sequence,
-    start,
-    torchrun,
-)
+from support.launcher_comparison import Outcome, reknit_run, result_line, run, run_in_sequence, start, torchrun
 from support.launchers import REKNIT, WITH_TORCH, Sandbox
 from support.saved_files import saved_files
-
-pytestmark = pytest.mark.timeout(2 * TIMEOUT)
+from support.timeouts import TIMEOUT
 
 SEQUENCE = [
     "ema",

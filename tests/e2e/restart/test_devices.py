@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from support.launcher_comparison import TIMEOUT, reknit_run, result_line, run, torchrun
+from support.launcher_comparison import reknit_run, result_line, run, torchrun
 from support.launchers import Sandbox
 
-pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 ON_GPUS = [pytest.mark.gpu, pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")]
 
 

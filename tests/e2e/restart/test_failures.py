@@ -5,14 +5,11 @@ from __future__ import annotations
 import os
 import signal
 
-import pytest
-
 from support.agents import until
 from support.job_events import JobEvents
 from support.launchers import Sandbox
-from support.restart_jobs import JOB, TIMEOUT, RestartJob
-
-pytestmark = pytest.mark.timeout(600)
+from support.restart_jobs import JOB, RestartJob
+from support.timeouts import TIMEOUT
 
 
 def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> None:
@@ -109,7 +106,7 @@ while rank == "1" and not pathlib.Path(f"ran-{attempt}-0").exists():
 sys.exit(3 if (rank, attempt) == ("1", "0") else 0)
 """,
     )
-    sandbox.call("run", "--job", JOB, "--nproc-per-node", "2", "train.py", within=TIMEOUT)
+    sandbox.call("run", "--job", JOB, "--nproc-per-node", "2", "train.py")
     assert sorted(file.name for file in sandbox.directory.glob("ran-*")) == ["ran-0-0", "ran-0-1", "ran-1-0", "ran-1-1"]
     assert [failure["rank"] for failure in JobEvents(sandbox, JOB).of("worker.failed")] == [1]
 

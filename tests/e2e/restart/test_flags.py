@@ -42,8 +42,6 @@ while True:
 """
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 
-pytestmark = pytest.mark.timeout(300)
-
 
 @pytest.fixture(autouse=True)
 def _without_torch(sandbox: Sandbox) -> None:

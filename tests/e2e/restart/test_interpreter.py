@@ -10,8 +10,6 @@ import pytest
 
 from support.launchers import Sandbox
 
-pytestmark = pytest.mark.timeout(300)
-
 PROBE = """
 import atexit, gzip, multiprocessing, os, pickle, signal, sys, threading, time
 

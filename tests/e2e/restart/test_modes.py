@@ -7,15 +7,11 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-import pytest
-
 from support.agents import until
 from support.job_events import JobEvents
 from support.launchers import WITHOUT_TORCH, Sandbox
 from support.restart_jobs import preloading_forkservers
-
-pytestmark = pytest.mark.timeout(300)
-TIMEOUT = 180.0
+from support.timeouts import TIMEOUT
 
 RING_SCRIPT = """
 import os, time, torch, reknit
@@ -61,14 +57,14 @@ def test_join_selects_ring_mode_and_torch_is_preloaded_for_replacements(sandbox:
 
 def test_source_text_does_not_select_mode(sandbox: Sandbox) -> None:
     sandbox.script("train.py", "import os, reknit\nif 'RANK' not in os.environ:\n    reknit.join()")
-    sandbox.call("run", "--job", "j", "train.py", within=TIMEOUT)
+    sandbox.call("run", "--job", "j", "train.py")
     assert sandbox.json("status", "--job", "j")["mode"] == "restart"
 
 
 def test_job_fails_when_workers_select_different_modes(sandbox: Sandbox) -> None:
     lease = "for _ in reknit.lease('x', [1]):\n        signal.pause()"
     sandbox.script("train.py", f"import os, signal, reknit\nif os.environ['RANK'] == '0':\n    {lease}")
-    sandbox.call("run", "--job", "j", "--nproc-per-node", "2", "train.py", code=1, within=TIMEOUT)
+    sandbox.call("run", "--job", "j", "--nproc-per-node", "2", "train.py", code=1)
     events = JobEvents(sandbox, "j")
     assert {event["mode"] for event in events.of("job.mode")} == {"restart", "ring"}
     assert events.of("job.finished", outcome="failed")
@@ -76,7 +72,7 @@ def test_job_fails_when_workers_select_different_modes(sandbox: Sandbox) -> None
 
 def test_join_fails_without_restart_when_process_group_exists(sandbox: Sandbox) -> None:
     sandbox.script("train.py", "import reknit, torch.distributed as d\nd.init_process_group('gloo')\nreknit.join()")
-    run = sandbox.call("run", "--job", "j", "train.py", code=1, within=TIMEOUT)
+    run = sandbox.call("run", "--job", "j", "train.py", code=1)
     assert "init_process_group" in run.err[-1]
     (failure,) = JobEvents(sandbox, "j").of("worker.failed")
     assert failure["fatal"]
@@ -87,14 +83,12 @@ def test_ring_api_fails_in_child_process(sandbox: Sandbox) -> None:
     """Each child would otherwise train a model of its own."""
     child = "import reknit; list(reknit.lease('x', [1]))"
     sandbox.script("train.py", f"import subprocess, sys\nsys.exit(subprocess.call([sys.executable, '-c', {child!r}]))")
-    run = sandbox.call("run", "--max-restarts", "0", "train.py", code=1, within=TIMEOUT)
+    run = sandbox.call("run", "--max-restarts", "0", "train.py", code=1)
     assert "MixedModesError" in run.shown
 
 
 def test_ring_flag_fails_when_script_does_not_join(sandbox: Sandbox) -> None:
     sandbox.script("train.py", "print('no ring here')")
-    run = sandbox.call(
-        "run", "--job", "j", "--ring", "train.py", code=1, env=sandbox.env | WITHOUT_TORCH, within=TIMEOUT
-    )
+    run = sandbox.call("run", "--job", "j", "--ring", "train.py", code=1, env=sandbox.env | WITHOUT_TORCH)
     assert JobEvents(sandbox, "j").of("worker.failed", error_type="UsageError")
     assert "--ring" in run.shown

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import signal
 
-import pytest
-
 from support.job_events import JobEvents
 from support.launchers import Command, Sandbox
-from support.restart_jobs import JOB, TIMEOUT, RestartJob, wait_for_worker_process
-
-pytestmark = pytest.mark.timeout(600)
+from support.restart_jobs import JOB, RestartJob, wait_for_worker_process
+from support.timeouts import TIMEOUT
 
 
 def test_fixed_size_job_waits_for_replacement_node_and_spare_preloads(sandbox: Sandbox) -> None:

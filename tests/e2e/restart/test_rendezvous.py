@@ -30,8 +30,6 @@ while not os.path.exists(sys.argv[1]):
 """
 SECRET = "correct horse battery staple"
 
-pytestmark = pytest.mark.timeout(300)
-
 
 @pytest.fixture
 def hosts() -> Iterator[list[Host]]:
@@ -143,7 +141,7 @@ def test_node_beyond_maximum_replaces_a_node_that_leaves(sandbox: Sandbox, port:
     spare = on_loopback(sandbox, port, "gate", "--node=spare")
     until(lambda: sandbox.pids("/spare-0"), "the spare's idle process", 60, 0.2)
     leaving.signal(signal.SIGTERM)
-    until(lambda: spare.out, "the spare runs a rank", 60)
+    until(lambda: spare.out, "the spare runs a rank")
     sandbox.open("gate")
     assert len(outputs(host, spare)[1]) == 1
 

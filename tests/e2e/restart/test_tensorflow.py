@@ -16,10 +16,8 @@ from support.launchers import Sandbox
 
 SCRIPT = Path(__file__).parents[2] / "support" / "torchrun_scripts" / "tensorflow_mirrored.py"
 PYTHON = os.environ.get("TENSORFLOW_PYTHON", "")
-TIMEOUT = 300.0
 
 pytestmark = [
-    pytest.mark.timeout(2 * TIMEOUT),
     pytest.mark.skipif(not PYTHON, reason="needs TensorFlow: run `make test-tensorflow`, or set TENSORFLOW_PYTHON"),
 ]
 
@@ -27,9 +25,7 @@ pytestmark = [
 def train(sandbox: Sandbox, job: str, **variables: str) -> list[dict[str, Any]]:
     """Train with two ranks and return the result of each rank."""
     env = sandbox.env | {"PYTHON_EXEC": PYTHON, "CHECKPOINT": f"{job}.json"} | variables
-    run = sandbox.call(
-        "run", "--job", job, "--nproc-per-node", "2", "--tf-config", str(SCRIPT), env=env, within=TIMEOUT
-    )
+    run = sandbox.call("run", "--job", job, "--nproc-per-node", "2", "--tf-config", str(SCRIPT), env=env)
     return [json.loads(line.removeprefix("RESULT ")) for line in run.out if line.startswith("RESULT ")]
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from support.launcher_comparison import TIMEOUT, Outcome, run_in_sequence, run_with_kill, torchrun
+from support.launcher_comparison import Outcome, run_in_sequence, run_with_kill, torchrun
 from support.launchers import Sandbox
 from support.saved_files import saved_files
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT)]
+pytestmark = pytest.mark.slow
 
 EXAMPLES = ("example_powersgd", "example_local_sgd")
 CPU_ONLY = {"CUDA_VISIBLE_DEVICES": ""}  # If CUDA is available, the PowerSGD hook assumes that the gradients use it.

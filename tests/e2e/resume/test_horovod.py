@@ -9,19 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from support.launcher_comparison import (
-    TIMEOUT,
-    Outcome,
-    reknit_run,
-    result_line,
-    run,
-    run_in_sequence,
-    run_with_kill,
-    torchrun,
-)
+from support.launcher_comparison import Outcome, reknit_run, result_line, run, run_in_sequence, run_with_kill, torchrun
 from support.launchers import WITH_TORCH, Sandbox
-
-pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 
 
 @pytest.fixture(scope="module")

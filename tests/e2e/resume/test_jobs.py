@@ -14,11 +14,11 @@ import torch
 import reknit
 from support.agents import until
 from support.job_events import JobEvents
-from support.launcher_comparison import SCRIPTS, TIMEOUT, Outcome, result_line, run, run_in_sequence, torchrun
+from support.launcher_comparison import SCRIPTS, Outcome, result_line, run, run_in_sequence, torchrun
 from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
 from support.restart_jobs import wait_for_worker_process
+from support.timeouts import TIMEOUT
 
-pytestmark = pytest.mark.timeout(900)
 JOB = "state"
 FSDP = {"FSDP": "1", "ACCUMULATE": "3", "EPOCHS": "8"}  # 96 steps on two ranks.
 
@@ -78,8 +78,8 @@ def test_ddp_result_is_bitwise_identical_after_kills(sandbox: Sandbox, ddp_under
     assert len(steps(sandbox)) <= 24 + 3 * 2
     assert len((sandbox.directory / "loaded-0").read_text().split()) <= 4 * (24 + 3 * 3), "skipped batches were loaded"
     assert_checkpoint_has_final_weights(sandbox, 24)
-    sandbox.call("checkpoints", "verify", "--job", JOB, within=TIMEOUT)
-    sandbox.call("checkpoints", "export", "--job", JOB, "--to", "model.safetensors", within=TIMEOUT)
+    sandbox.call("checkpoints", "verify", "--job", JOB)
+    sandbox.call("checkpoints", "export", "--job", JOB, "--to", "model.safetensors")
     sandbox.assert_no_processes()
 
 
@@ -135,9 +135,9 @@ def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(sandbo
     options = {"FSDP": "1", "SAMPLES": str(samples), "EPOCHS": "1", "SLOW_UNTIL_SIZE": "4", "NORM": "LayerNorm"}
     node = start(sandbox, "--nproc-per-node=3", "--node=a", **options)
     wait_for_step(sandbox, 3, size=3)
-    sandbox.call("drain", "a-2", "--job", JOB, within=TIMEOUT)
+    sandbox.call("drain", "a-2", "--job", JOB)
     wait_for_step(sandbox, 3, size=2)
-    sandbox.call("scale", "4", "--job", JOB, within=TIMEOUT)
+    sandbox.call("scale", "4", "--job", JOB)
     result(node)
 
     assert [record["step"] for record in steps(sandbox)] == list(range(1, len(steps(sandbox)) + 1))

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from support.launcher_comparison import TIMEOUT, Outcome, run_in_sequence, run_with_kill, torchrun
+from support.launcher_comparison import Outcome, run_in_sequence, run_with_kill, torchrun
 from support.launchers import Sandbox
-
-pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 
 
 @pytest.fixture(scope="module")

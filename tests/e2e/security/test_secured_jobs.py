@@ -25,9 +25,7 @@ from support.keys import permission_violations
 from support.launchers import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
 from support.servers.browser import chromium
-
-pytestmark = pytest.mark.timeout(600)
-TIMEOUT = 150.0  # Only reached if a test fails.
+from support.timeouts import TIMEOUT
 
 MARK_MAIN_PROCESS = '        if ring.is_main_process:\n            (directory / f"main-{ring.id}").touch()\n'
 STATE_SCRIPT = """

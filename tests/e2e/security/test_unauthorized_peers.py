@@ -31,9 +31,8 @@ from support.buses import joined
 from support.keys import JOB, Keys, Tap, permission_violations
 from support.launchers import Command, Sandbox
 from support.runs.step_notes import SCRIPT, StepLog, wait_until_training_together
+from support.timeouts import TIMEOUT
 
-pytestmark = pytest.mark.timeout(300)
-TIMEOUT = 120.0  # Only reached if a test fails.
 DASHBOARD_PATHS = ("/runs", "/charts", "/change", "/metrics")
 
 

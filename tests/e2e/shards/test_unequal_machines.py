@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
-
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline
+from support.timeouts import TIMEOUT
 
-TIMEOUT = 150.0  # Only reached if the test fails.
 
-
-@pytest.mark.timeout(400)
 def test_slow_worker_gets_fewer_slots_and_the_next_run_starts_with_that_assignment(sandbox: Sandbox) -> None:
     notes = StepLog(sandbox.directory)
     sandbox.script("train.py", SCRIPT.replace("time.sleep(pace)", "time.sleep(pace * (40 if ring.id == 'n-2' else 1))"))

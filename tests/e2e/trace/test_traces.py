@@ -12,10 +12,9 @@ import pytest
 
 from support.agents import until
 from support.launchers import WITHOUT_TORCH, Command, Sandbox
-from support.runs.probes import GATED_RING, TIMEOUT, members
+from support.runs.probes import GATED_RING, members
 from support.servers.collector import Collector, Span, collector, moved
-
-pytestmark = pytest.mark.timeout(400)
+from support.timeouts import TIMEOUT
 
 SCRIPT = """
 import time
@@ -160,7 +159,7 @@ def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(sandbox: Sandbox)
 def test_job_completes_and_warns_once_when_the_collector_port_is_wrong(sandbox: Sandbox) -> None:
     env = sandbox.env | WITHOUT_TORCH | {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4317"}
     sandbox.open("gate")
-    run = sandbox.call("run", "--ring", "--job", "t", str(sandbox.script("s.py", GATED_RING)), env=env, within=TIMEOUT)
+    run = sandbox.call("run", "--ring", "--job", "t", str(sandbox.script("s.py", GATED_RING)), env=env)
     assert "Traceback" not in run.shown
     assert sum("4317" in line and "4318" in line for line in run.err) == 1
 

@@ -34,12 +34,12 @@ with ring:
 
 
 def test_join_makes_leased_device_current(sandbox: Sandbox) -> None:
-    sandbox.call("run", "--nproc-per-node", "2", str(sandbox.script("train.py", SCRIPT)), "unused", within=200)
+    sandbox.call("run", "--nproc-per-node", "2", str(sandbox.script("train.py", SCRIPT)), "unused")
     found = {path.stem: path.read_text() for path in sandbox.directory.glob("*.device")}
     assert found == {"cuda:0": "0", "cuda:1": "1"}
 
 
 def test_join_fails_when_script_has_used_one_of_several_devices(sandbox: Sandbox) -> None:
-    run = sandbox.call("run", str(sandbox.script("train.py", SCRIPT)), "used", code=1, within=200)
+    run = sandbox.call("run", str(sandbox.script("train.py", SCRIPT)), "used", code=1)
     assert "MixedModesError" in run.shown
     assert not list(sandbox.directory.glob("*.device"))

@@ -8,8 +8,6 @@ from support.job_events import JobEvents
 from support.launchers import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
-pytestmark = pytest.mark.timeout(600)
-
 # The argument selects the evaluation in which n-1 hangs. The other workers start to evaluate once it does.
 SCRIPT = """
 import pathlib, sys, time

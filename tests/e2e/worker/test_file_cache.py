@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 import torch
 
 from support.agents import until
 from support.launchers import Sandbox
-from support.runs.jobs import TIMEOUT, Job
+from support.runs.jobs import Job
 from support.runs.step_notes import SCRIPT, STEPS_PER_EPOCH
 from support.servers.file_source import Source
+from support.timeouts import TIMEOUT
 
 DATA = "data = TensorDataset(torch.randn(499, 16), torch.randint(0, 4, (499,)))"
 REMOTE = '''
@@ -31,7 +31,6 @@ data = Remote()
 '''
 
 
-@pytest.mark.timeout(600)
 def test_files_of_lost_node_are_read_from_other_nodes(sandbox: Sandbox, tmp_path: Path) -> None:
     folder = tmp_path / "samples"
     folder.mkdir()

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
 from support.job_events import JobEvents
 from support.launchers import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
-
-pytestmark = pytest.mark.timeout(600)
 
 SCRIPT = """
 import os

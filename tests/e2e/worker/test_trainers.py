@@ -12,8 +12,6 @@ from support.job_events import JobEvents
 from support.launchers import WITHOUT_TORCH, Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
-pytestmark = pytest.mark.timeout(600)
-
 SCRIPTS = Path(__file__).parents[2] / "support" / "frameworks"
 
 
@@ -70,7 +68,7 @@ lightning.Trainer(accelerator="cpu", barebones=True).fit(lightning.LightningModu
 
 def test_import_selects_ring_mode_when_lightning_is_already_imported(sandbox: Sandbox) -> None:
     """The import also resets Lightning's cached rank, and the plain Trainer is rejected afterwards."""
-    run = sandbox.call("run", str(sandbox.script("train.py", LATE_IMPORT)), code=1, within=200)
+    run = sandbox.call("run", str(sandbox.script("train.py", LATE_IMPORT)), code=1)
     assert "reknit.lightning" in run.out[0]
     assert "cached rank: 0" in run.shown
     assert "UnsupportedInRingMode" in run.shown

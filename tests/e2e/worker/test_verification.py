@@ -7,9 +7,8 @@ import pytest
 from support.agents import until
 from support.job_events import JobEvents
 from support.launchers import Command, Sandbox
-from support.ring_jobs import JOB, TIMEOUT, finish, run_alone, start_ring
-
-pytestmark = pytest.mark.timeout(600)
+from support.ring_jobs import JOB, finish, run_alone, start_ring
+from support.timeouts import TIMEOUT
 
 # The steps are slow until the file `gate` exists. FAULTS maps workers to what is wrong with them.
 SCRIPT = """

@@ -18,7 +18,7 @@ from support import agents
 from support.runs.hosts import Hosts
 from support.runs.multi_host_job import network
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 NAMES = [f"h{i}" for i in range(8)]
 DETECTION_ROUNDS = math.ceil(FAST.silence / FAST.interval) + 1

@@ -17,7 +17,7 @@ from support.clusters import Cluster
 from support.membership.stand_ins import Agent
 from support.services.service_process import ServiceProcess, ready
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]  # An election takes 4 to 9 s.
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -21,13 +21,13 @@ import psutil
 from support.launchers import Command, Sandbox
 from support.promises.plain_loop import PlainLoop
 from support.promises.workload import ENDLESS
+from support.timeouts import TIMEOUT
 
 T = TypeVar("T")
 Json = dict[str, Any]
 
 JOB = "promises"
 SCRIPT = Path(__file__).with_name("ring_script.py")
-TIMEOUT = 180.0  # Only reached if a test fails.
 
 WORKER_LOST_ALERT = "worker-lost"
 WORKER_DIVERGED_ALERT = "worker-diverged"

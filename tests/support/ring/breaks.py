@@ -25,10 +25,9 @@ from reknit.links import connect_neighbors, shared_memory
 from reknit.sampling.micro_batch_assignment import covers
 from support.ring.rings import FakeWorker, Rings
 from support.ring.wires import Break, Message, Wired, Wires
+from support.timeouts import TIMEOUT
 
 SLOTS, TOTAL = 8, 5
-TIMEOUT = 30.0
-"""Timeout in seconds for a whole scenario."""
 REBUILD_DELAY = 0.01
 """Delay in seconds before the ring is rebuilt after a link failure without a death."""
 EVICT_DELAY = 0.03

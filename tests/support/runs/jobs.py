@@ -24,11 +24,10 @@ import psutil
 from support.agents import until
 from support.launchers import Command, Sandbox
 from support.runs.step_notes import SCRIPT, STEPS_PER_EPOCH, Step, StepLog, baseline_digests
+from support.timeouts import TIMEOUT
 
 PACE = 0.02
 """The script sleeps this many seconds per micro-batch until `Job.go` is called."""
-TIMEOUT = 120.0
-"""Seconds after which a wait fails. The limit only detects hangs, so it is generous."""
 
 
 class Job:

@@ -22,13 +22,13 @@ from support.agents import until
 from support.launchers import Command, Sandbox
 from support.runs.hosts import Host, Hosts, NoHosts
 from support.runs.step_notes import SCRIPT, Step, StepLog, assert_matches_baseline
+from support.timeouts import TIMEOUT
 
 T = TypeVar("T")
 Event = dict[str, Any]
 
 CONTROL_PLANE = "plane"
 JOB = "t"
-TIMEOUT = 150.0  # Only reached if a test fails.
 MICRO_BATCH_SECONDS = 0.1
 """The script sleeps this long per micro-batch, so that faults hit in mid-step and the job needs little CPU time."""
 

@@ -9,11 +9,10 @@ from typing import Any, TypeVar
 
 from support.agents import until
 from support.launchers import Command, Sandbox
+from support.timeouts import TIMEOUT
 
 T = TypeVar("T")
 
-TIMEOUT = 120.0
-"""Seconds after which a wait fails. The limit only detects hangs, so it is generous."""
 
 STARTED = "script-started"
 GATED = f"""

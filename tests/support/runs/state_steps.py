@@ -9,9 +9,10 @@ import tempfile
 from pathlib import Path
 
 from support.agents import until
-from support.launcher_comparison import SCRIPTS, TIMEOUT, torchrun
+from support.launcher_comparison import SCRIPTS, torchrun
 from support.launchers import Sandbox
 from support.runs.step_notes import StepLog, wait_until_training_together
+from support.timeouts import TIMEOUT
 
 STATE_SCRIPT = SCRIPTS / "state_step_log.py"
 

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import signal
 
-import pytest
-
 from reknit.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests, verify
 from support.launchers import Sandbox, kill_control_plane
-from support.runs.probes import TIMEOUT, TRAINING, poll, steps_done, wait_for_steps
-
-pytestmark = pytest.mark.timeout(500)
+from support.runs.probes import TRAINING, poll, steps_done, wait_for_steps
+from support.timeouts import TIMEOUT
 
 
 def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:

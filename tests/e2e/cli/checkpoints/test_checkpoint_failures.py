@@ -11,18 +11,8 @@ import pytest
 
 from reknit.checkpoint.manifest import list_manifests
 from support.launchers import Command, Sandbox
-from support.runs.probes import (
-    TIMEOUT,
-    TRAINING,
-    committed_steps,
-    events,
-    latest_checkpoint_step,
-    members,
-    poll,
-    wait_for_steps,
-)
-
-pytestmark = pytest.mark.timeout(400)
+from support.runs.probes import TRAINING, committed_steps, events, latest_checkpoint_step, members, poll, wait_for_steps
+from support.timeouts import TIMEOUT
 
 RUN = ("run", "--ring", "--job", "t")
 

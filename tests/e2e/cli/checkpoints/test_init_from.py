@@ -5,13 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
-import pytest
 import torch
 
 from support.launchers import Sandbox
-from support.runs.probes import TIMEOUT, events
-
-pytestmark = pytest.mark.timeout(400)
+from support.runs.probes import events
 
 SCRIPT = """
 import sys
@@ -49,11 +46,11 @@ def test_init_from_matches_loading_in_the_script_and_is_not_needed_to_resume(san
     subprocess.run(baseline, check=True, cwd=sandbox.directory, env=sandbox.env | {"OMP_NUM_THREADS": "1"})
 
     run = ("run", "--ring", "--job", "t", "--nproc-per-node", "2")
-    sandbox.call(*run, "--init-from", "w.pt", "train.py", "2", "unused.pt", within=TIMEOUT)
+    sandbox.call(*run, "--init-from", "w.pt", "train.py", "2", "unused.pt")
     (submitted,) = events(sandbox, "t", "job.submitted")
     assert (submitted["init_from"], len(submitted["init_digest"])) == (str(weights), 32)
     weights.unlink()
-    sandbox.call(*run, "--resume", "latest", "train.py", "3", "actual.pt", within=TIMEOUT)
+    sandbox.call(*run, "--resume", "latest", "train.py", "3", "actual.pt")
     actual, expected = (torch.load(sandbox.directory / name) for name in ("actual.pt", "expected.pt"))
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import json
 
-import pytest
-
 import reknit
 from support.launchers import Sandbox
-
-pytestmark = pytest.mark.timeout(300)
 
 SCRIPT = """
 import json, pathlib, time
@@ -39,7 +35,7 @@ with reknit.join() as ring:
 
 def test_best_checkpoint_is_kept_with_the_evaluated_weights(sandbox: Sandbox) -> None:
     flags = ("--ring", "--job", "t", "--node", "n", "--keep", "1", "--keep-best", "val_loss")
-    sandbox.call("run", *flags, str(sandbox.script("train.py", SCRIPT)), within=120.0)
+    sandbox.call("run", *flags, str(sandbox.script("train.py", SCRIPT)))
     rows = sandbox.json("checkpoints", "ls", "--job", "t")
     assert [(row["step"], row["measured"]) for row in rows] == [(120, {"val_loss": 60.0}), (60, {"val_loss": 0.0})]
     weights = reknit.load(rows[1]["path"])["model"]["weight"]

@@ -13,15 +13,14 @@ import pytest
 from reknit.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests
 from reknit.checkpoint.object_store import storage_path
 from support.launchers import Sandbox, kill_control_plane
-from support.runs.probes import TIMEOUT, TRAINING, events, poll, steps_done, wait_for_steps
+from support.runs.probes import TRAINING, events, poll, steps_done, wait_for_steps
+from support.timeouts import TIMEOUT
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
 import boto3
 import fsspec
 
 from support.servers.object_server import BUCKET, ObjectServer
-
-pytestmark = pytest.mark.timeout(600)
 
 ADDRESS = f"s3://{BUCKET}/runs"
 RUN = ("run", "--ring", "--job", "t", "--checkpoint-dir", ADDRESS)
@@ -106,5 +105,5 @@ def test_nodes_without_a_shared_disk_write_one_checkpoint(sandbox: Sandbox) -> N
     join = ("--nats", str(job / "endpoint.json"), "--secret-file", str(job / "secret"))
     elsewhere = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-b"}
     second = sandbox.start(*RUN, "--nnodes", "2", "--node", "b", *join, "train.py", "1", env=elsewhere)
-    assert (first.wait(2 * TIMEOUT), second.wait(TIMEOUT)) == (0, 0), first.shown + second.shown
+    assert (first.wait(TIMEOUT), second.wait(TIMEOUT)) == (0, 0), first.shown + second.shown
     assert {chunk.worker for chunk in uploaded()[0].chunks} == {"a-0", "b-0"}

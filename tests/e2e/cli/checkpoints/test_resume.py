@@ -9,14 +9,12 @@ from typing import Any
 
 import msgspec
 import psutil
-import pytest
 
 from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
 from reknit.config import child_process_env
 from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.probes import (
     GATED,
-    TIMEOUT,
     TRAINING,
     committed_steps,
     events,
@@ -26,8 +24,7 @@ from support.runs.probes import (
     wait_for_scripts,
     wait_for_steps,
 )
-
-pytestmark = pytest.mark.timeout(500)
+from support.timeouts import TIMEOUT
 
 
 def start(sandbox: Sandbox, *arguments: str, home: str = "") -> Command:
@@ -196,8 +193,8 @@ def test_run_resumes_with_more_epochs_and_a_different_batch_size(sandbox: Sandbo
     """See ourownstory/neural_prophet#828."""
     sandbox.script("train.py", SCHEDULED)
     run = ("run", "--ring", "--job", "t")
-    sandbox.call(*run, "train.py", "2", "10", within=TIMEOUT)
-    resumed = sandbox.call(*run, "--resume", "latest", "--nproc-per-node", "2", "train.py", "4", "5", within=TIMEOUT)
+    sandbox.call(*run, "train.py", "2", "10")
+    resumed = sandbox.call(*run, "--resume", "latest", "--nproc-per-node", "2", "train.py", "4", "5")
     # Two epochs are 24 steps of the new size. The scheduler keeps its saved length, and a warning names it.
     assert re.findall(r"AT (\d+) (\d+)", resumed.shown) == [(str(step), "12") for step in range(24, 48)]
     assert "cosine" in resumed.shown

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-
 from reknit.config.settings import usable_cores
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.jobs import Job
-from support.runs.probes import TIMEOUT
-
-pytestmark = pytest.mark.timeout(600)
+from support.timeouts import TIMEOUT
 
 
 def test_local_provider_starts_a_node_when_another_worker_is_efficient(sandbox: Sandbox) -> None:
@@ -19,7 +15,7 @@ def test_local_provider_starts_a_node_when_another_worker_is_efficient(sandbox: 
     # A worker with one thread per core fills its node.
     size = ("--nnodes", "1:2", "--threads", str(usable_cores()))
     job.node("a", "--ring", *size, "--autoscale", "act,efficiency=0.3,max=2")
-    until(lambda: any(step.worker == "local-1-0" for step in job.steps()), "a second node", 3 * TIMEOUT, every=0.5)
+    until(lambda: any(step.worker == "local-1-0" for step in job.steps()), "a second node", TIMEOUT, every=0.5)
     job.wait_until_training({"a-0", "local-1-0"})
     assert [(e["workers"], e["alert"]) for e in job.events("job.scaled")] == [(2, "scaling-recommended/2-workers/1")]
     assert [event["nodes"] for event in job.events("monitor.nodes")] == [2]

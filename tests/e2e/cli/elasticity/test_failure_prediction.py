@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.jobs import Job
-from support.runs.probes import TIMEOUT
 from support.runs.step_notes import SCRIPT
-
-pytestmark = pytest.mark.timeout(500)
+from support.timeouts import TIMEOUT
 
 LIMIT_MIB = 900
 LEAK = f'''
@@ -40,7 +36,7 @@ def test_leaking_worker_is_replaced_without_interrupting_a_step(sandbox: Sandbox
     job.up()
     for node in "ab":
         job.node(node, "--ring", "--nnodes", "2", "--predict-failures", "act", "--memory", str(LIMIT_MIB))
-    until(lambda: any(step.worker == "a-1" for step in job.steps()), "the replacement", 2 * TIMEOUT, every=0.5)
+    until(lambda: any(step.worker == "a-1" for step in job.steps()), "the replacement", TIMEOUT, every=0.5)
     job.wait_until_training({"a-1", "b-0"})
     (drain,) = job.events("job.drain")
     assert (drain["target"], drain["replace"], drain["alert"]) == ("a-0", True, "memory-low/a-0/1")

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import signal
 
-import pytest
-
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.jobs import Job
-from support.runs.probes import TIMEOUT, latest_checkpoint_step, poll
+from support.runs.probes import latest_checkpoint_step, poll
 from support.runs.step_notes import SCRIPT
-
-pytestmark = pytest.mark.timeout(600)
+from support.timeouts import TIMEOUT
 
 FLAGS = ("--ring", "--nnodes", "2:3")
 SLOW_SCRIPT = SCRIPT.replace("time.sleep(pace)", "time.sleep(5 * pace)")

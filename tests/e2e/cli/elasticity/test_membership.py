@@ -14,11 +14,10 @@ import pytest
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.jobs import Job
-from support.runs.probes import TIMEOUT, poll
+from support.runs.probes import poll
 from support.runs.step_notes import SCRIPT
 from support.runs.wall_clock import NoCompiler, WallClock
-
-pytestmark = pytest.mark.timeout(600)
+from support.timeouts import TIMEOUT
 
 LAST_CALL = 2.0
 WORKERS = {"a-0", "b-0", "c-0"}

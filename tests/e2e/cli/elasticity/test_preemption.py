@@ -9,21 +9,11 @@ import signal
 import pytest
 
 from support.launchers import Sandbox
-from support.runs.probes import (
-    TIMEOUT,
-    TRAINING,
-    events,
-    latest_checkpoint_step,
-    members,
-    poll,
-    steps_done,
-    wait_for_steps,
-)
+from support.runs.probes import TRAINING, events, latest_checkpoint_step, members, poll, steps_done, wait_for_steps
 from support.runs.state_steps import STATE_SCRIPT
 from support.runs.step_notes import StepLog, wait_until_training_together
 from support.servers.metadata_service import MetadataService
-
-pytestmark = pytest.mark.timeout(400)
+from support.timeouts import TIMEOUT
 
 
 def test_notice_drains_the_node_and_the_last_node_saves(sandbox: Sandbox) -> None:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from support.agents import until
 from support.launchers import Sandbox
-from support.runs.probes import TIMEOUT, TRAINING, events, members, poll, wait_for_steps
-
-pytestmark = pytest.mark.timeout(600)
+from support.runs.probes import TRAINING, events, members, poll, wait_for_steps
+from support.timeouts import TIMEOUT
 
 # A worker of node b raises once for each file named fault-*.
 FAULTY = TRAINING.replace(

@@ -375,7 +375,6 @@ def test_agent_falls_back_to_exit_status_without_liveness_locks(make_agent: Make
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_agent_leaks_nothing_after_fifty_worker_deaths(make_agent: Make) -> None:
     agent = make_agent(EXITS_ON_REQUEST, nproc=50).submit().start()
     workers = [agent.started(n + 1) for n in range(50)]

@@ -12,7 +12,6 @@ SCRIPT = Path(__file__).parents[3] / "support" / "frameworks" / "indirect_traine
 
 
 @pytest.mark.slow  # The process imports four frameworks.
-@pytest.mark.timeout(280)
 def test_substitution_applies_to_trainers_created_indirectly(tmp_path: Path) -> None:
     install = "from reknit.worker.integrations.substitution import install; install()"
     command = [sys.executable, "-c", f"{install}; import runpy; runpy.run_path({str(SCRIPT)!r}, run_name='__main__')"]

@@ -349,7 +349,6 @@ def test_results_of_abandoned_lineage_are_not_reused(reference: Any, endpoint: E
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(3))
 def test_evaluation_survives_random_kills_joins_and_outages(seed: int, reference: Any, tmp_path: Path) -> None:
     """Inject random faults during evaluations. The seed fixes the faults but not their timing."""
