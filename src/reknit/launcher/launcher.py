@@ -43,7 +43,7 @@ from .outcome import RunSummary, final_summary, finish_event, next_steps, summar
 from .output import Color, Screen
 from .preemption import PreemptionWatcher
 from .preflight import check_transport, oversubscription_warning
-from .run_record import record_completion
+from .run_record import record_completion, record_start
 from .run_spec import (
     AGENT,
     ControlPlaneLocation,
@@ -56,7 +56,7 @@ from .run_spec import (
     random_name,
     take_secret,
 )
-from .submission import enter
+from .submission import enter, latest_run
 from .user_script import find
 
 LAUNCHER = "launcher"
@@ -191,6 +191,8 @@ class Launch:
         self._record_processes()
         await bus.serve(run_service(self._order.job), self._node, self._reply_with_run)
         await bus.serve(run_service(self._order.job), ACTIVE_RUN, self._reply_with_run)
+        if entry.needs_record:  # The launcher already replies, so other nodes do not replace the run if this is slow.
+            await record_start(self._spec, self._order.job, lambda: latest_run(bus, self._order.job))
         await bus.follow(self._received, job=self._order.job)
         self._observer.live = True
         await self._observer.subscribe_heartbeats(bus)

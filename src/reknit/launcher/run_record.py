@@ -1,32 +1,96 @@
-"""Reads and writes ``<checkpoint_dir>/<job>/run.json``, the record of the job's latest run."""
+"""Reads and writes the records of a job's runs, ``<checkpoint_dir>/<job>/run-records/00000001.json`` and so on.
+
+The record with the highest number describes the latest run. Each run creates its own file, so a write that is delayed
+for any length of time cannot replace the record of a later run. The single `run.json` that earlier versions of reknit
+wrote counts as record 0.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
+import re
 import secrets
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
 
-from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.object_store import ObjectPath, storage_path
 from reknit.checkpoint.storage import StoragePath
 from reknit.events import JobSubmitted
 from reknit.run.resume import RunRecord
 from reknit.runtime.atomic_file import DurableFile, make_directory, sync_directory
 from reknit.runtime.errors import CheckpointError
 
-_FILE = "run.json"
+_DIRECTORY = "run-records"
+_FILE = re.compile(r"(\d{8})\.json")
 _TIMEOUT = 15.0  # Seconds for which requests to an object store are retried.
 
 
 def read_record(spec: JobSubmitted, job: str) -> RunRecord | None:
-    """Read the record of a job's latest run from `run.json` in the checkpoint directory, or return None if missing.
+    """Read the record of a job's latest run from the checkpoint directory, or return None if there is none.
 
     Raises:
         CheckpointError: If the record is damaged or unreadable.
         StoreUnreachable: If the object store is unreachable.
     """
-    path = _path(spec, job)
+    directory = _job_directory(spec, job)
+    return _read(_path(directory, _latest_number(directory)))
+
+
+async def record_start(spec: JobSubmitted, job: str, latest_run: Callable[[], Awaitable[str]]) -> None:
+    """Record a submitted run so that it can be resumed later, unless it is already recorded or has been replaced.
+
+    `latest_run` reads the ID of the job's latest run from the event log. It is called after a number has been chosen.
+    A later run can therefore only have that number or a higher one, and in the first case the file cannot be created.
+    """
+    directory = await asyncio.to_thread(_job_directory, spec, job)
+    while True:
+        number = await asyncio.to_thread(_latest_number, directory)
+        with contextlib.suppress(CheckpointError):  # The new record supersedes a damaged one.
+            record = await asyncio.to_thread(_read, _path(directory, number))
+            if record is not None and record.run == spec.run:
+                return
+        if await latest_run() != spec.run:
+            return
+        if await asyncio.to_thread(_write, _path(directory, number + 1), RunRecord.of(spec), overwrite=False):
+            return
+
+
+def record_completion(spec: JobSubmitted, job: str) -> None:
+    """Mark the run as completed, unless another run has been started since."""
+    directory = _job_directory(spec, job)
+    path = _path(directory, _latest_number(directory))
+    record = _read(path)
+    if record is not None and record.run == spec.run and not record.completed:
+        _write(path, msgspec.structs.replace(record, completed=True), overwrite=True)
+
+
+def _job_directory(spec: JobSubmitted, job: str) -> StoragePath:
+    return storage_path(spec.checkpoint_dir, timeout=_TIMEOUT) / job
+
+
+def _path(directory: StoragePath, number: int) -> StoragePath:
+    return directory / _DIRECTORY / f"{number:08d}.json" if number else directory / "run.json"
+
+
+def _latest_number(directory: StoragePath) -> int:
+    """Return the highest number of a record in a job's checkpoint directory, or 0 if there is no numbered record."""
+    records, number = directory / _DIRECTORY, 0
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            matches = (_FILE.fullmatch(path.name) for path in records.iterdir())
+            number = max((int(match[1]) for match in matches if match), default=0)
+        while _path(directory, number + 1).exists():  # An object store's listing may omit recent writes.
+            number += 1
+    except OSError as error:
+        raise CheckpointError(f"failed to list {records}: {error.strerror or error}") from error
+    return number
+
+
+def _read(path: StoragePath) -> RunRecord | None:
     try:
         return msgspec.convert(json.loads(path.read_bytes()), RunRecord)
     except FileNotFoundError:
@@ -38,37 +102,43 @@ def read_record(spec: JobSubmitted, job: str) -> RunRecord | None:
         ) from error
 
 
-def record_start(spec: JobSubmitted, job: str) -> None:
-    """Record a newly started run in `run.json` in the checkpoint directory, so that it can be resumed later."""
-    _write(_path(spec, job), RunRecord.of(spec))
-
-
-def record_completion(spec: JobSubmitted, job: str) -> None:
-    """Mark the run as completed, unless another run has been started since."""
-    record = read_record(spec, job)
-    if record is not None and record.run == spec.run and not record.completed:
-        _write(_path(spec, job), msgspec.structs.replace(record, completed=True))
-
-
-def _path(spec: JobSubmitted, job: str) -> StoragePath:
-    return storage_path(spec.checkpoint_dir, timeout=_TIMEOUT) / job / _FILE
-
-
-def _write(path: StoragePath, record: RunRecord) -> None:
+def _write(path: StoragePath, record: RunRecord, *, overwrite: bool) -> bool:
+    """Write a record atomically. Return False if `overwrite` is false and another launcher has created the file."""
     # Unlike msgspec, the json module accepts arguments that are not valid UTF-8.
     data = json.dumps(msgspec.structs.asdict(record), indent=2).encode() + b"\n"
-    if not isinstance(path, Path):
+    if isinstance(path, ObjectPath):
+        if not overwrite:
+            return path.create(data)
         path.write_bytes(data)
-        return
+        return True
+    assert isinstance(path, Path)
     try:
         make_directory(path.parent)
         # Launchers in different containers can have the same PID, so the temporary name must not depend on it.
-        unique = path.with_name(f".{_FILE}.{secrets.token_hex(4)}")
+        unique = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
         with DurableFile(unique) as file:
             file.write(data)
-        unique.replace(path)
+        if overwrite:
+            unique.replace(path)
+        written = overwrite or _move_unless_exists(unique, path)
         sync_directory(path.parent)
     except OSError as error:
         raise CheckpointError(
             f"failed to write {path}: {error.strerror or error}", hint="make the checkpoint directory writable"
         ) from error
+    return written
+
+
+def _move_unless_exists(source: Path, target: Path) -> bool:
+    """Move `source` to `target` and return True. If `target` exists, delete `source` and return False."""
+    try:
+        target.hardlink_to(source)
+    except FileExistsError:
+        return False
+    except OSError:  # Some file systems, such as mounted buckets, have no hard links.
+        if target.exists():
+            return False
+        source.replace(target)
+    finally:
+        source.unlink(missing_ok=True)
+    return True

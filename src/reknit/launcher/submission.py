@@ -31,7 +31,7 @@ from reknit.status.worker_counts import format_worker_counts
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .output import Screen
 from .preflight import checkpoint_dir_fault
-from .run_record import read_record, record_start
+from .run_record import read_record
 from .run_spec import LaunchSpec, check_torch_connections
 
 _RETRY_INTERVAL = 0.2
@@ -47,6 +47,7 @@ class Entry:
     spec: JobSubmitted
     node: str
     late: JobFinished | None = None
+    needs_record: bool = False  # Whether the launcher must call `record_start` before it starts its agent.
 
 
 async def enter(
@@ -82,13 +83,14 @@ async def enter(
         if isinstance(decision, JoinDecision):
             if order.secured:
                 check_torch_connections(order.here, decision.spec)
-            warning = await asyncio.to_thread(_prepare_to_join, decision.spec, order.job, run_state)
+            warning = await asyncio.to_thread(check_shared_checkpoint_dir, decision.spec, order.job)
             notice = await asyncio.to_thread(resume_message, decision.spec, order.job) if decision.interrupted else ""
             notice += await _workers(bus, order.job, decision.scale, run_state.scaled) if notice else ""
             screen.note(notice or f"node {node} is joining job {order.job}", "yellow" if notice else "")
             if warning:
                 screen.note(warning, "yellow")
-            return Entry(decision.spec, node)
+            # Until an agent has joined, the submitting launcher may not have written the record.
+            return Entry(decision.spec, node, needs_record=not warning and not run_state.parts)
         if (
             decision.gives_up
             and attended
@@ -105,11 +107,15 @@ async def enter(
         except StaleWorld:
             claims.close()  # Another node submitted first, so join its run.
             continue
-        await asyncio.to_thread(record_start, spec, order.job)
         screen.note(f"job {order.job}: {size(spec)}")
         if notice:
             screen.note(notice, "yellow")
-        return Entry(spec, node)
+        return Entry(spec, node, needs_record=True)
+
+
+async def latest_run(bus: Bus, job: str) -> str:
+    """Return the ID of the job's latest run according to the event log, or an empty string if there is none."""
+    return lifecycle.run_state_of(await bus.backlog(job=job, areas=["job"])).run
 
 
 async def _decide(
@@ -203,14 +209,6 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
     return f"{message}; a graceful stop will not save a final checkpoint"
 
 
-def _prepare_to_join(spec: JobSubmitted, job: str, run_state: lifecycle.RunState) -> str:
-    """Check the checkpoint directory of the run that this node joins. Return a warning, or an empty string."""
-    warning = check_shared_checkpoint_dir(spec, job)
-    if not warning and not run_state.parts:  # The submitting launcher may have died before it wrote the record.
-        record_start(spec, job)
-    return warning
-
-
 def _submission(order: LaunchSpec, run_state: lifecycle.RunState, decision: StartDecision) -> tuple[JobSubmitted, str]:
     """Return the `JobSubmitted` event for a new run, and a message about the checkpoint that it resumes from."""
     previous = resume.previous_run(run_state, _record(order))
@@ -220,7 +218,7 @@ def _submission(order: LaunchSpec, run_state: lifecycle.RunState, decision: Star
 
 
 def _record(order: LaunchSpec) -> RunRecord | None:
-    """Read the record of the job's latest run from `run.json`, or return None if there is none.
+    """Read the record of the job's latest run from the checkpoint directory, or return None if there is none.
 
     A damaged file raises an error only if it is needed to decide whether to resume.
     """

@@ -44,7 +44,7 @@ def rejected(sandbox: Sandbox, *arguments: str, home: str = "") -> str:
 
 
 def record(sandbox: Sandbox) -> Any:
-    return json.loads((sandbox.directory / "saved/t/run.json").read_text())
+    return json.loads(max((sandbox.directory / "saved/t/run-records").glob("*.json")).read_text())
 
 
 def manifests(sandbox: Sandbox) -> list[Manifest]:
