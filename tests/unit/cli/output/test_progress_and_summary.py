@@ -320,6 +320,14 @@ def test_summary_names_last_good_checkpoint_when_weights_are_not_finite(mode: st
     assert next_steps(found, "stopped") == []
 
 
+@pytest.mark.parametrize(
+    ("code", "fatal", "outcome"), [(143, "", "stopped"), (143, "error", "failed"), (1, "", "failed")]
+)
+def test_run_stays_resumable_when_a_second_signal_stops_the_agent(code: int, fatal: str, outcome: str) -> None:
+    """The launcher has received no signal. It also sends SIGTERM to the agent after a fatal error of its own."""
+    assert finish_event(status(), failures(), run="r", node="n", code=code, fatal=fatal).outcome == outcome
+
+
 def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure() -> None:
     finished = WorkerFinished(worker="w1", incarnation=1, generation=2, step=20, nan_parameter="model.bias")
     found = failures(submitted(), exited("w2", -9), finished)
