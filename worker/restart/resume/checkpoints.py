@@ -38,7 +38,7 @@ from reknit.checkpoint.manifest import (
     run_of,
     verify,
 )
-from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.object_store import RETRY_TIMEOUT, storage_path
 from reknit.checkpoint.restore import read_index
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry, Layout, chunk_count
@@ -100,10 +100,14 @@ class Checkpoints:
         """Whether a checkpoint has been started but not yet committed. The value is the same on all ranks."""
         return self._pending is not None
 
-    def latest(self) -> Manifest | None:
-        """Return the manifest of the latest checkpoint that this run may resume from, without reading its files."""
+    def latest(self, *, timeout: float = 0.0) -> Manifest | None:
+        """Return the manifest of the latest checkpoint that this run may resume from, without reading its files.
+
+        Raises:
+            StoreUnreachable: If the object store does not respond within ``timeout`` seconds.
+        """
         context = self._context
-        listed = list_checkpoints(context.checkpoint_dir, context.job, timeout=0.0)
+        listed = list_checkpoints(context.checkpoint_dir, context.job, timeout=timeout)
         usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
         manifest = next((item.manifest for item in usable if not item.problem), None)
         self._parent = manifest.checkpoint if manifest is not None else ""
@@ -203,6 +207,9 @@ class Checkpoints:
     def _commit(self, pending: _Pending, files: Sequence[StoredFile], *, finite: bool) -> None:
         context = self._context
         root = storage_path(context.checkpoint_dir)
+        if context.resume and not self._parent:
+            # The ranks resumed from memory during a store outage. Retention needs the link to the resumed run.
+            self.latest(timeout=RETRY_TIMEOUT)
         draft = draft_manifest(
             files,
             checkpoint=pending.checkpoint,
