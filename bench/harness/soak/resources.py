@@ -18,6 +18,17 @@ _WARMUP = 15.0
 """The age in seconds below which a process is not measured, because it may still be importing modules."""
 _PRELOADING = "reknit forkserver: preloading"
 """The title of the second forkserver until its imports are complete, which takes long at its low CPU priority."""
+_PRELOADED = "reknit forkserver: preloaded"
+"""The title of the second forkserver while it forks workers."""
+
+
+def role_series(role: str, parent_title: str) -> str:
+    """Return the name of the series that a process shares with comparable processes of its role.
+
+    A forked process has only the pages of inherited libraries resident that it uses itself. Workers of the two
+    forkservers therefore differ in size, and a change in their proportions must not count as growth.
+    """
+    return f"all preloaded {role} processes" if _PRELOADED in parent_title else f"all {role} processes"
 
 
 class Resources:
@@ -67,7 +78,7 @@ class Resources:
         rss_mb, descriptors = process.memory_info().rss / 1e6, process.num_fds()
         names = [f"{role or 'child'} process {process.pid} on {machine.name}"]
         if role:
-            names.append(f"all {role} processes")
+            names.append(role_series(role, " ".join(psutil.Process(process.ppid()).cmdline())))
         for name in names:
             self.rss_mb[name].append(rss_mb)
             self.descriptors[name].append(descriptors)

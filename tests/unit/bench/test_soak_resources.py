@@ -1,0 +1,19 @@
+"""Tests for the series in which the soak test records the memory of processes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import pytest
+from harness.soak.checks import MIN_SAMPLES, largest_growth
+from harness.soak.resources import role_series
+
+
+@pytest.mark.parametrize("leak", [0, 60])
+def test_only_a_leak_counts_as_growth_when_workers_come_from_different_forkservers(leak: int) -> None:
+    preloaded = "reknit forkserver: preloaded the script's imports"
+    base = "reknit forkserver: parent of this node's workers"
+    series: dict[str, list[float]] = defaultdict(list)
+    for parent, rss_mb in ((preloaded, 200), (preloaded, 200 + leak), (base, 300)):
+        series[role_series("worker", parent)] += [rss_mb] * MIN_SAMPLES
+    assert largest_growth(series)[0] == leak
