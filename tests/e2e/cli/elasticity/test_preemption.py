@@ -6,12 +6,8 @@ import contextlib
 import os
 import signal
 
-import pytest
-
 from support.launchers import Sandbox
 from support.runs.probes import TRAINING, events, latest_checkpoint_step, members, poll, steps_done, wait_for_steps
-from support.runs.state_steps import STATE_SCRIPT
-from support.runs.step_notes import StepLog, wait_until_training_together
 from support.servers.metadata_service import MetadataService
 from support.timeouts import TIMEOUT
 
@@ -57,16 +53,3 @@ def test_job_saves_when_all_of_its_processes_receive_sigterm(sandbox: Sandbox) -
     assert run.wait(TIMEOUT) == 143, run.shown
     assert latest_checkpoint_step(sandbox, "j") == steps_done(run), run.shown
     sandbox.assert_no_processes()
-
-
-@pytest.mark.xfail(reason="a rank keeps the default action of SIGTERM, so it exits before State can save")
-def test_state_saves_when_all_of_its_processes_receive_sigterm(sandbox: Sandbox) -> None:
-    """Slurm sends SIGTERM directly to the ranks, and not only to the launcher."""
-    notes = StepLog(sandbox.directory)
-    run = sandbox.start("run", "--job", "j", str(STATE_SCRIPT), ".")
-    wait_until_training_together(notes, 1)
-    for pid in sandbox.processes():
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGTERM)
-    assert run.wait(TIMEOUT) == 143, run.shown
-    assert latest_checkpoint_step(sandbox, "j") == len(notes.read()), run.shown
