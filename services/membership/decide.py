@@ -324,11 +324,11 @@ def _lost_nodes(log_state: LogState, local: LocalObservations, now: float) -> li
     """Return the nodes whose agents have been unresponsive for `LOST_AFTER` and that have no live workers."""
     if is_cut_off(local, now):
         return []
-    # A worker that holds leases may not be a member, so no other check would detect its loss.
+    # No other check would detect the loss of a worker that has not registered, or that holds leases and is no member.
     living = {
-        node
-        for process, node in log_state.living.items()
-        if process not in log_state.leasing and log_state.mode == "ring"
+        worker.node
+        for worker in log_state.workers.values()
+        if worker.key in log_state.living and worker.key not in log_state.leasing and log_state.mode == "ring"
     }
     return [
         node

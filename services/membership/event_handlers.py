@@ -201,13 +201,16 @@ def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
 def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
     node = log_state.nodes.get(event.node)
     affected = [process for process, where in log_state.living.items() if where == event.node]
+    has_joined = any(process in log_state.leasing or live_worker(log_state, *process) for process in affected)
     if lifecycle.is_stale_leave(
-        event, node.seq if node is not None else -1, has_live_process=bool(affected) and log_state.mode == "ring"
+        event, node.seq if node is not None else -1, has_live_process=has_joined and log_state.mode == "ring"
     ):
         return log_state
     if node is not None:
         left = dataclasses.replace(node, left=True, lost=event.lost)
         log_state = dataclasses.replace(log_state, nodes=put(log_state.nodes, event.node, left))
+    if event.lost and log_state.mode == "ring":
+        return log_state  # The node may only be partitioned, so its starting workers may still register.
     detail = f"agent of {event.node} left" + (f": {event.reason}" if event.reason else "")
     for process in affected:
         ending = Termination("left", make_evidence("leave", process[0], event.node, detail), event.node)
@@ -629,6 +632,7 @@ def _on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> Lo
         log_state = end_incarnation(log_state, known.key, Termination("died", evidence, known.node))
     if known is not None and (known.node, known.pid) == (event.node, event.pid):
         log_state = _on_returned(log_state, known)
+    log_state = mark_node_found(log_state, event.node)
     log_state = _record_inexact(_retire_address(log_state, event), event)
     worker = Worker(
         worker=event.worker,

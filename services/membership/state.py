@@ -329,9 +329,12 @@ class LogState:
 
     @functools.cached_property
     def living(self) -> dict[WorkerIncarnation, str]:
-        """Maps each worker process that has started and has not terminated or been evicted to the name of its node."""
+        """Maps each worker process that has started and has not terminated or been evicted to the name of its node.
+
+        A process that has not registered counts only while its node is present.
+        """
         known = {w.key: w.node for w in self.workers.values()}
-        known |= {(s.worker, s.incarnation): s.node for s in self.started.values()}
+        known |= {(s.worker, s.incarnation): s.node for s in self.started.values() if not self.has_left(s.node)}
         return {process: node for process, node in known.items() if process not in self.endings}
 
     def has_left(self, name: str) -> bool:

@@ -28,6 +28,7 @@ def with_node(
                 up=True,
                 left="",
                 left_at=0.0,
+                lost=False,
                 arrival=seq,
                 heartbeat=None,
                 last_heartbeat=None,
@@ -36,16 +37,32 @@ def with_node(
             if not event.again:  # A repeated announcement comes from the same agent, whose workers are still running.
                 status = _without_workers(status, event.node, "its agent was restarted")
         case AgentLeft():
-            lives = any(w.node == event.node and w.state not in GONE for w in status.workers.values())
+            lives = any(
+                w.node == event.node and w.state not in GONE and (not event.lost or _has_joined(status, w))
+                for w in status.workers.values()
+            )
             if lifecycle.is_stale_leave(event, known.arrival, has_live_process=lives):
                 return status
             known = dataclasses.replace(
-                known, up=False, left=event.reason, left_at=wall, heartbeat=None, last_heartbeat=None
+                known, up=False, left=event.reason, left_at=wall, lost=event.lost, heartbeat=None, last_heartbeat=None
             )
             status = _without_workers(status, event.node, f"its node left: {event.reason}")
         case NodeQuarantined():
             known = dataclasses.replace(known, held={**known.held, event.cause: event})
     return _put(status, known)
+
+
+def _has_joined(status: Status, worker: Worker) -> bool:
+    """Return whether the job has accepted the worker's registration, or the worker uses leases."""
+    return worker.state not in ("starting", "refused") or worker.worker in status.leases.nodes
+
+
+def mark_node_found(status: Status, name: str) -> Status:
+    """Mark a lost node as up again, because one of its workers has started or registered."""
+    node = status.nodes.get(name)
+    if node is None or not node.lost:
+        return status
+    return _put(status, dataclasses.replace(node, up=True, lost=False, left="", left_at=0.0))
 
 
 def _without_workers(status: Status, node: str, reason: str) -> Status:

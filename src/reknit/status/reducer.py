@@ -58,7 +58,7 @@ from reknit.run import lifecycle
 
 from .alerts import alerts_of, with_alert, with_silence
 from .exit_status import describe_worker_exit, exited_cleanly, last_line
-from .nodes import count_exit, record_last_seen, with_node
+from .nodes import count_exit, mark_node_found, record_last_seen, with_node
 from .status import (
     GONE,
     MAX_LOSS_POINTS,
@@ -323,6 +323,8 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
     if isinstance(event, WorkerRegistered) and known.state not in ("starting", "refused", *GONE):
         return status  # The worker registered again after reconnecting to the broker.
     worker = _update_worker(known, event)
+    if isinstance(event, WorkerStarted | WorkerRegistered):
+        status = mark_node_found(status, event.node)
     if isinstance(event, WorkerExited):
         status = count_exit(status, known, event)
     if isinstance(event, WorkerCaughtUp) and known.state == "syncing" and role:

@@ -77,6 +77,7 @@ class Node:
     last_heartbeat: float | None = None
     left: str = ""  # Why the node left. Empty while it is up.
     left_at: float = 0.0  # Unix time at which the node left, or 0 while it is up.
+    lost: bool = False  # Whether the node was declared lost. Such a node can return without joining again.
     capacity: int = 0  # Number of workers that the node's CPUs or accelerators can run.
     arrival: int = 0  # Stream sequence of the node's latest `node.joined` event, or 0 if unknown.
     seen: float = 0.0  # Unix time of the node's latest event.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import msgspec
+
 from reknit.cli.commands.status import node_row
 from reknit.events import (
     AgentJoined,
@@ -199,6 +201,16 @@ def test_late_events_about_previous_agent_are_ignored() -> None:
     assert nodes(apply_event(working, end, 5.0, 1005.0, 5))[0]["state"] == "up", (
         "a running worker shows that the node is back"
     )
+
+
+def test_lost_node_with_starting_worker_is_gone_until_the_worker_registers() -> None:
+    run = [JobSubmitted(run="r1", script="t.py"), agent_joined("a"), started("a")]
+    run += [AgentLeft(node="a", arrival=2, lost=True)]
+    lost = status_after(*run)
+    assert (nodes(lost)[0]["state"], lost.workers["a-0"].state) == ("gone", "dead")
+    registration = msgspec.structs.replace(registered("a-0", TERMS), node="a")
+    found = status_after(*run, registration)
+    assert (nodes(found)[0]["state"], found.workers["a-0"].state) == ("up", "ready")
 
 
 def test_last_heartbeat_age_is_shown() -> None:

@@ -397,6 +397,23 @@ def test_partitioned_node_is_restored_when_its_worker_registers() -> None:
         assert not cluster.services[0].view.log_state.nodes["b"].left
 
 
+def test_node_is_lost_when_its_only_worker_has_not_registered() -> None:
+    """If the node was only partitioned, the same worker process can still join afterward."""
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0")
+    proc = cluster.start("b-0")
+    cluster.nodes["b"] = False
+    cluster.run(65.0)
+    log_state = cluster.services[0].view.log_state
+    assert log_state.nodes["b"].lost
+    assert set(log_state.living.values()) == {"a"}
+    cluster.nodes["b"], cluster.workers["b-0"] = True, proc
+    cluster.reregister("b-0")
+    cluster.run(3.0)
+    assert cluster.members == ["a-0", "b-0"]
+    assert not cluster.services[0].view.log_state.nodes["b"].left
+
+
 def test_live_agent_without_workers_is_not_marked_as_left() -> None:
     cluster = FakeCluster(min_nodes=1, max_nodes=2)
     cluster.start_run("a-0", "b-0")
