@@ -207,7 +207,7 @@ def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
     ):
         return log_state
     if node is not None:
-        left = dataclasses.replace(node, left=True, lost=event.lost)
+        left = dataclasses.replace(node, left=True, lost=event.lost, gave_up=event.gave_up)
         log_state = dataclasses.replace(log_state, nodes=put(log_state.nodes, event.node, left))
     if event.lost and log_state.mode == "ring":
         return log_state  # The node may only be partitioned, so its starting workers may still register.

@@ -68,8 +68,8 @@ def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | 
         _restart_limit,
     ]
     ours = dataclasses.replace(log_state, failures=tuple(f for f in log_state.failures if not f.leased))
-    for rule in rules if alive else [*rules, _all_agents_left]:
-        seen = log_state if rule in (_restart_limit, _all_agents_left) else ours
+    for rule in rules if alive else [*rules, _all_agents_gave_up]:
+        seen = log_state if rule in (_restart_limit, _all_agents_gave_up) else ours
         burst, reason = rule(seen) if seen.failures else ((), "")
         if burst:
             # The root cause is the first failure that is not a consequence of another.
@@ -162,11 +162,14 @@ def _latest_failures(log_state: LogState) -> Sequence[Failure]:
     return [f for f in log_state.failures if f.committed == log_state.failures[-1].committed]
 
 
-def _all_agents_left(log_state: LogState) -> tuple[Sequence[Failure], str]:
-    """Fail the run if all agents have left after their workers died or were evicted."""
-    left = bool(log_state.nodes) and all(node.left and not node.lost for node in log_state.nodes.values())
+def _all_agents_gave_up(log_state: LogState) -> tuple[Sequence[Failure], str]:
+    """Fail the run if all agents have given up after their workers died or were evicted.
+
+    An agent that was killed, lost or asked to leave only interrupts the run.
+    """
+    gave_up = bool(log_state.nodes) and all(node.gave_up for node in log_state.nodes.values())
     endings = [log_state.ending(started) for started in log_state.started.values()]
-    if log_state.stop is not None or not left or not all(e and e.how in ("died", "evicted") for e in endings):
+    if log_state.stop is not None or not gave_up or not all(e and e.how in ("died", "evicted") for e in endings):
         return (), ""
     return _latest_failures(log_state), "no node can continue"
 

@@ -190,6 +190,7 @@ class Node:
     left: bool = False
     capacity: int = 0  # Number of workers that the node's CPUs or accelerators support; 0 if unknown.
     lost: bool = False  # Whether the node was declared lost, as opposed to leaving by itself.
+    gave_up: bool = False  # Whether the node left because its agent no longer restarts the failed workers.
     draining: bool = False
 
 

@@ -46,6 +46,7 @@ class AgentLeft(Event, frozen=True, tag="node.left"):
     done: bool = False
     """True if the run or the node's scripts have finished. False if the node was asked to leave or was lost."""
     lost: bool = False  # Membership published this event because the agent and all its workers are unresponsive.
+    gave_up: bool = False  # The agent exited by itself, because its workers failed and it does not restart them.
 
 
 class NodeQuarantined(Event, frozen=True, tag="node.quarantined"):

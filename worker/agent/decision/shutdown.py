@@ -152,7 +152,8 @@ def _give_up(state: State, record: WorkerRecord, now: float) -> Decision:
 
 def _end(state: State) -> Decision:
     done = state.mode != "draining" and state.code == 0
-    left = AgentLeft(node=state.node, reason=state.why, joined=state.joined, done=done)
+    gave_up = state.mode == "running" and state.code == 1
+    left = AgentLeft(node=state.node, reason=state.why, joined=state.joined, done=done, gave_up=gave_up)
     summary = state.root if state.code == 1 else ""
     return Decision(
         replace(state, mode="ended"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.events import WorkerUnreachable
+from reknit.events import AgentLeft, WorkerUnreachable
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -260,11 +260,22 @@ def test_run_fails_when_all_nodes_leave_after_errors() -> None:
     for name in ("a-0", "b-0"):
         cluster.exited(name, code=3, stderr_tail="OSError: data is gone")
         cluster.run(0.3)
-        cluster.node_left(name[0])
+        cluster.publish(AgentLeft(node=name[0], gave_up=True))
     cluster.run(0.5)
     assert cluster.end is not None
     assert (cluster.end.outcome, cluster.end.root_worker) == ("failed", "a-0")
     assert "OSError: data is gone" in cluster.end.reason
+
+
+@pytest.mark.parametrize("swept", [True, False])
+def test_run_stays_open_when_all_agents_are_killed_or_preempted_after_a_failure(swept: bool) -> None:
+    cluster = ring_of("a-0", "b-0")
+    for name in ("a-0", "b-0"):
+        cluster.kill(name)
+        cluster.nodes[name[0]] = False
+        cluster.publish(AgentLeft(node=name[0], swept=swept))
+    cluster.run(2.0)
+    assert cluster.end is None
 
 
 def test_root_cause_is_error_line_and_not_hint() -> None:

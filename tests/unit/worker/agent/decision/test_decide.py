@@ -135,6 +135,7 @@ def test_agent_exits_with_first_failure_without_membership_service() -> None:
     node.exit(1, 2, log="/logs/w0-1.log")
     node.exit(0, 1)
     node.tick(6)
+    assert node.last(AgentLeft).gave_up
     assert node.last(End).code == 1
     assert node.last(End).final_message == "w0-1 exited with code 2 (alive for 0.0 s), see /logs/w0-1.log"
 
