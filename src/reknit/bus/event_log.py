@@ -27,9 +27,7 @@ from .jetstream import (
     IN_USE,
     NO_PEERS,
     NOT_FOUND,
-    NOT_NOW,
     STALE,
-    TRANSIENT,
     Refused,
     StoredMessage,
     call,
@@ -405,7 +403,7 @@ class EventLog:
             except RequestError as error:
                 problem = str(error)
             except Refused as refused:
-                if refused.status != NOT_NOW and refused.code not in TRANSIENT:
+                if not refused.transient:
                     raise ReknitError(
                         f"the broker at {self._connection.url} rejected the request: {refused}"
                     ) from refused

@@ -25,8 +25,14 @@ NOT_FOUND = frozenset({10037, NO_STREAM})  # Error codes for a missing message o
 IN_USE = 10058  # A stream with this name exists with a different configuration.
 NO_JETSTREAM = frozenset({10039, 10076})  # JetStream is not enabled for the account or the broker.
 NO_PEERS = 10005  # The cluster currently has fewer brokers than the requested replicas.
-TRANSIENT = frozenset({10026, 10158})
-"""Codes worth a retry: the stream is at its consumer limit; a message with the same ID is still being replicated."""
+TRANSIENT = frozenset(  # Error codes of temporary failures whose status is not `NOT_NOW`.
+    {
+        10026,  # The stream is at its consumer limit.
+        10118,  # All brokers that store the stream are offline.
+        10158,  # A message with the same ID is still being replicated.
+        10167,  # The stream's queue of incoming messages is full.
+    }
+)
 NOT_NOW = 503  # Status of a temporary failure: no leader, no disk space, or the stream is not open yet.
 
 
@@ -37,6 +43,11 @@ class Refused(ReknitError):
         super().__init__(str(error.get("description", error)))
         self.status = int(error.get("code", 0))
         self.code = int(error.get("err_code", 0))
+
+    @property
+    def transient(self) -> bool:
+        """Whether the same request may succeed later."""
+        return self.status == NOT_NOW or self.code in TRANSIENT
 
 
 async def call(
