@@ -10,6 +10,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import time
 from collections.abc import Iterable, Mapping
 
 import torch
@@ -24,6 +25,7 @@ from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Manifest
 from reknit.events import CheckpointRestored
+from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
 from reknit.runtime.formatting import format_names
 from reknit.sampling.sample_order import SampleSchedule, schedule_of
@@ -40,6 +42,8 @@ from .flat_buffer import FlatLayout
 from .memory_snapshots import MemorySnapshots
 
 _STORE_TIMEOUT = 3.0  # Seconds to wait for an object store while other workers may have the state.
+_RETRY_PAUSE = 10.0  # Seconds between attempts to download a checkpoint.
+_log = log.get("checkpoint")
 
 
 class Restorer:
@@ -150,7 +154,7 @@ class Restorer:
         skipped: tuple[str, ...] = ()
         done = 0 if position > 0 or driver.state.weights.corrupted else self._done
         saved = None
-        # A memory snapshot is sufficient. Without one, `latest_state` waits for the store.
+        # A memory snapshot is sufficient. Without one, `wait_for_latest_state` waits for the store.
         with contextlib.suppress(StoreUnreachable):
             saved = self._latest_checkpoint()
         snapshot = self._latest_snapshot(saved)
@@ -161,7 +165,7 @@ class Restorer:
                 skipped = (str(error),)
         if context.checkpoint_dir:
             directory, after = context.checkpoint_dir, context.resume_run
-            found, more_skipped = restore.latest_state(
+            found, more_skipped = wait_for_latest_state(
                 directory, context.job, run=context.run, resume=context.resume, after=after
             )
             skipped += more_skipped
@@ -268,6 +272,21 @@ class Restorer:
                 hint="pass the total number of epochs to ring.steps, including the completed ones",
             )
         return step
+
+
+def wait_for_latest_state(
+    directory: str, job: str, *, run: str, resume: bool, after: str
+) -> tuple[restore.Restored | None, tuple[str, ...]]:
+    """Like ``latest_state``, but retry for as long as the object store is unreachable or the local cache is full.
+
+    An exception would reach the script and count as its failure, which can fail the run.
+    """
+    while True:
+        try:
+            return restore.latest_state(directory, job, run=run, resume=resume, after=after)
+        except StoreUnreachable as error:
+            _log.warning("failed to restore the latest checkpoint; retrying", error=str(error), hint=error.hint)
+        time.sleep(_RETRY_PAUSE)
 
 
 def is_in_lineage(last: CheckpointRestored | None, state: Sealed | Manifest) -> bool:
