@@ -39,7 +39,15 @@ from .host_list_reporter import HostReader
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .local_addresses import route_to
 from .observer import Observer
-from .outcome import RunSummary, final_summary, finish_event, next_steps, summarize_outcome, verify_ledger
+from .outcome import (
+    RunSummary,
+    final_summary,
+    finish_event,
+    next_steps,
+    nodes_that_may_continue,
+    summarize_outcome,
+    verify_ledger,
+)
 from .output import Color, Screen
 from .preemption import PreemptionWatcher
 from .preflight import check_transport, oversubscription_warning
@@ -419,6 +427,9 @@ class Launch:
             fatal=self._fatal,
             agent_left=self._observer.agent_left,
         )
+        if unresponsive := nodes_that_may_continue(self._observer.status, end, self._node):
+            reason = f"{end.reason}; the job may continue on {', '.join(unresponsive)}, which did not respond"
+            return ("failed" if end.outcome == "failed" else "drained"), reason
         if end.outcome != "stopped":  # A run stays resumable when its nodes leave.
             with contextlib.suppress(ReknitError):
                 await bus.publish(self._order.job, end, id=f"finished/{self._spec.run}", deadline=3.0)

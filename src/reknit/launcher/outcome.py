@@ -156,6 +156,17 @@ def finish_event(
     return JobFinished(outcome="failed", reason=reason, root_worker=root.worker if root else "", **fields)  # type: ignore[arg-type]
 
 
+def nodes_that_may_continue(status: Status, end: JobFinished, node: str) -> list[str]:
+    """Return the other nodes that may continue the run, so that the launcher of `node` must not publish `end`.
+
+    A node that misses a ping may only be busy or reconnecting, so it counts until the event log shows that it has left.
+    """
+    is_work_done = end.outcome == "completed" and (status.terms is not None or bool(status.leases.current_leases))
+    if end.outcome == "stopped" or is_work_done:
+        return []
+    return sorted(name for name, other in status.nodes.items() if other.up and name != node)
+
+
 async def verify_ledger(bus: Bus, job: str, notify: Callable[[str, bool], None]) -> Proof | None:
     """Verify from the event log that the run used each sample exactly once per epoch, and return the result.
 

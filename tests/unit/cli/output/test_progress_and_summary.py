@@ -8,6 +8,8 @@ import msgspec
 import pytest
 
 from reknit.events import (
+    AgentJoined,
+    AgentLeft,
     Alert,
     CheckpointCommitted,
     CheckpointRestored,
@@ -27,7 +29,14 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.launcher.outcome import Failures, RunSummary, final_summary, finish_event, next_steps
+from reknit.launcher.outcome import (
+    Failures,
+    RunSummary,
+    final_summary,
+    finish_event,
+    next_steps,
+    nodes_that_may_continue,
+)
 from reknit.launcher.progress import is_in_progress, line_of, live_line, progress_bar, progress_key
 from reknit.sampling.micro_batch_assignment import split
 from reknit.status.reducer import apply_event, apply_heartbeat
@@ -326,3 +335,11 @@ def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure(
     end = finish_event(status(), found, run="r", node="n", code=0)
     assert (end.outcome, end.reason) == ("failed", "the final weights contain NaN, first in model.bias")
     assert found.root is None
+
+
+@pytest.mark.parametrize("outcome", ["failed", "completed"])
+def test_launcher_does_not_end_run_when_another_node_has_not_left(outcome: str) -> None:
+    end = msgspec.structs.replace(JobFinished(run="r", outcome="failed"), outcome=outcome)
+    joined = [AgentJoined(node=node, run="r", host="h", pid=1, nproc=1) for node in ("n", "peer")]
+    assert nodes_that_may_continue(status(*joined), end, "n") == ["peer"]
+    assert nodes_that_may_continue(status(*joined, AgentLeft(node="peer")), end, "n") == []
