@@ -469,9 +469,10 @@ def _exited(log_state: LogState, event: WorkerExited) -> LogState:
     evidence = make_evidence(
         "exit", event.worker, f"agent of {event.node}", f"process exited ({_describe_exit(event)})"
     )
-    return end_incarnation(
-        log_state, process, Termination("left" if graceful else "died", evidence, event.node, code=event.code)
+    ending = Termination(
+        "left" if graceful else "died", evidence, event.node, code=event.code, asked_to_leave=event.asked_to_leave
     )
+    return end_incarnation(log_state, process, ending)
 
 
 def _is_of(failure: Failure, process: WorkerIncarnation) -> bool:

@@ -202,6 +202,8 @@ def _never_joined(log_state: LogState) -> bool:
         return False
     endings = [log_state.ending(started) for started in log_state.started.values()]
     succeeded = [e for e in endings if e is not None and e.code == 0]
+    if all(e.asked_to_leave for e in succeeded):
+        return False  # A worker that leaves gracefully also exits with code 0, but no script has reached its end.
     expected = sum(node.nproc for node in log_state.nodes.values())
     return len(log_state.nodes) >= log_state.spec.min_nodes and len(succeeded) == len(endings) >= max(expected, 1)
 

@@ -203,6 +203,7 @@ class Termination:
     evidence: Evidence
     node: str = ""
     code: int | None = None  # Exit status, once the process has been reaped.
+    asked_to_leave: bool = False  # Whether the process exited on request, possibly before the end of its script.
     complete: bool = False  # Whether the worker finished after applying the run's last step.
     step: int = -1
     state_hash: str = ""

@@ -66,6 +66,7 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     expected: bool = False  # True if the worker had finished, or was asked to drain or stop.
     log: str = ""  # Path of the worker's log file on its node.
     error: RankError | None = None  # Restart mode: the exception that the rank raised before it was asked to stop.
+    asked_to_leave: bool = False  # Ring mode: the worker was asked to exit, so its script may not have finished.
 
 
 class WorkerFailed(Event, frozen=True, tag="worker.failed"):

@@ -145,7 +145,8 @@ def finish_event(
         ends = [worker.exit for worker in status.workers.values() if worker.node == node]
         clean = bool(ends) and all(end is not None and end.code == 0 for end in ends)
         joined = status.terms is not None
-        if clean and (not joined or 0 < status.steps <= status.committed):
+        has_run_to_end = any(end is not None and not end.asked_to_leave for end in ends)
+        if clean and (0 < status.steps <= status.committed if joined else has_run_to_end):
             message = "all scripts exited" + (
                 "" if joined or status.leases.current_leases else "; no step was trained in the ring"
             )

@@ -127,6 +127,7 @@ def on_exit(state: State, trigger: Exited) -> Decision:
         last_step=max(record.step, trigger.step),
         expected=expected,
         log=trigger.log,
+        asked_to_leave=record.leaving,
     )
     first: tuple[Action, ...] = (Post(exited, f"exited/{record.worker}/{record.incarnation}"),)
     return _next(state, record, trigger, expected).onto(first)

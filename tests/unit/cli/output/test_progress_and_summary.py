@@ -343,3 +343,11 @@ def test_launcher_does_not_end_run_when_another_node_has_not_left(outcome: str) 
     joined = [AgentJoined(node=node, run="r", host="h", pid=1, nproc=1) for node in ("n", "peer")]
     assert nodes_that_may_continue(status(*joined), end, "n") == ["peer"]
     assert nodes_that_may_continue(status(*joined, AgentLeft(node="peer")), end, "n") == []
+
+
+@pytest.mark.parametrize(("asked_to_leave", "outcome"), [(False, "completed"), (True, "stopped")])
+def test_launcher_completes_run_without_ring_only_when_a_script_ran_to_its_end(
+    *, asked_to_leave: bool, outcome: str
+) -> None:
+    end = msgspec.structs.replace(exited("w1", 0, expected=True), asked_to_leave=asked_to_leave)
+    assert finish_event(status(end), Failures(), run="r", node="n", code=0).outcome == outcome

@@ -123,6 +123,14 @@ def test_run_completes_when_scripts_succeed_without_joining() -> None:
     assert cluster.end.reason == "the script exited with code 0 on every node"
 
 
+def test_run_stays_open_when_all_workers_are_drained_before_they_register() -> None:
+    cluster = FakeCluster(max_nodes=1)
+    cluster.workers["a-0"] = cluster.start("a-0")
+    cluster.exited("a-0", code=0, expected=True, asked_to_leave=True)
+    cluster.run(1.0)
+    assert cluster.end is None
+
+
 def test_completion_without_ring_requires_minimum_nodes() -> None:
     cluster = FakeCluster(min_nodes=2, max_nodes=2)
     cluster.node("a")

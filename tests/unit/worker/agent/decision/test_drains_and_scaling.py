@@ -30,6 +30,7 @@ def test_node_drain_kills_workers_after_grace_period() -> None:
     node.exit(1, -9)
     assert [e.expected for e in node.all(WorkerExited)] == [True, True]
     assert node.last(AgentLeft).reason == "drained: maintenance"
+    assert all(e.asked_to_leave for e in node.all(WorkerExited))
     assert not node.last(AgentLeft).gave_up
     assert node.last(End) == End(0)
 
