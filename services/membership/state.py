@@ -190,6 +190,7 @@ class Node:
     left: bool = False
     capacity: int = 0  # Number of workers that the node's CPUs or accelerators support; 0 if unknown.
     lost: bool = False  # Whether the node was declared lost, as opposed to leaving by itself.
+    gave_up: bool = False  # Whether the node left because its agent no longer restarts the failed workers.
     draining: bool = False
 
 
@@ -202,6 +203,7 @@ class Termination:
     evidence: Evidence
     node: str = ""
     code: int | None = None  # Exit status, once the process has been reaped.
+    asked_to_leave: bool = False  # Whether the process exited on request, possibly before the end of its script.
     complete: bool = False  # Whether the worker finished after applying the run's last step.
     step: int = -1
     state_hash: str = ""
@@ -329,9 +331,12 @@ class LogState:
 
     @functools.cached_property
     def living(self) -> dict[WorkerIncarnation, str]:
-        """Maps each worker process that has started and has not terminated or been evicted to the name of its node."""
+        """Maps each worker process that has started and has not terminated or been evicted to the name of its node.
+
+        A process that has not registered counts only while its node is present.
+        """
         known = {w.key: w.node for w in self.workers.values()}
-        known |= {(s.worker, s.incarnation): s.node for s in self.started.values()}
+        known |= {(s.worker, s.incarnation): s.node for s in self.started.values() if not self.has_left(s.node)}
         return {process: node for process, node in known.items() if process not in self.endings}
 
     def has_left(self, name: str) -> bool:

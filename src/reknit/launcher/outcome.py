@@ -147,7 +147,8 @@ def finish_event(
         ends = [worker.exit for worker in status.workers.values() if worker.node == node]
         clean = bool(ends) and all(end is not None and end.code == 0 for end in ends)
         joined = status.terms is not None
-        if clean and (not joined or 0 < status.steps <= status.committed):
+        has_run_to_end = any(end is not None and not end.asked_to_leave for end in ends)
+        if clean and (0 < status.steps <= status.committed if joined else has_run_to_end):
             message = "all scripts exited" + (
                 "" if joined or status.leases.current_leases else "; no step was trained in the ring"
             )
@@ -156,6 +157,17 @@ def finish_event(
         return JobFinished(outcome="stopped", reason=f"the last node has left{detail}", **fields)  # type: ignore[arg-type]
     reason = fatal or (f"{root.worker}: {root.what}" if root else f"the agent exited with code {code}")
     return JobFinished(outcome="failed", reason=reason, root_worker=root.worker if root else "", **fields)  # type: ignore[arg-type]
+
+
+def nodes_that_may_continue(status: Status, end: JobFinished, node: str) -> list[str]:
+    """Return the other nodes that may continue the run, so that the launcher of `node` must not publish `end`.
+
+    A node that misses a ping may only be busy or reconnecting, so it counts until the event log shows that it has left.
+    """
+    is_work_done = end.outcome == "completed" and (status.terms is not None or bool(status.leases.current_leases))
+    if end.outcome == "stopped" or is_work_done:
+        return []
+    return sorted(name for name, other in status.nodes.items() if other.up and name != node)
 
 
 async def verify_ledger(bus: Bus, job: str, notify: Callable[[str, bool], None]) -> Proof | None:
