@@ -36,7 +36,7 @@ FAILURE_EVENTS = ("ring.broken", "worker.dying", "worker.exited", "worker.unreac
 TRIES = 3
 """Maximum number of attempts. Each doubles the epochs, until the run is long enough for the replacement to join."""
 JOB_TIMEOUT = 600
-"""Timeout for a job in seconds. The baseline run takes about 30 s on two idle cores."""
+"""Timeout for a job in seconds. It is only reached if the job hangs."""
 
 
 # ------------------------------------------------------------------------------------------------ Running the jobs

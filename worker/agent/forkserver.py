@@ -1,4 +1,4 @@
-"""Starts worker processes through a forkserver, which takes tens of milliseconds instead of seconds.
+"""Starts worker processes through a forkserver, so that a new worker does not have to import torch.
 
 The base forkserver is the one from `multiprocessing`, with torch already imported. This module adds a parent process
 that kills orphaned workers (see `orphan_guard`), pipes for stdout and stderr, and an exit status that remains correct

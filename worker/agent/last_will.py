@@ -4,8 +4,8 @@
             will.arrived(seq)                                                                WillPublisher(…).start()
 
 The kernel closes the sockets of a killed process only after freeing its memory, so TCP probes of the agent and its
-workers take tens of milliseconds to be refused. The guard waits on the agent's liveness lock instead. Within
-milliseconds, it publishes that the node is gone and kills the node's remaining processes.
+workers are not refused at once. The guard waits on the agent's liveness lock instead. As soon as the lock is
+released, it publishes that the node is gone and kills the node's remaining processes.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ TEMPORARY = "REKNIT_FORKSERVER_VARIABLES"
 WARM = (
     "numpy",
     "torch",
-    _torch_compat.DYNAMO_MODULE,  # The first optimizer imports this, which takes 2 to 8 s per worker.
+    _torch_compat.DYNAMO_MODULE,  # The first optimizer imports this, which would delay every worker.
     "rich.style",  # It draws a random number on import, so it cannot be preloaded after seeding.
     "reknit",
     "reknit.bus.bus_thread",
@@ -49,7 +49,7 @@ def _enter() -> None:
     override = os.environ.get(PRELOAD)
     for name in os.environ.pop(TEMPORARY, "").split(","):
         os.environ.pop(name, None)
-    gc.disable()  # Imports create little garbage, and collecting it repeatedly takes a seventh of their time.
+    gc.disable()  # Imports create little garbage, and collecting it repeatedly slows them down.
     for name in WARM if override is None else override.replace(",", " ").split():
         _preload_module(name)
     # Freeze the imported objects, so that garbage collection in workers does not trigger copy-on-write.

@@ -121,7 +121,7 @@ def _counter(file: Path, key: str) -> int:
 
 def _read(file: Path | str) -> str:
     try:
-        # Three times as fast as `read_text`. Every death triggers a scan of all processes.
+        # This is faster than `read_text`. Every death triggers a scan of all processes.
         with io.FileIO(file) as raw:
             return raw.readall().decode(errors="replace")
     except OSError:  # The process has exited, or the kernel does not provide this file.

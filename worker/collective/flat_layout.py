@@ -24,7 +24,7 @@ from reknit.runtime.large_buffers import Buffer, anonymous
 
 _DTYPES: dict[str, Dtype] = {dtype: dtype for dtype in ITEM_SIZES}
 HUGE_PAGE_THRESHOLD = 1 << 22
-"""Buffers of at least this size use huge pages. The first access to 100 MB then takes 20 ms instead of 220 ms."""
+"""Buffers of at least this size use huge pages, so that the first access causes fewer page faults."""
 
 
 class Section(msgspec.Struct, frozen=True):

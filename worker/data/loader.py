@@ -251,7 +251,7 @@ def _summarize_order(batches: list[Batch]) -> EpochOrder:
         ids = np.array(flat)
         if ids.ndim == 1 and ids.dtype.kind in "iu":
             ids = ids.astype(np.int64)
-            distinct = 1 + int(np.count_nonzero(np.diff(np.sort(ids))))  # `np.unique` is ten times slower.
+            distinct = 1 + int(np.count_nonzero(np.diff(np.sort(ids))))  # `np.unique` is much slower.
             return EpochOrder(batches, xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1, len(flat), distinct)
     digest = content_digest.digest(flat)
     try:

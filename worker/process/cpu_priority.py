@@ -1,8 +1,7 @@
 """Lowers the CPU priority of background work, so that it does not slow down training.
 
 A joining worker builds its model and receives the training state while other workers train on the same host. At normal
-priority, this work added 0.15 to 0.3 s to a training step (25 M parameters, two cores). At lower priority, it added
-0.04 s.
+priority, this work takes CPU time from them and delays their steps.
 
 Threads that only send data to other workers run at low priority permanently. A joining worker runs at low priority
 until it has joined, but only if it can restore its priority afterward, which requires CAP_SYS_NICE or RLIMIT_NICE

@@ -145,7 +145,7 @@ class OptimizerDigest:
 
 def _raw(tensor: torch.Tensor) -> memoryview:
     if tensor.dtype in _FAST_PATH_DTYPES and tensor.is_contiguous() and tensor.numel():
-        return tensor.numpy(force=True).data  # This fast path takes a fifth of the time.
+        return tensor.numpy(force=True).data  # This fast path avoids the conversions below.
     return _flat(tensor).numpy().data
 
 

@@ -29,7 +29,7 @@ from .tracked import OURS, TensorLocation, Tracked, signature_line
 
 Memory = memoryview | bytearray | bytes
 
-_COPY_TOGETHER = 64 * 1024 * 1024  # Bytes copied per call without the GIL, which takes a few milliseconds.
+_COPY_TOGETHER = 64 * 1024 * 1024  # Bytes copied per call without the GIL.
 _STRUCTURE_HINT = (
     "either the state belongs to a different model, or the script added, replaced, pruned or parametrized a layer "
     "during training, which a new worker does not repeat; make such changes before ring.track, and to prune later, "
@@ -481,7 +481,7 @@ def weights_are_finite(layout: Layout, memory: memoryview, parameters: Collectio
             continue
         _, in_part = overlap(entry, range(first, first + len(flat)))
         tensor = flat[in_part].view(dtype.to_real())
-        # Checking the sum is ten times faster, but it can overflow, so a non-finite sum is confirmed elementwise.
+        # Checking the sum is much faster, but it can overflow, so a non-finite sum is confirmed elementwise.
         total = tensor.sum()
         if entry.path in parameters:
             if not torch.isfinite(total) and not torch.isfinite(tensor).all():

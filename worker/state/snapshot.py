@@ -9,8 +9,8 @@ Parameters and optimizer state are copied on a background thread. Buffers and us
 `begin`, because the forward pass modifies them.
 
 A snapshot for a checkpoint holds only the byte range that this worker writes. If the state is small enough, its memory
-is faulted in ahead of time (`prepare`) and reused, because a copy into new pages took 6 to 40 times as long in our
-measurements. A snapshot for a joining worker uses separate memory, which is allocated when that worker connects
+is faulted in ahead of time (`prepare`) and reused, because a copy into new pages is much slower than one into mapped
+pages. A snapshot for a joining worker uses separate memory, which is allocated when that worker connects
 (`ready`) and freed afterwards.
 """
 

@@ -24,7 +24,7 @@ from . import accumulation_schedule
 from .accumulation_schedule import GradientNoise, NoiseEstimate
 
 _NORM_CHUNK = 1 << 16
-"""The number of elements that are converted to fp64 at a time. Larger chunks miss the cache and take twice as long."""
+"""The number of elements that are converted to fp64 at a time. Larger chunks miss the cache and are slower."""
 
 
 class GradientSum:

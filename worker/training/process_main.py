@@ -252,7 +252,7 @@ def _set_threads(number: int) -> None:
 
 
 def _keep_freed_memory() -> None:
-    """Stop glibc from returning freed activation memory to the kernel, which costs about 20% of the step time."""
+    """Stop glibc from returning freed activation memory to the kernel, which causes page faults in every step."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     for variable, parameter, value in (
         ("MALLOC_MMAP_THRESHOLD_", _M_MMAP_THRESHOLD, 32 << 20),

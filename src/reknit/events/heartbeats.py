@@ -12,7 +12,7 @@ INTERVAL = 0.25  # Seconds between two heartbeats.
 def heartbeat_stride(members: int) -> int:
     """Return the factor by which workers lengthen their heartbeat interval in a job with `members` workers.
 
-    Every service receives every heartbeat, and 1,000 workers at 4 Hz cost each service a third of a core. Large jobs
+    Every service receives every heartbeat, so its CPU load grows with the number of workers. Large jobs
     therefore send fewer heartbeats, at most 1,000 per second for up to 1,000 workers. This does not delay most failure
     detection, because agents and ring neighbors report a crash sooner.
 

@@ -163,7 +163,7 @@ def count_workers(nproc: int | str) -> int:
 
 PER_CORE = 4  # Workers per core above which a warning is printed. Tests often oversubscribe a little.
 OWN_MEMORY = 40 * 2**20
-"""Bytes that a worker uses without a model (32 MiB measured with torch 2.13; torch's own pages are shared)."""
+"""An estimate of the bytes that a worker uses without a model. It excludes torch's own pages, which are shared."""
 
 
 def oversubscription_warning(workers: int, cores: int, available: int) -> str:

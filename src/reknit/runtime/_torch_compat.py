@@ -157,7 +157,7 @@ def collective_counters() -> list[dict[str, Any]]:
 def oldest_pending_collective() -> tuple[str, str] | None:
     """Return the description and input shapes of the oldest incomplete collective, or None if there is none.
 
-    This call reads PyTorch's flight recorder and takes about 0.1 seconds.
+    This call reads all entries of PyTorch's flight recorder, which is too slow to do in every step.
     """
     entries = [entry for dump in _dumps(entries=True) for entry in dump.get("entries", ())]
     pending = [entry for entry in entries if not entry["retired"] and not entry["is_p2p"]]

@@ -26,7 +26,7 @@ _MAX_WRITE = 8 * 1024 * 1024
 class DurableFile:
     """A context manager that writes a file atomically and durably, and removes its temporary file on an exception.
 
-    With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. This uses a third of the CPU time and
+    With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. This uses less CPU time and
     evicts no cached data, but reading the file soon afterward is slower.
     """
 

@@ -50,7 +50,7 @@ def decode(data: bytes | memoryview, kind: type[T] | Any) -> T:
     """Deserialize a struct or tagged union of type `kind`. Raise `WireError` if the data does not match it."""
     result: T
     try:
-        # The fast path takes a tenth of the time, and services decode thousands of heartbeats per second.
+        # The fast path matters, because services decode thousands of heartbeats per second.
         result = _decoder(kind).decode(data)  # type: ignore[arg-type]  # every type is hashable
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         result = typed(unpack(data), kind)  # The slow path handles non-UTF-8 text or raises `WireError`.
@@ -79,8 +79,7 @@ def typed(value: Any, kind: type[T] | Any) -> T:
 def deflate(data: bytes) -> bytes:
     """Compress an encoded struct with zlib if it is large, and otherwise return it unchanged.
 
-    A membership event for 1,000 workers goes to all of them. It shrinks from 80 KB to 10 KB, and takes 0.6 ms to
-    compress and 0.2 ms to decompress.
+    A membership event lists all workers and goes to all of them, and its repetitive entries compress well.
     """
     if not LARGE <= len(data) <= LARGEST:
         return data

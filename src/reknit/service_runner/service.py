@@ -61,7 +61,7 @@ _CONNECT_TIMEOUT = 60.0
 _GC_THRESHOLDS = (20_000, 20, 50)
 """Garbage collector thresholds for service processes, raised because their state has no reference cycles.
 
-With a thousand workers, the defaults caused a full collection of 25 to 80 ms every few seconds.
+In a large job, the defaults cause frequent full collections, each of which pauses the service.
 """
 _SHUTDOWN_TIMEOUT = 2.0  # Seconds to finish pending publications and actions at shutdown.
 _MEASURE_EVERY = 30.0  # Seconds between two measurements of the broker's clock offset.

@@ -216,8 +216,8 @@ def chunk_size(gradient_bytes: int, servers: Collection[str]) -> int:
 def window(chunk_bytes: int, measured: Measurement | None) -> int:
     """Return how many chunks a worker may upload to a server ahead of the sums that the server has returned.
 
-    Without a limit, a worker's connections fill the queues of the network and advance at different speeds. In the
-    benchmark, the all-reduce then took a quarter longer.
+    Without a limit, a worker's connections fill the queues of the network and advance at different speeds, which
+    delays the all-reduce.
     """
     in_flight = 0.0 if measured is None else _WINDOW_SECONDS * measured.rate / measured.nodes
     return max(_MIN_WINDOW, int(in_flight / chunk_bytes))

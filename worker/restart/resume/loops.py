@@ -25,7 +25,7 @@ from .snapshot_format import LOOPS
 
 _END = object()
 _STEPS_UNTIL_INNERMOST = 100
-"""Consecutive steps after which a loop stops recording the RNG state in each iteration, which takes about 0.1 ms."""
+"""Consecutive steps after which a loop stops recording the RNG state in each iteration, to keep short steps fast."""
 
 _Moment = tuple[bytes, dict[str, Any]]
 """The serialized global RNG state, and the scalars and generators in ``State``, at one point of the script."""

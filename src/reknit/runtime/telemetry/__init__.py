@@ -51,7 +51,7 @@ def setup(service: str, *, instance: str = "", **reknit_attributes: str) -> None
     directory = os.environ.get(TRACE_DIR, "")
     if environment.disabled(os.environ) or not (directory or environment.exporters(os.environ)):
         return
-    from . import span_exporters  # noqa: PLC0415 - takes 100 ms and is needed only for tracing
+    from . import span_exporters  # noqa: PLC0415 - is slow to import and is needed only for tracing
 
     _provider = span_exporters.provider(
         service, instance, reknit_attributes, directory=Path(directory) if directory else None
