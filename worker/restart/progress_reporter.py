@@ -12,7 +12,6 @@ import socket
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
@@ -88,7 +87,7 @@ class ProgressReporter:
                     return  # The script has closed the channel's descriptor.
 
     def _report(self, now: float) -> None:
-        frames = _frames(_stdlib_compat.thread_frame(self._main_thread))
+        frames = _script_frames(_stdlib_compat.thread_stack(self._main_thread))
         initializing = _is_initializing(frames)
         initialized = process_group_exists()
         if (initializing or initialized) and not self._selected:
@@ -123,9 +122,8 @@ class ProgressReporter:
             self._on_started_up = None
 
 
-def _frames(innermost: FrameType | None) -> list[tuple[FrameType, int]]:
-    """Return the script's frames and their line numbers, innermost first."""
-    frames = list(traceback.walk_stack(innermost)) if innermost is not None else []
+def _script_frames(frames: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
+    """Return the frames of a stack that belong to the script, innermost first."""
     launcher = (index for index, (frame, _) in enumerate(frames) if is_launcher_frame(frame))
     return frames[: next(launcher, None)]
 

@@ -448,8 +448,8 @@ class HangWatchdog:
 
 def _exit_after_hang(bus: BusThread, driver: RingDriver, step: int, reason: str) -> NoReturn:
     """Print and publish the stack of the training thread, and exit with status 1."""
-    frame = _stdlib_compat.thread_frame(threading.main_thread().ident or 0)
-    stack = "".join(traceback.format_stack(frame))
+    frames = _stdlib_compat.thread_stack(threading.main_thread().ident or 0)
+    stack = "".join(traceback.StackSummary.extract(reversed(frames)).format())
     print(  # noqa: T201
         f"Traceback of the main thread (most recent call last):\n{stack}reknit: {reason}", file=sys.stderr, flush=True
     )

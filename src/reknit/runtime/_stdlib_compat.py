@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
 import atexit
+import gc
 import multiprocessing
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from multiprocessing import forkserver, process, reduction, resource_tracker, util
 from types import FrameType
@@ -133,9 +135,21 @@ def run_exit_functions() -> None:
     atexit._run_exitfuncs()
 
 
-def thread_frame(thread_id: int) -> FrameType | None:
-    """Return the innermost frame of a thread, or None if there is no such thread."""
-    return sys._current_frames().get(thread_id)
+def thread_stack(thread_id: int) -> list[tuple[FrameType, int]]:
+    """Return the frames of a running thread and their line numbers, innermost first, or [] if there is no such thread.
+
+    Python 3.11 can collect garbage while it allocates a frame object. If a finalizer then releases the GIL, the other
+    thread can leave the frame, and the interpreter crashes or deadlocks (see CPython issue 106883).
+    """
+    must_pause_collector = sys.version_info < (3, 12) and gc.isenabled()
+    if must_pause_collector:
+        gc.disable()
+    try:
+        innermost = sys._current_frames().get(thread_id)
+        return list(traceback.walk_stack(innermost)) if innermost is not None else []
+    finally:
+        if must_pause_collector:
+            gc.enable()
 
 
 def is_signal_handler(number: int, handler: Callable[..., object]) -> bool:

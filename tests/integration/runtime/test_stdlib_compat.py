@@ -12,7 +12,40 @@ from multiprocessing import Pipe
 from pathlib import Path
 
 from reknit.runtime import _stdlib_compat
+from support.timeouts import TIMEOUT
 
+# Nearly every allocation of the sampler starts a collection, which releases the GIL as a tensor's finalizer does.
+SAMPLER = """
+import gc, threading, time
+from reknit.runtime._stdlib_compat import thread_stack
+
+main, stacks = threading.get_ident(), []
+
+def release_gil(phase, info):
+    if threading.get_ident() != main:
+        time.sleep(0.0005)
+
+def sample():
+    for _ in range(400):
+        time.sleep(0.001)
+        stacks.append([frame.f_code.co_name for frame, _ in thread_stack(main)])
+
+def recurse(depth):
+    return recurse(depth - 1) if depth else time.sleep(0.001)
+
+def train():
+    while sampler.is_alive():
+        recurse(800)
+        time.sleep(0.001)
+
+gc.set_threshold(1, 10**9)
+gc.callbacks.append(release_gil)
+sampler = threading.Thread(target=sample)
+sampler.start()
+train()
+assert len(stacks) == 400 and any("recurse" in stack for stack in stacks)
+assert gc.isenabled()
+"""
 FORKSERVERS = """
 import multiprocessing, os, socket, sys
 from multiprocessing import forkserver
@@ -118,11 +151,14 @@ def test_registered_reducer_applies_to_pipes() -> None:
         assert receiver.recv() == "reduced"
 
 
-def test_thread_frame_is_the_innermost_frame_of_the_thread() -> None:
-    frame = _stdlib_compat.thread_frame(threading.get_ident())
-    assert frame is not None
-    assert frame.f_back is inspect.currentframe()
-    assert _stdlib_compat.thread_frame(0) is None
+def test_thread_stack_starts_with_the_innermost_frame_of_the_thread() -> None:
+    _, (caller, _), *_ = _stdlib_compat.thread_stack(threading.get_ident())
+    assert caller is inspect.currentframe()
+    assert _stdlib_compat.thread_stack(0) == []
+
+
+def test_thread_stack_does_not_crash_when_a_collection_releases_the_gil() -> None:
+    subprocess.run([sys.executable, "-c", SAMPLER], check=True, timeout=TIMEOUT)
 
 
 def test_is_signal_handler_recognizes_the_installed_handler() -> None:
