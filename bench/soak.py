@@ -92,7 +92,7 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
     misses = [str(error)] if error else []
     if not error and not args.only and len(scenario.delivered) < MIN_FAULTS_PER_MINUTE * args.minutes:
         misses.append(f"fewer than {MIN_FAULTS_PER_MINUTE} faults per minute were delivered")
-    misses += [*weight_problems, *sample_problems, *rss_problems, *fd_problems]
+    misses += [*weight_problems, *sample_problems, *rss_problems, *fd_problems, *cluster.observer.crashes]
     misses += [f"left behind: {leftover}" for leftover in remaining]
     return {
         "faults": len(scenario.delivered),
@@ -159,6 +159,12 @@ def parse_arguments() -> argparse.Namespace:
     return args
 
 
+def disable_dns() -> None:
+    """Make name lookups fail at once. The name server is unreachable, so each of torch's lookups would take 10 s."""
+    if Path("/etc/resolv.conf").exists():
+        run("mount", "--bind", os.devnull, "/etc/resolv.conf")
+
+
 def main() -> int:
     args = parse_arguments()
     try:
@@ -166,6 +172,7 @@ def main() -> int:
     except NoNetworks as error:
         sys.exit(f"failed to create namespaces: {error}")
     run("mount", "-t", "tmpfs", "soak", leftovers.SHARED_MEMORY)
+    disable_dns()
     for name in [name for name in os.environ if name.startswith("REKNIT_")]:
         del os.environ[name]  # The user's settings must not reach the job.
     directory = Path(tempfile.mkdtemp(prefix="soak-"))

@@ -34,6 +34,7 @@ class Observer:
         length: The number of steps of the run, or 0 while the run's end has not been set.
         finished: The event that completed or failed the run.
         quarantined: The nodes that have been quarantined.
+        crashes: Descriptions of the workers that died of an invalid memory access, which no fault should cause.
         checkpoint_at: The time at which the latest checkpoint was committed.
     """
 
@@ -42,6 +43,7 @@ class Observer:
         self.length = 0
         self.finished: JobFinished | None = None
         self.quarantined: set[str] = set()
+        self.crashes: list[str] = []
         self.checkpoint_at = 0.0
         self._timeline = timeline
         self._forked: dict[str, set[int]] = defaultdict(set)
@@ -76,6 +78,8 @@ class Observer:
         """Handle an event from the job's event log."""
         event = received.event
         self._timeline.log(f"event {received.seq}: {event!r:.600}", show=False)
+        if isinstance(event, WorkerExited) and event.signal in {"SIGSEGV", "SIGBUS"}:
+            self.crashes.append(f"{event.worker} crashed with {event.signal} (event {received.seq})")
         match event:
             case AgentJoined():
                 self._announce("startup")
