@@ -202,7 +202,7 @@ def test_die_with_parent_requires_main_thread(tmp_path: Path) -> None:
 
 
 _FULL = """
-import asyncio, subprocess, sys
+import asyncio, os, subprocess, sys
 from pathlib import Path
 from reknit.launcher import embedded_broker as module
 from reknit.launcher.embedded_broker import Broker
@@ -219,8 +219,9 @@ async def main():
     stored = 0
     try:
         while True:
-            big = Alert(alert="a", subject="s", state="raised", severity="info", reason="x" * 500_000)
-            await bus.publish("j", big, deadline=1.0)
+            # Events are compressed, so only random text fills the disk quickly.
+            big = Alert(alert="a", subject="s", state="raised", severity="info", reason=os.urandom(250_000).hex())
+            await bus.publish("j", big, deadline=5.0)
             stored += 1
     except ControlPlaneUnreachable:
         pass
