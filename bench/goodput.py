@@ -12,14 +12,14 @@ without failures to measure its rate, and then experiences the same synthetic tr
     100 s   Node 1 returns.
 
 All systems train the same MLP with 12 micro-batches per step. A sleep of 0.1 s per micro-batch stands for the
-computation on a GPU and dominates the step time. Without it, the loss of a node would free CPU time for the others.
+computation on a GPU and dominates the step time. Without it, the loss of a node would speed up the other nodes.
 
 The results for each system are:
 
     goodput             Useful samples per second, divided by the failure-free rate.
     events              For each event, the stall of the whole job and the time until a new node trained.
     useful_seconds      For each second of the trace, the progress in seconds of failure-free training.
-    unexpected_exits    Launchers that exited by themselves. The benchmark restarts them at once.
+    unexpected_exits    Launchers that exited by themselves. The benchmark restarts them immediately.
 
 The exit status is 1 unless both modes of reknit have a higher goodput than both peers. draw_goodput.py draws the
 report, and goodput_sim.py extrapolates it. See docs/benchmarks.md for the settings of the peers.
@@ -48,7 +48,8 @@ from harness.steplog import StepRecord
 MODES: dict[str, type[SpotSystem]] = {"reknit": SpotRing, "reknit-restart": SpotRestart}
 PEERS: dict[str, type[SpotSystem]] = {"torchrun": SpotTorchrun, "torchft": SpotTorchft}
 SYSTEMS = MODES | PEERS
-WARMUP_SECONDS = 15.0
+WARMUP_SECONDS = 60.0
+"""Seconds in which reknit's four nodes finish preloading torch, which would otherwise lower the failure-free rate."""
 BASELINE_SECONDS = 15.0
 """Seconds of training in which the failure-free rate is measured."""
 GLOBAL_BATCH = spot_systems.MICRO_BATCHES * spot_systems.MICRO_BATCH
@@ -82,7 +83,7 @@ def replay(system: SpotSystem, trace: Trace, start: float) -> int:
 
 
 def summary(records: list[StepRecord], trace: Trace, start: float) -> dict[str, Any]:
-    """Return the results of one system, given that its replay began at the wall-clock time `start`."""
+    """Return the results of one system, given that its replay started at the wall-clock time `start`."""
     steps = useful_steps(records)
     baseline = [step for step in steps if start - BASELINE_SECONDS <= step.time <= start]
     rate = steps_per_second(steps, start - BASELINE_SECONDS, start)

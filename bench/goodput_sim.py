@@ -10,7 +10,7 @@ All systems experience the same random preemptions. The simulation assumes the f
 - Each system keeps its measured settings, including torchrun's checkpoint interval.
 - Stalls overlap: an event during a stall extends it only until the end of the event's own stall.
 - Throughput is proportional to the number of training nodes.
-- Preemptions are independent, whereas real ones often come in bursts. Lifetimes and absences are exponentially
+- Preemptions are independent, whereas real ones often occur in bursts. Lifetimes and absences are exponentially
   distributed, and a node leaves as soon as it receives a notice.
 - New nodes are admitted together at a fixed interval, so that a system that restarts does not restart for each one.
 """

@@ -1,7 +1,7 @@
 """Runs a job under random, overlapping faults, and compares the result with that of a run without failures.
 
 Three nodes, three brokers, the four services, two reduction servers and the object store each run in their own network
-namespace, with credentials. The faults come in bursts. After each burst, all nodes must train again without help,
+namespace, with credentials. The faults occur in bursts. After each burst, all nodes must train again without help,
 except that programs that exit are restarted, and that lost and quarantined nodes are replaced.
 
 A seed always gives the same sequence of faults. Their timing depends on the machine, so reproducing a failure may take
@@ -160,7 +160,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def disable_dns() -> None:
-    """Make name lookups fail at once. The name server is unreachable, so each of torch's lookups would take 10 s."""
+    """Make name lookups fail immediately. The name server is unreachable, so each of torch's lookups would take 10 s."""
     if Path("/etc/resolv.conf").exists():
         run("mount", "--bind", os.devnull, "/etc/resolv.conf")
 

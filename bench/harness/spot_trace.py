@@ -133,7 +133,7 @@ def normal_step_seconds(steps: Sequence[UsefulStep], nodes: int) -> dict[int, fl
 
 
 def event_costs(steps: Sequence[UsefulStep], trace: Trace, start: float) -> list[EventCost]:
-    """Return the cost of each event of a trace whose replay began at the wall-clock time `start`.
+    """Return the cost of each event of a trace whose replay started at the wall-clock time `start`.
 
     The stall is the time that useful steps of normal duration do not account for. It therefore excludes the capacity of
     the missing nodes, which every system loses.

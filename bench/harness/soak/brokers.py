@@ -59,7 +59,7 @@ async def connect(secure: Path) -> Bus:
 
 
 def have_formed_cluster(brokers: Sequence[Machine]) -> bool:
-    """Return whether one broker leads the cluster and all the others follow it."""
+    """Return whether one broker leads the cluster and all other brokers follow it."""
     for broker in brokers:
         cluster = _monitoring_page(broker, "/jsz").get("meta_cluster", {})
         followers = sum(replica["current"] for replica in cluster.get("replicas", ()))

@@ -19,7 +19,7 @@ class Machine:
         role: `node`, `broker`, `reduction`, `store`, or the name of a service.
         command: The program, which must be set before the machine starts.
         env: The program's additional environment variables.
-        signaled: Whether the soak test has told the current process, or one of its children, to exit.
+        signaled: Whether the soak test has signaled the current process, or one of its children, to exit.
     """
 
     def __init__(self, tracker: ProcessTracker, directory: Path, role: str, name: str, host: Host) -> None:
