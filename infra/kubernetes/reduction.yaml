@@ -29,7 +29,7 @@ spec:
                   - { key: app, operator: In, values: [digits, digits-reduction] }
       containers:
         - name: server
-          image: reknit:0.1
+          image: reknit:0.2
           command: ["reknit"]
           args:
             - service

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import tarfile
+import tomllib
 import zipfile
 from pathlib import Path
 from typing import NamedTuple
@@ -11,6 +12,7 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
+VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 
 
 class Built(NamedTuple):
@@ -61,13 +63,13 @@ def test_wheel_contains_regular_files_and_one_top_level_package(built: Built) ->
     links = [info.filename for info in wheel.infolist() if (info.external_attr >> 16) & 0o170000 == 0o120000]
 
     assert links == []
-    assert {name.split("/")[0] for name in wheel.namelist()} == {"reknit", "reknit-0.1.0.dist-info"}
+    assert {name.split("/")[0] for name in wheel.namelist()} == {"reknit", f"reknit-{VERSION}.dist-info"}
     assert wheel.read("reknit/worker/__init__.py") == (ROOT / "worker" / "__init__.py").read_bytes()
 
 
 def test_wheel_declares_command_license_and_python(built: Built) -> None:
     wheel = zipfile.ZipFile(built.wheel)
-    info = "reknit-0.1.0.dist-info"
+    info = f"reknit-{VERSION}.dist-info"
 
     assert "reknit = reknit.cli:main" in wheel.read(f"{info}/entry_points.txt").decode()
     assert f"{info}/licenses/LICENSE" in wheel.namelist()
