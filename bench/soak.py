@@ -160,7 +160,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def disable_dns() -> None:
-    """Make name lookups fail immediately. The name server is unreachable, so each of torch's lookups would take 10 s."""
+    """Make name lookups fail immediately. Without a reachable name server, each of torch's lookups takes 10 s."""
     if Path("/etc/resolv.conf").exists():
         run("mount", "--bind", os.devnull, "/etc/resolv.conf")
 

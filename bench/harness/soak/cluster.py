@@ -25,7 +25,7 @@ from reknit.security.key_file import key_path
 Mode = Literal["ring", "restart"]
 
 PACE = 0.12
-"""Seconds for which the workers sleep in each step, so that faults hit them during a step and the CPUs stay available."""
+"""Seconds for which the workers sleep in each step, so that faults occur during steps and the CPUs stay available."""
 _REDUCTION_SERVERS = 2
 _RUN_FLAGS = (
     f"--job={NAME}",
