@@ -528,7 +528,7 @@ def _summary(event: WorkerFailed) -> str:
 
 
 def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
-    if event.code == 128 + signal.SIGTERM:  # A worker exits with this code if it receives SIGTERM before it joins.
+    if event.code == 128 + signal.SIGTERM:  # A worker exits with this code after SIGTERM if it has not registered.
         return "external"
     if event.code >= 0 and not event.signal:
         return "exit"

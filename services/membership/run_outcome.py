@@ -8,6 +8,7 @@ the event log, skipping secondary errors such as lost connections.
 from __future__ import annotations
 
 import dataclasses
+import signal
 from collections.abc import Collection, Sequence
 
 from reknit.events import JobFinished, Member
@@ -201,11 +202,11 @@ def _never_joined(log_state: LogState) -> bool:
     if log_state.spec is None or log_state.workers or not log_state.nodes:
         return False
     endings = [log_state.ending(started) for started in log_state.started.values()]
-    succeeded = [e for e in endings if e is not None and e.code == 0]
-    if all(e.asked_to_leave for e in succeeded):
-        return False  # A worker that leaves gracefully also exits with code 0, but no script has reached its end.
+    clean = [e for e in endings if e and (e.code == 0 or (e.asked_to_leave and e.code == 128 + signal.SIGTERM))]
+    if all(e.asked_to_leave for e in clean):
+        return False  # No script has reached its end.
     expected = sum(node.nproc for node in log_state.nodes.values())
-    return len(log_state.nodes) >= log_state.spec.min_nodes and len(succeeded) == len(endings) >= max(expected, 1)
+    return len(log_state.nodes) >= log_state.spec.min_nodes and len(clean) == len(endings) >= max(expected, 1)
 
 
 def _finished(

@@ -9,7 +9,10 @@ from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob, StaleGe
 
 
 class Left(SystemExit):
-    """Raised when this worker has left the run. The process exits with code 0 and skips the code after the loop."""
+    """Raised when this worker has left the run. The process skips the code after the loop.
+
+    The exit code is 0 if the script has called ``Ring.steps``, and otherwise 143, as after SIGTERM.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(0)

@@ -36,7 +36,7 @@ from reknit.worker.process import (
     sigterm,
 )
 from reknit.worker.process.environment import foreign_variables
-from reknit.worker.process.failure import Interrupted, failure, is_script_error, one_line
+from reknit.worker.process.failure import Interrupted, Left, failure, is_script_error, one_line
 from reknit.worker.process.liveness_lock import hold_as_worker
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.process.script_runner import WorkerSpec
@@ -100,12 +100,20 @@ def finish(error: BaseException | None, *, must_join: bool = False) -> NoReturn:
         error = UsageError("ring mode was selected, but the script never joined the ring", hint=_USE_RESTART_MODE)
     elif unused and isinstance(error, Exception) and not isinstance(error, ReknitError):
         error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
-    # After an interruption the run was stopped, and the script has nothing left to do.
-    code = 0 if isinstance(error, Interrupted) else script_runner.report(error)
+    code = _report_ending(error)
     sys.stderr.flush()
     if error is not None and is_script_error(error):
         _try_to_report(error)
     _exit_like_interpreter(code)
+
+
+def _report_ending(error: BaseException | None) -> int:
+    """Print the exception that ended the script as the interpreter would, and return the worker's exit code."""
+    if isinstance(error, Interrupted):
+        return 0  # The run was stopped, and the script has nothing left to do.
+    if isinstance(error, Left) and not current_session.has_trained():
+        return _TERMINATED  # For a worker that never registered, code 0 means that its script ran to the end.
+    return script_runner.report(error)
 
 
 def report_failure(error: BaseException) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
+import signal
 from collections import Counter
 from collections.abc import Callable
 
@@ -145,7 +146,7 @@ def finish_event(
         return JobFinished(run=run, outcome="stopped", reason=f"the last node has left{detail}")
     if code == 0 and not fatal:
         ends = [worker.exit for worker in status.workers.values() if worker.node == node]
-        clean = bool(ends) and all(end is not None and end.code == 0 for end in ends)
+        clean = bool(ends) and all(end is not None and _succeeded_or_left(end) for end in ends)
         joined = status.terms is not None
         has_run_to_end = any(end is not None and not end.asked_to_leave for end in ends)
         if clean and (0 < status.steps <= status.committed if joined else has_run_to_end):
@@ -157,6 +158,11 @@ def finish_event(
         return JobFinished(outcome="stopped", reason=f"the last node has left{detail}", **fields)  # type: ignore[arg-type]
     reason = fatal or (f"{root.worker}: {root.what}" if root else f"the agent exited with code {code}")
     return JobFinished(outcome="failed", reason=reason, root_worker=root.worker if root else "", **fields)  # type: ignore[arg-type]
+
+
+def _succeeded_or_left(end: WorkerExited) -> bool:
+    """Return whether a worker exited with code 0, or left on request before it had registered."""
+    return end.code == 0 or (end.asked_to_leave and end.code == 128 + signal.SIGTERM)
 
 
 def nodes_that_may_continue(status: Status, end: JobFinished, node: str) -> list[str]:

@@ -11,6 +11,7 @@ become available to other workers, but its results are accepted until the shards
 from __future__ import annotations
 
 import dataclasses
+import signal
 from collections.abc import Callable, Iterable, Mapping
 
 from reknit.events import (
@@ -407,7 +408,7 @@ def _record_item_failure(known: Leases, worker: str, why: str) -> Leases:
 
 def _describe_worker_failure(event: WorkerExited) -> str:
     """Describe why a worker process failed; empty if it succeeded or was terminated externally."""
-    if event.expected:
+    if event.expected or event.code == 128 + signal.SIGTERM:
         return ""
     if event.out_of_memory:
         return "out of memory"

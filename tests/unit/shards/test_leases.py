@@ -197,7 +197,13 @@ def test_failing_shard_is_retried_last_and_marked_failed_after_retries() -> None
 
 @pytest.mark.parametrize(
     "end",
-    [{"code": -9, "signal": "SIGKILL"}, {"code": -15}, {"code": 0, "expected": True}, {"code": 1, "expected": True}],
+    [
+        {"code": -9, "signal": "SIGKILL"},
+        {"code": -15},
+        {"code": 143},
+        {"code": 0, "expected": True},
+        {"code": 1, "expected": True},
+    ],
 )
 def test_external_or_expected_exit_does_not_count_against_shard(end: dict[str, object]) -> None:
     log = two_busy_workers(tries=1)

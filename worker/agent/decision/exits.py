@@ -51,7 +51,7 @@ def after_exit(
     if code == 0:
         return RestartDecision("done", 0.0, 0, "its script exited")
     count = 1 if registered and seconds_alive >= BACKOFF_RESET_SECONDS else failures + 1
-    # A worker that receives SIGTERM before it joins exits with 128 + SIGTERM, which is not an error of the script.
+    # A worker that receives SIGTERM before it registers exits with 128 + SIGTERM, which is not an error of the script.
     if code > 0 and code != 128 + signal.SIGTERM and not ever_registered:
         return RestartDecision("given_up", 0.0, count, "not restarting it, because it failed before joining the job")
     if not registered and count >= UNREGISTERED_LIMIT:

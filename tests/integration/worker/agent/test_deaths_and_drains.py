@@ -16,6 +16,7 @@ from reknit.events import (
     JobStopRequested,
     WorkerExited,
     WorkerFinished,
+    WorkerLeasing,
     WorkerStarted,
     WorkerStuck,
 )
@@ -97,6 +98,16 @@ def test_script_without_session_exits_on_first_sigterm(make_agent: Make) -> None
     assert agent.wait() == 0
     exited = agent.event(WorkerExited)
     assert (exited.code, exited.expected) == (143, True)
+
+
+def test_unregistered_worker_is_restarted_when_only_it_receives_sigterm(make_agent: Make) -> None:
+    """Exit code 0 would complete the run. No shards service is running, so the script waits for its first shard."""
+    agent = make_agent("import reknit\nfor _ in reknit.lease('work', range(4)):\n    pass\n").submit().start()
+    agent.event(WorkerLeasing)
+    os.kill(agent.started().pid, signal.SIGTERM)
+    exited = agent.event(WorkerExited)
+    assert (exited.code, exited.expected) == (143, False)
+    assert agent.started(2).worker == exited.worker
 
 
 @pytest.mark.slow

@@ -359,3 +359,12 @@ def test_launcher_completes_run_without_ring_only_when_a_script_ran_to_its_end(
 ) -> None:
     end = msgspec.structs.replace(exited("w1", 0, expected=True), asked_to_leave=asked_to_leave)
     assert finish_event(status(end), Failures(), run="r", node="n", code=0).outcome == outcome
+
+
+@pytest.mark.parametrize(("asked_to_leave", "outcome"), [(True, "completed"), (False, "stopped")])
+def test_launcher_completes_run_despite_exit_code_143_only_when_the_worker_was_drained(
+    *, asked_to_leave: bool, outcome: str
+) -> None:
+    terminated = msgspec.structs.replace(exited("w1", 143, expected=asked_to_leave), asked_to_leave=asked_to_leave)
+    found = status(terminated, exited("w2", 0, expected=True))
+    assert finish_event(found, Failures(), run="r", node="n", code=0).outcome == outcome

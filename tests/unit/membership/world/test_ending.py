@@ -131,6 +131,18 @@ def test_run_stays_open_when_all_workers_are_drained_before_they_register() -> N
     assert cluster.end is None
 
 
+def test_run_completes_without_ring_when_one_worker_is_drained_and_another_succeeds() -> None:
+    cluster = FakeCluster(max_nodes=1, nproc_per_node=2)
+    cluster.node("a", 2)
+    for name in ("a-0", "a-1"):
+        cluster.workers[name] = cluster.start(name)
+    cluster.exited("a-0", code=143, expected=True, asked_to_leave=True)
+    cluster.exited("a-1", code=0)
+    cluster.run(0.5)
+    assert cluster.end is not None
+    assert cluster.end.outcome == "completed"
+
+
 def test_completion_without_ring_requires_minimum_nodes() -> None:
     cluster = FakeCluster(min_nodes=2, max_nodes=2)
     cluster.node("a")
