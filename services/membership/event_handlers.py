@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import signal
 from collections.abc import Iterable
 from typing import Literal
 
@@ -47,6 +46,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run import lifecycle
+from reknit.runtime.errors import EXTERNAL_EXIT_CODES
 from reknit.sampling.sample_order import known_schedule
 
 from . import admission, compatibility, quarantine, remediation
@@ -528,7 +528,7 @@ def _summary(event: WorkerFailed) -> str:
 
 
 def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
-    if event.code == 128 + signal.SIGTERM:  # A worker exits with this code after SIGTERM if it has not registered.
+    if event.code in EXTERNAL_EXIT_CODES:
         return "external"
     if event.code >= 0 and not event.signal:
         return "exit"

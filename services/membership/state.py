@@ -220,7 +220,7 @@ class Failure:
     text: str  # Last line of the traceback, or a description of the exit.
     step: int  # The step in progress, or the number of committed steps if that is unknown.
     cause: Literal["exception", "exit", "crash", "external"]
-    """The script raised, exited with an error code, crashed or ran out of memory, or was terminated from outside."""
+    """The script raised, exited with an error code, crashed or ran out of memory, or had an external failure."""
     error_type: str = ""  # The name of the exception's class.
     usage_error: bool = False  # reknit rejected the script.
     registered: bool = False

@@ -23,7 +23,7 @@ from typing import NoReturn
 
 from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, from_env
 from reknit.runtime import _stdlib_compat, process_title
-from reknit.runtime.errors import ReknitError, UsageError
+from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
 from reknit.worker.process import (
@@ -113,7 +113,9 @@ def _report_ending(error: BaseException | None) -> int:
         return 0  # The run was stopped, and the script has nothing left to do.
     if isinstance(error, Left) and not current_session.has_trained():
         return _TERMINATED  # For a worker that never registered, code 0 means that its script ran to the end.
-    return script_runner.report(error)
+    code = script_runner.report(error)
+    # The worker cannot publish this error, so only the exit code can show that the script is not at fault.
+    return error.exit_code if isinstance(error, ControlPlaneUnreachable) else code
 
 
 def report_failure(error: BaseException) -> None:

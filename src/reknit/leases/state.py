@@ -11,7 +11,6 @@ become available to other workers, but its results are accepted until the shards
 from __future__ import annotations
 
 import dataclasses
-import signal
 from collections.abc import Callable, Iterable, Mapping
 
 from reknit.events import (
@@ -38,7 +37,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run import lifecycle
-from reknit.runtime.errors import StateError
+from reknit.runtime.errors import EXTERNAL_EXIT_CODES, StateError
 
 from . import ranges
 
@@ -407,8 +406,8 @@ def _record_item_failure(known: Leases, worker: str, why: str) -> Leases:
 
 
 def _describe_worker_failure(event: WorkerExited) -> str:
-    """Describe why a worker process failed; empty if it succeeded or was terminated externally."""
-    if event.expected or event.code == 128 + signal.SIGTERM:
+    """Describe why a worker process failed; empty if it succeeded or the cause was external."""
+    if event.expected or event.code in EXTERNAL_EXIT_CODES:
         return ""
     if event.out_of_memory:
         return "out of memory"

@@ -13,6 +13,7 @@ The exit codes are:
 from __future__ import annotations
 
 import contextlib
+import signal
 from collections.abc import Iterator
 
 MALFORMED = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RuntimeError)
@@ -63,6 +64,13 @@ class ControlPlaneUnreachable(ReknitError):
     """The broker or a service did not respond."""
 
     exit_code = 75
+
+
+EXTERNAL_EXIT_CODES = frozenset({ControlPlaneUnreachable.exit_code, 128 + signal.SIGTERM})
+"""The exit codes of a ring worker that could not reach the broker, or that received SIGTERM before it registered.
+
+Neither is an error of the script, so a restart may succeed.
+"""
 
 
 class Unauthorized(ControlPlaneUnreachable):

@@ -200,6 +200,7 @@ def test_failing_shard_is_retried_last_and_marked_failed_after_retries() -> None
     [
         {"code": -9, "signal": "SIGKILL"},
         {"code": -15},
+        {"code": 75},
         {"code": 143},
         {"code": 0, "expected": True},
         {"code": 1, "expected": True},

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from reknit.events import WorkerDying, WorkerExited
+from reknit.runtime.errors import EXTERNAL_EXIT_CODES
 from reknit.status.exit_status import describe_exit_code, signal_name
 
 from .state import Action, Decision, Dying, Exited, ForkFailed, Post, Report, State, WorkerRecord
@@ -51,8 +52,7 @@ def after_exit(
     if code == 0:
         return RestartDecision("done", 0.0, 0, "its script exited")
     count = 1 if registered and seconds_alive >= BACKOFF_RESET_SECONDS else failures + 1
-    # A worker that receives SIGTERM before it registers exits with 128 + SIGTERM, which is not an error of the script.
-    if code > 0 and code != 128 + signal.SIGTERM and not ever_registered:
+    if code > 0 and code not in EXTERNAL_EXIT_CODES and not ever_registered:
         return RestartDecision("given_up", 0.0, count, "not restarting it, because it failed before joining the job")
     if not registered and count >= UNREGISTERED_LIMIT:
         return RestartDecision(

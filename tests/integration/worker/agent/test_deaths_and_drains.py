@@ -110,6 +110,14 @@ def test_unregistered_worker_is_restarted_when_only_it_receives_sigterm(make_age
     assert agent.started(2).worker == exited.worker
 
 
+def test_unregistered_worker_is_restarted_when_it_cannot_reach_the_broker(make_agent: Make) -> None:
+    source = "from reknit.runtime.errors import ControlPlaneUnreachable\nraise ControlPlaneUnreachable('no reply')\n"
+    agent = make_agent(source).submit().start()
+    exited = agent.event(WorkerExited)
+    assert exited.code == 75
+    assert agent.started(2).worker == exited.worker
+
+
 @pytest.mark.slow
 def test_second_signal_terminates_agent_immediately(make_agent: Make) -> None:
     agent = make_agent(DRAINS.format(save=600), grace=600.0, nproc=2).submit().start()

@@ -38,8 +38,8 @@ def test_exit_before_registration_fails_run(code: int) -> None:
     assert cluster.end.reason.startswith(f"a-0: exit code {code}: ImportError: no module named y (log: /l/a-0.log)")
 
 
-@pytest.mark.parametrize("code", [-9, 143])
-def test_signal_before_first_step_is_retried(code: int) -> None:
+@pytest.mark.parametrize("code", [-9, 75, 143])
+def test_external_failure_before_first_step_is_retried(code: int) -> None:
     cluster = FakeCluster(max_nodes=1, nproc_per_node=1)
     cluster.workers["a-0"] = cluster.start("a-0")
     cluster.exited("a-0", code=code)

@@ -93,6 +93,8 @@ def test_restart_backoff_is_exponential_and_capped() -> None:
         (1, False, True, 1, 1, "again", 0.5),  # An earlier incarnation had joined, so the failure may be transient.
         (-9, False, False, 0, 1, "again", 0),  # A signal is not a script error.
         (143, False, False, 0, 1, "again", 0),  # The worker received SIGTERM before it joined.
+        (75, False, False, 0, 1, "again", 0),  # The broker was unreachable.
+        (77, False, False, 0, 1, "given_up", 0),  # The broker rejected the credentials.
         (-9, False, False, 3, 1, "again", 2),
         (-9, False, False, 4, 1, "given_up", 0),  # Retries are limited.
         (1, True, True, 20, 1, "again", 30),
