@@ -45,6 +45,7 @@ from .outcome import (
     finish_event,
     next_steps,
     nodes_that_may_continue,
+    should_publish,
     summarize_outcome,
     verify_ledger,
 )
@@ -432,7 +433,7 @@ class Launch:
         if unresponsive := nodes_that_may_continue(self._observer.status, end, self._node):
             reason = f"{end.reason}; the job may continue on {', '.join(unresponsive)}, which did not respond"
             return ("failed" if end.outcome == "failed" else "drained"), reason
-        if end.outcome != "stopped":  # A run stays resumable when its nodes leave.
+        if should_publish(end, self._fatal):
             with contextlib.suppress(ReknitError):
                 await bus.publish(self._order.job, end, id=f"finished/{self._spec.run}", deadline=3.0)
         return end.outcome, end.reason
@@ -459,7 +460,7 @@ class Launch:
         await bus.flush(2.0)
         self._screen.status("")
         seen, seconds = self._observer, time.monotonic() - self._started
-        ending = RunSummary(outcome, reason, seconds, seen.status, seen.failures, proof, self._agent_code)
+        ending = RunSummary(outcome, reason, seconds, seen.status, seen.failures, proof, self._agent_code, self._fatal)
         for text, color in [*final_summary(ending), *next_steps(seen.status, outcome)]:
             self._screen.note(text, color)
 

@@ -165,6 +165,14 @@ def _succeeded_or_left(end: WorkerExited) -> bool:
     return end.code == 0 or (end.asked_to_leave and end.code == 128 + signal.SIGTERM)
 
 
+def should_publish(end: JobFinished, fatal: str) -> bool:
+    """Return whether the last launcher ends the run by publishing `end`.
+
+    A run is only interrupted if its nodes leave, or if a fatal error of reknit's own processes stops the last node.
+    """
+    return end.outcome != "stopped" and not fatal
+
+
 def nodes_that_may_continue(status: Status, end: JobFinished, node: str) -> list[str]:
     """Return the other nodes that may continue the run, so that the launcher of `node` must not publish `end`.
 
@@ -211,6 +219,7 @@ class RunSummary:
     proof: Proof | None = None  # Result of the ledger verification; None if it was not done.
     # Exit code of this node's agent. After a completed run, 1 means that the script failed after its last step.
     code: int = 0
+    fatal: str = ""  # Description of a fatal error in the launcher, if any.
 
 
 def final_summary(ending: RunSummary) -> list[tuple[str, Color]]:
@@ -319,7 +328,8 @@ def _latest_checkpoint(ending: RunSummary) -> str:
 
 def _failure(ending: RunSummary) -> list[tuple[str, Color]]:
     root = ending.failures.root
-    if root is None:
+    # If a fatal error interrupted the run, earlier worker failures are not its cause.
+    if root is None or (ending.fatal and ending.status.finished is None):
         return []
     shown: list[tuple[str, Color]] = [(f"root cause: {_where(root)}: {root.what}", "red")]
     shown += [(f"  {text}", "") for text in root.traceback.rstrip().splitlines()]

@@ -36,6 +36,7 @@ from reknit.launcher.outcome import (
     finish_event,
     next_steps,
     nodes_that_may_continue,
+    should_publish,
 )
 from reknit.launcher.progress import is_in_progress, line_of, live_line, progress_bar, progress_key
 from reknit.sampling.micro_batch_assignment import split
@@ -335,6 +336,18 @@ def test_summary_names_last_good_checkpoint_when_weights_are_not_finite(mode: st
 def test_run_stays_resumable_when_a_second_signal_stops_the_agent(code: int, fatal: str, outcome: str) -> None:
     """The launcher has received no signal. It also sends SIGTERM to the agent after a fatal error of its own."""
     assert finish_event(status(), failures(), run="r", node="n", code=code, fatal=fatal).outcome == outcome
+
+
+@pytest.mark.parametrize(("fatal", "published"), [("", True), ("membership keeps failing", False)])
+def test_launcher_leaves_run_open_when_its_own_processes_keep_failing(*, fatal: str, published: bool) -> None:
+    end = finish_event(status(), failures(), run="r", node="n", code=1, fatal=fatal)
+    assert should_publish(end, fatal) == published
+
+
+def test_summary_does_not_blame_an_earlier_worker_failure_when_the_agent_keeps_failing() -> None:
+    fatal = "agent keeps failing"
+    ending = RunSummary("failed", fatal, 1.0, status(), failures(submitted(), exited("w1", -9)), fatal=fatal)
+    assert [text for text, _ in final_summary(ending)] == ["failed: j (1.0 s): agent keeps failing"]
 
 
 def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure() -> None:
