@@ -6,6 +6,7 @@ import bisect
 import collections
 import math
 import time
+from collections.abc import Callable
 
 import psutil
 
@@ -19,10 +20,14 @@ _SLOTS = 32
 
 
 class HeartbeatMeter:
-    """Measures step and micro-batch times on the training thread, and builds this worker's heartbeats."""
+    """Measures step and micro-batch times on the training thread, and builds this worker's heartbeats.
 
-    def __init__(self, driver: RingDriver, schedule: SampleSchedule) -> None:
-        self._driver, self._schedule = driver, schedule
+    Args:
+        store_error: Returns the error that delays the restore of a checkpoint, or an empty string.
+    """
+
+    def __init__(self, driver: RingDriver, schedule: SampleSchedule, store_error: Callable[[], str]) -> None:
+        self._driver, self._schedule, self._store_error = driver, schedule, store_error
         self._steps: collections.deque[tuple[float, int]] = collections.deque(maxlen=2048)
         self._slots: collections.deque[float] = collections.deque(maxlen=_SLOTS)
         self._computed = 0
@@ -74,4 +79,5 @@ class HeartbeatMeter:
             rss=self._process.memory_info().rss,
             current=driver.state.up_to_date,
             cpu_seconds=time.process_time(),
+            store_error=self._store_error(),
         )

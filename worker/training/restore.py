@@ -8,10 +8,9 @@ it from that worker.
 from __future__ import annotations
 
 import collections
-import contextlib
 import dataclasses
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
@@ -60,6 +59,7 @@ class Restorer:
 
     Attributes:
         script: The serialized ``ScriptState`` that was saved with the restored state.
+        store_error: The latest error of the object store while ``restore`` waits for a checkpoint, and otherwise empty.
     """
 
     def __init__(
@@ -80,6 +80,7 @@ class Restorer:
         self._flat = flat
         self._schedule = schedule
         self.script = b""
+        self.store_error = ""
         self._done = done
 
     def restorable_step(self) -> int:
@@ -153,10 +154,10 @@ class Restorer:
         found: restore.Restored | None = None
         skipped: tuple[str, ...] = ()
         done = 0 if position > 0 or driver.state.weights.corrupted else self._done
-        saved = None
-        # A memory snapshot is sufficient. Without one, `wait_for_latest_state` waits for the store.
-        with contextlib.suppress(StoreUnreachable):
-            saved = self._latest_checkpoint()
+        try:
+            saved, store_error = self._latest_checkpoint(), ""
+        except StoreUnreachable as error:  # A memory snapshot is sufficient. Without one, this worker waits below.
+            saved, store_error = None, str(error)
         snapshot = self._latest_snapshot(saved)
         if snapshot is not None and snapshot.step >= done:
             try:
@@ -164,10 +165,7 @@ class Restorer:
             except LookupError as error:
                 skipped = (str(error),)
         if context.checkpoint_dir:
-            directory, after = context.checkpoint_dir, context.resume_run
-            found, more_skipped = wait_for_latest_state(
-                directory, context.job, run=context.run, resume=context.resume, after=after
-            )
+            found, more_skipped = self._wait_for_checkpoint(store_error)
             skipped += more_skipped
         if found is not None and self._resume_step(found.manifest) < done:
             found = None
@@ -206,6 +204,29 @@ class Restorer:
             )
         driver.send(ev.StateRestored(step, chain, announcement=announcement))
         return step, chain
+
+    def _wait_for_checkpoint(self, earlier_error: str) -> tuple[restore.Restored | None, tuple[str, ...]]:
+        """Call ``wait_for_latest_state``, and keep ``store_error`` up to date meanwhile.
+
+        ``earlier_error`` is reported at once, because the first attempt can take minutes to fail.
+        """
+
+        def record(error: str) -> None:
+            self.store_error = error
+
+        context = self._driver.context
+        record(earlier_error)
+        try:
+            return wait_for_latest_state(
+                context.checkpoint_dir,
+                context.job,
+                run=context.run,
+                resume=context.resume,
+                after=context.resume_run,
+                on_error=record,
+            )
+        finally:
+            record("")
 
     def _warn_if_schedule_is_outdated(self, manifest: Manifest, step: int) -> None:
         """Warn if learning rate schedulers were restored from a run with a different length or batch size."""
@@ -275,17 +296,19 @@ class Restorer:
 
 
 def wait_for_latest_state(
-    directory: str, job: str, *, run: str, resume: bool, after: str
+    directory: str, job: str, *, run: str, resume: bool, after: str, on_error: Callable[[str], None]
 ) -> tuple[restore.Restored | None, tuple[str, ...]]:
     """Like ``latest_state``, but retry for as long as the object store is unreachable or the local cache is full.
 
-    An exception would reach the script and count as its failure, which can fail the run.
+    An exception would reach the script and count as its failure, which can fail the run. ``on_error`` receives the
+    message of each error.
     """
     while True:
         try:
             return restore.latest_state(directory, job, run=run, resume=resume, after=after)
         except StoreUnreachable as error:
             _log.warning("failed to restore the latest checkpoint; retrying", error=str(error), hint=error.hint)
+            on_error(str(error))
         time.sleep(_RETRY_PAUSE)
 
 

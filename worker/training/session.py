@@ -241,7 +241,7 @@ class Session:
             prepare_copy=snapshotter.ready,
             find_checkpoint=restorer.restorable_step,
         )
-        meter = HeartbeatMeter(driver, schedule)
+        meter = HeartbeatMeter(driver, schedule, lambda: restorer.store_error)
         faults = FaultInjector(context.worker, tracked, allowed=context.chaos)
         events = JobEventListener(driver, ring_thread, checkpointer, faults)
         job = JobClient(

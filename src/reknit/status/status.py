@@ -260,9 +260,14 @@ class Status:
 
     @property
     def degraded_reason(self) -> str:
-        """The missing workers and active alerts that make a running job `degraded`, or an empty string."""
+        """The missing workers, delayed restores and alerts that make a running job `degraded`, or an empty string."""
         missing = sorted(self.lost)
         problems = [f"{format_names(missing, 4)} {'is' if len(missing) == 1 else 'are'} missing"] if missing else []
+        problems += [
+            f"{worker.worker} is waiting to restore a checkpoint (last error: {worker.heartbeat.store_error})"
+            for worker in self.workers.values()
+            if worker.heartbeat is not None and worker.heartbeat.store_error and worker.state not in GONE
+        ]
         problems += [
             alert.alert if alert.subject == self.job else f"{alert.alert} ({alert.subject})"
             for alert in sort_by_severity(self.alerts)

@@ -321,6 +321,17 @@ def test_worker_state_after_exit(code: int, expected: bool, state: str) -> None:
     assert states(status_after(*start_events(), end))["b"] == state
 
 
+def test_job_is_degraded_while_a_worker_waits_for_the_object_store() -> None:
+    def after_heartbeat(status: Status, error: str) -> Status:
+        heartbeat = WorkerHeartbeat(worker="a", incarnation=1, generation=1, step=0, committed=0, store_error=error)
+        return apply_heartbeat(status, heartbeat, 9.0)
+
+    waiting = after_heartbeat(status_after(*start_events()), "no reply")
+    assert waiting.state == "degraded"
+    assert report(waiting, 9.0)["reason"] == "a is waiting to restore a checkpoint (last error: no reply)"
+    assert after_heartbeat(waiting, "").state == "running"
+
+
 def test_last_line_of_a_failure() -> None:
     trace = "Traceback:\n  File x\nValueError: boom\n\n"
     assert last_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback=trace)) == "ValueError: boom"

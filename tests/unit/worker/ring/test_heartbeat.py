@@ -1,4 +1,4 @@
-"""Tests for the slot compute time that a worker reports in its heartbeat."""
+"""Tests for the values that a worker reports in its heartbeat."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from support.ring.exchange import exchange
 
 def test_first_slot_is_excluded_from_compute_time() -> None:
     schedule = schedule_of(Terms(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
-    meter = HeartbeatMeter(exchange("w", slots=4), schedule)
+    meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: "")
 
     def after(*slots: float) -> float:
         for seconds in slots:
@@ -20,3 +20,9 @@ def test_first_slot_is_excluded_from_compute_time() -> None:
     assert after(9.0) == 9.0  # The warm-up slot is used only until there is another measurement.
     assert after(0.1) == 0.1
     assert after(0.3, 0.2) == 0.2
+
+
+def test_heartbeat_reports_the_store_error() -> None:
+    schedule = schedule_of(Terms(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
+    meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: "no reply")
+    assert meter.heartbeat().store_error == "no reply"
