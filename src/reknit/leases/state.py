@@ -37,7 +37,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run import lifecycle
-from reknit.runtime.errors import StateError
+from reknit.runtime.errors import EXTERNAL_EXIT_CODES, StateError
 
 from . import ranges
 
@@ -406,8 +406,8 @@ def _record_item_failure(known: Leases, worker: str, why: str) -> Leases:
 
 
 def _describe_worker_failure(event: WorkerExited) -> str:
-    """Describe why a worker process failed; empty if it succeeded or was terminated externally."""
-    if event.expected:
+    """Describe why a worker process failed; empty if it succeeded or the cause was external."""
+    if event.expected or event.code in EXTERNAL_EXIT_CODES:
         return ""
     if event.out_of_memory:
         return "out of memory"

@@ -36,6 +36,7 @@ from reknit.launcher.outcome import (
     finish_event,
     next_steps,
     nodes_that_may_continue,
+    should_publish,
 )
 from reknit.launcher.progress import is_in_progress, line_of, live_line, progress_bar, progress_key
 from reknit.sampling.micro_batch_assignment import split
@@ -337,6 +338,18 @@ def test_run_stays_resumable_when_a_second_signal_stops_the_agent(code: int, fat
     assert finish_event(status(), failures(), run="r", node="n", code=code, fatal=fatal).outcome == outcome
 
 
+@pytest.mark.parametrize(("fatal", "published"), [("", True), ("membership keeps failing", False)])
+def test_launcher_leaves_run_open_when_its_own_processes_keep_failing(*, fatal: str, published: bool) -> None:
+    end = finish_event(status(), failures(), run="r", node="n", code=1, fatal=fatal)
+    assert should_publish(end, fatal) == published
+
+
+def test_summary_does_not_blame_an_earlier_worker_failure_when_the_agent_keeps_failing() -> None:
+    fatal = "agent keeps failing"
+    ending = RunSummary("failed", fatal, 1.0, status(), failures(submitted(), exited("w1", -9)), fatal=fatal)
+    assert [text for text, _ in final_summary(ending)] == ["failed: j (1.0 s): agent keeps failing"]
+
+
 def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure() -> None:
     finished = WorkerFinished(worker="w1", incarnation=1, generation=2, step=20, nan_parameter="model.bias")
     found = failures(submitted(), exited("w2", -9), finished)
@@ -359,3 +372,12 @@ def test_launcher_completes_run_without_ring_only_when_a_script_ran_to_its_end(
 ) -> None:
     end = msgspec.structs.replace(exited("w1", 0, expected=True), asked_to_leave=asked_to_leave)
     assert finish_event(status(end), Failures(), run="r", node="n", code=0).outcome == outcome
+
+
+@pytest.mark.parametrize(("asked_to_leave", "outcome"), [(True, "completed"), (False, "stopped")])
+def test_launcher_completes_run_despite_exit_code_143_only_when_the_worker_was_drained(
+    *, asked_to_leave: bool, outcome: str
+) -> None:
+    terminated = msgspec.structs.replace(exited("w1", 143, expected=asked_to_leave), asked_to_leave=asked_to_leave)
+    found = status(terminated, exited("w2", 0, expected=True))
+    assert finish_event(found, Failures(), run="r", node="n", code=0).outcome == outcome
