@@ -7,6 +7,9 @@ A, …). Each round waits for an idle machine and records the CPU use of other p
 The result of a turn is the mean latency of the slowest worker. Each configuration reports the median over its rounds
 (only the undisturbed rounds, if there are at least two) and the median ratio gloo / ring. The exit status is 1 if a
 ratio is below 0.9.
+
+With `--tls`, the benchmark instead compares the ring over TLS with the ring over plain TCP, both without shared memory.
+The ratio is then the latency with TLS divided by the latency with TCP, and it has no target.
 """
 
 from __future__ import annotations
@@ -27,6 +30,9 @@ from harness import machine
 from harness.hosts import Host
 from harness.job import SCRIPTS
 from harness.offspring import ProcessTracker
+
+from reknit.security import authority
+from reknit.security.key_file import key_path
 
 LIMIT = 0.9
 FLOATS = (1_000, 250_000, 4_000_000, 25_000_000)
@@ -129,10 +135,25 @@ class Turn:
 Round = dict[str, Turn]
 
 
+def start_tcp_and_tls_rings(
+    size: int, directory: Path, offspring: ProcessTracker, stack: ExitStack
+) -> dict[str, Group]:
+    """Start one ring over plain TCP and one over TLS. Neither uses shared memory, which would bypass the encryption."""
+    secure = directory / "secure"
+    authority.create(secure)
+    tcp = ["--no-shared-memory"]
+    tls = [*tcp, f"--credentials={key_path(secure)}"]
+    groups: dict[str, Group] = {}
+    for name, flags in (("tcp", tcp), ("tls", tls)):
+        (directory / name).mkdir()
+        groups[name] = Group("ring", size, directory / name, offspring, stack, flags=flags)
+    return groups
+
+
 def rounds(
     groups: dict[str, Group], floats: int, count: int, seconds: float, offspring: ProcessTracker
 ) -> Iterator[Round]:
-    """Yield rounds in which the ring and gloo are each measured once, in alternating order."""
+    """Yield rounds in which each group is measured once, in alternating order."""
     times = {}
     for system, group in groups.items():
         group.turn(floats, 2)  # Warm up the new buffers.
@@ -140,7 +161,7 @@ def rounds(
     for number in range(count):
         machine.wait_until_quiet(IDLE_TIMEOUT)
         found = {}
-        for system in SYSTEMS if number % 2 == 0 else SYSTEMS[::-1]:
+        for system in list(groups) if number % 2 == 0 else list(groups)[::-1]:
             before = machine.Busy.now(offspring)
             ms = groups[system].turn(floats, times[system])
             found[system] = Turn(ms, machine.Busy.now(offspring).others_since(before))
@@ -148,21 +169,27 @@ def rounds(
 
 
 def cell(workers: int, floats: int, measured: list[Round]) -> dict[str, Any]:
-    """Summarize the rounds of one combination of worker count and tensor size."""
+    """Summarize the rounds of one combination of worker count and tensor size.
+
+    The ratio is the latency of the second system in the first round divided by that of the first system.
+    """
+    first, second = measured[0]
     quiet = [entry for entry in measured if max(turn.others for turn in entry.values()) < machine.QUIET]
     counted = quiet if len(quiet) >= 2 else measured
     found: dict[str, Any] = {"workers": workers, "floats": floats}
-    for system in SYSTEMS:
+    for system in (first, second):
         took = [entry[system].ms for entry in counted]
         found[f"{system}_ms"] = round(statistics.median(took), 3)
         found[f"{system}_ms_min"] = round(min(took), 3)
-    found["ratio"] = round(statistics.median(entry["gloo"].ms / entry["ring"].ms for entry in counted), 3)
+    found["ratio"] = round(statistics.median(entry[second].ms / entry[first].ms for entry in counted), 3)
     found["quiet_rounds"] = len(quiet)
     found["rounds"] = len(measured)
     return found
 
 
-def measured(workers: list[int], floats: list[int], *, count: int = 5, seconds: float = 0.5) -> dict[str, Any]:
+def measured(
+    workers: list[int], floats: list[int], *, count: int = 5, seconds: float = 0.5, tls: bool = False
+) -> dict[str, Any]:
     """Measure all combinations of worker count and tensor size, and return the JSON report."""
     document: dict[str, Any] = {"machine": machine.describe(), "cells": []}
     for size in workers:
@@ -171,14 +198,19 @@ def measured(workers: list[int], floats: list[int], *, count: int = 5, seconds: 
             ProcessTracker() as offspring,
             ExitStack() as stack,
         ):
-            groups = {system: Group(system, size, Path(path), offspring, stack) for system in SYSTEMS}
+            if tls:
+                groups = start_tcp_and_tls_rings(size, Path(path), offspring, stack)
+            else:
+                groups = {system: Group(system, size, Path(path), offspring, stack) for system in SYSTEMS}
             for number in floats:
                 found = cell(size, number, list(rounds(groups, number, count, seconds, offspring)))
                 document["cells"].append(found)
                 print(found, file=sys.stderr, flush=True)
             for group in groups.values():
                 group.end()
-    document["worst"] = min(document["cells"], key=lambda entry: entry["ratio"], default=None)
+    # A high ratio is good in the comparison with gloo, and bad in the comparison of TLS with TCP.
+    worst_first = sorted(document["cells"], key=lambda entry: entry["ratio"], reverse=tls)
+    document["worst"] = worst_first[0] if worst_first else None
     document["load_1m_after"] = machine.load()
     return document
 
@@ -204,11 +236,12 @@ def main() -> int:
     )
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=0.5, help="approximate duration of each measurement")
+    parser.add_argument("--tls", action="store_true", help="compare the ring over TLS with the ring over plain TCP")
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
-    found = measured(args.workers, args.floats, count=args.rounds, seconds=args.seconds)
+    found = measured(args.workers, args.floats, count=args.rounds, seconds=args.seconds, tls=args.tls)
     print(json.dumps(found, indent=2) if args.json else found["worst"])
-    missed = misses(found)
+    missed = [] if args.tls else misses(found)
     for message in missed:
         print(message, file=sys.stderr)
     return 1 if missed else 0

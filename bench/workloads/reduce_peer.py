@@ -24,6 +24,7 @@ from reknit.events import Range, ReductionSelected, ReductionServerJoined
 from reknit.links.connect_neighbors import accept_previous, connect_next
 from reknit.links.link import Link
 from reknit.links.listener import Listener
+from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_authentication import Hello
 from reknit.reduction.block_sum import SlotSum
 from reknit.runtime.large_buffers import Buffer
@@ -73,12 +74,15 @@ class RingPeer:
     def __init__(self, args: argparse.Namespace, control: Connection) -> None:
         rank, size, each = args.rank, args.size, args.slots_each
         arrived = threading.Event()
-        listener = Listener("bench", f"w{rank}", "secret", args.host, arrived.set)
+        tls = MutualTls(args.credentials, "bench") if args.credentials else None
+        listener = Listener("bench", f"w{rank}", "secret", args.host, arrived.set, tls=tls)
         control.send(listener.address)
         addresses = control.recv()
         following = (rank + 1) % size
         greeting = Hello("bench", "ring", 1, f"w{rank}", 1, f"w{following}")
-        self._following = connect_next(addresses[following], greeting, "secret", _fail, lambda: False)
+        self._following = connect_next(
+            addresses[following], greeting, "secret", _fail, lambda: False, share_memory=args.shared_memory, tls=tls
+        )
         self._previous: Link = accept_previous(
             listener,
             1,
@@ -275,6 +279,8 @@ def main() -> None:
     parser.add_argument("--slots-each", type=int, choices=(1, 2), default=2)
     parser.add_argument("--trailer", type=int, default=0, help="number of fp32 elements that follow the gradients")
     parser.add_argument("--bf16", action="store_true", help="round the gradients of a ring peer to bfloat16")
+    parser.add_argument("--shared-memory", action=argparse.BooleanOptionalAction, default=True)
+    parser.add_argument("--credentials", help="credentials file with which the ring's connections use TLS")
     parser.add_argument("--server", action="append", default=[], help="address of a reduction server, in rank order")
     parser.add_argument("--reduction", choices=("auto", "servers"), default="servers")
     args = parser.parse_args()
