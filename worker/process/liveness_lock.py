@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Self
 
-from reknit.runtime import _stdlib_compat
+from reknit.runtime import _stdlib_compat, memfd
 
 _PAGE = mmap.PAGESIZE
 _HOLDER = 2048
@@ -58,7 +58,7 @@ class LivenessLock:
     @classmethod
     def make(cls) -> Self:
         """Create the lock, unlocked. Raise `OSError` if resources are exhausted or the C library is not supported."""
-        fd = os.memfd_create("reknit-lifeline")
+        fd = memfd.create("reknit-lifeline")
         try:
             os.ftruncate(fd, _PAGE)
             line = cls(fd)

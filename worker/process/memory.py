@@ -13,7 +13,7 @@ import msgspec
 import psutil
 import xxhash
 
-from reknit.runtime import msgpack_codec
+from reknit.runtime import memfd, msgpack_codec
 from reknit.runtime.errors import WireError
 
 # ----------------------------------------------------------------------------------------------------- Available memory
@@ -122,7 +122,7 @@ class NodeMemory:
     def __init__(self) -> None:
         self._files: list[int] = []
         with contextlib.suppress(OSError):  # Without memfd support there are no in-memory snapshots.
-            self._files = [os.memfd_create("reknit-snapshot") for _ in range(2)]
+            self._files = [memfd.create("reknit-snapshot") for _ in range(2)]
 
     @property
     def paths(self) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from reknit.events import Member
 from reknit.links import peer_connection
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_authentication import Hello
+from reknit.runtime import memfd
 
 PURPOSE = "snapshot"
 
@@ -53,7 +54,7 @@ def serve(connection: socket.socket, hold: Callable[[str, int], None], borrow: C
     while True:
         request = peer_connection.receive(connection)
         size = request["size"]
-        descriptor = os.memfd_create("reknit-replica") if "put" in request else borrow(request["get"])
+        descriptor = memfd.create("reknit-replica") if "put" in request else borrow(request["get"])
         with os.fdopen(descriptor, "r+b"):  # Closes the descriptor.
             for at in range(0, size, len(buffer)):
                 piece = buffer[: size - at]

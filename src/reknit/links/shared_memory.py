@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import mmap
 import os
 import secrets
@@ -26,6 +25,7 @@ import threading
 
 import numpy as np
 
+from reknit.runtime import memfd
 from reknit.runtime.large_buffers import Buffer
 
 from .frames import LARGE_PIECE
@@ -37,8 +37,7 @@ MIN_PAYLOAD = 16 << 10
 BATCH = 4
 """The number of chunks that the receiver releases together, because each release may wake the sender's thread."""
 
-_FUTURE_WRITE = 0x10
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | _FUTURE_WRITE | fcntl.F_SEAL_SEAL
+_SEALS = memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_FUTURE_WRITE | memfd.SEAL_SEAL
 _SIZE = CHUNK * CHUNKS
 _NOTHING: Buffer = np.empty(0, np.uint8)
 _FD = struct.Struct("i")
@@ -60,13 +59,13 @@ class Outgoing:
 
     def __init__(self) -> None:
         self._memory = _NOTHING
-        self._memory_fd = os.memfd_create("reknit-link", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self._memory_fd = memfd.create("reknit-link", sealable=True)
         self._release_fd = -1
         try:
             os.ftruncate(self._memory_fd, _SIZE)
             # The memory is mapped before it is sealed, so this is the only writable mapping.
             self._memory = np.frombuffer(mmap.mmap(self._memory_fd, _SIZE), np.uint8)
-            fcntl.fcntl(self._memory_fd, fcntl.F_ADD_SEALS, _SEALS)
+            memfd.add_seals(self._memory_fd, _SEALS)
             self._release_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         except (OSError, ValueError) as error:
             self.close()
@@ -129,7 +128,7 @@ class Incoming:
         self._memory = _NOTHING
         self._release_fd = release_fd
         try:
-            seals = fcntl.fcntl(memory_fd, fcntl.F_GET_SEALS)
+            seals = memfd.get_seals(memory_fd)
             if seals & _SEALS != _SEALS or os.fstat(memory_fd).st_size != _SIZE:
                 raise OSError("not a sealed segment of the expected size")
             self._memory = np.frombuffer(mmap.mmap(memory_fd, _SIZE, mmap.MAP_SHARED, mmap.PROT_READ), np.uint8)

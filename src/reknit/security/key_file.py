@@ -16,6 +16,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from reknit.runtime import memfd
 from reknit.runtime.errors import MALFORMED, Unauthorized, UsageError
 
 Role = Literal["service", "agent", "reader"]
@@ -142,7 +143,7 @@ def tls_context(identity: str, authorities: str, *, server: bool = False) -> ssl
     context.load_verify_locations(cadata=authorities)
     if server:
         context.num_tickets = 0  # A resumed session would skip certificate verification.
-    with os.fdopen(os.memfd_create("reknit-key"), "wb", buffering=0) as file:  # `ssl` loads keys only from files.
+    with os.fdopen(memfd.create("reknit-key"), "wb", buffering=0) as file:  # `ssl` loads keys only from files.
         file.write(identity.encode())
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # Never prompt for a password.
     return context

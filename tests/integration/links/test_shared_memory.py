@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 import secrets
@@ -22,6 +21,7 @@ from reknit.links.link import LinkBroken
 from reknit.links.listener import Listener
 from reknit.links.peer_authentication import Hello
 from reknit.links.shared_memory import CHUNK, CHUNKS, MIN_PAYLOAD, HandoffSocket, Incoming, Offer, Outgoing
+from reknit.runtime import memfd
 from support.ring.links import GENERATION, linked
 from support.ring.rings import wait_until
 
@@ -187,12 +187,12 @@ def test_receiver_cannot_write_or_shrink_segment():
 
 
 def test_invalid_segment_is_rejected():
-    unsealed = os.memfd_create("x", os.MFD_ALLOW_SEALING)
+    unsealed = memfd.create("x", sealable=True)
     os.ftruncate(unsealed, shared_memory._SIZE)
     with pytest.raises(OSError, match="not a sealed segment"):
         Incoming(unsealed, os.eventfd(0))
-    small = os.memfd_create("x", os.MFD_ALLOW_SEALING)
-    fcntl.fcntl(small, fcntl.F_ADD_SEALS, shared_memory._SEALS)
+    small = memfd.create("x", sealable=True)
+    memfd.add_seals(small, shared_memory._SEALS)
     with pytest.raises(OSError, match="not a sealed segment"):
         Incoming(small, os.eventfd(0))
     with pytest.raises(OSError, match="failed to map"):

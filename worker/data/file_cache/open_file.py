@@ -13,6 +13,7 @@ from fsspec.core import url_to_fs
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Member
+from reknit.runtime import memfd
 from reknit.runtime.errors import UsageError
 
 from .disk_cache import ANY_RUN, CacheFullError, name_of, write_and_hash
@@ -106,7 +107,7 @@ class Files:
                 try:
                     found = self._disk.add(names, read)
                 except CacheFullError:
-                    found = write_and_hash(os.memfd_create("reknit-file"), read)
+                    found = write_and_hash(memfd.create("reknit-file"), read)
             else:
                 self._disk.link(names, found[1])
         for node in order[:copies]:

@@ -44,7 +44,7 @@ from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry, Layout, chunk_count
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten
-from reknit.runtime import msgpack_codec
+from reknit.runtime import memfd, msgpack_codec
 from reknit.runtime.errors import CheckpointError, ReknitError, WireError
 from reknit.worker.restart import channel
 from reknit.worker.state.chunk_writer import CHUNK_BYTES, Writer
@@ -278,7 +278,7 @@ class _CheckpointSource:
 
 def _sparse_memory(size: int) -> memoryview:
     """Return a zero-filled buffer whose pages use physical memory only once they are accessed."""
-    descriptor = os.memfd_create("reknit-checkpoint")
+    descriptor = memfd.create("reknit-checkpoint")
     try:
         os.ftruncate(descriptor, size)
         return memoryview(mmap.mmap(descriptor, size))

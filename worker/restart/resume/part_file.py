@@ -11,7 +11,7 @@ import mmap
 import os
 import struct
 
-from reknit.runtime import msgpack_codec
+from reknit.runtime import memfd, msgpack_codec
 
 from .snapshot_format import Copy, Part
 
@@ -28,7 +28,7 @@ class PartFile:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.descriptor = os.memfd_create(f"reknit-snapshot-{name}")
+        self.descriptor = memfd.create(f"reknit-snapshot-{name}")
         self._map = self._grow(DATA)
         self._digests = 0
         self._size = 0

@@ -15,6 +15,7 @@ import psutil
 import pytest
 
 from reknit.events import Event, WorkerDying, WorkerExited, WorkerFailed, WorkerFinished, WorkerStarted, WorkerStuck
+from reknit.runtime import memfd
 from reknit.worker.agent.worker_process import ExitWatcher
 from reknit.worker.process import liveness_lock
 from reknit.worker.process.liveness_lock import LivenessLock
@@ -172,22 +173,18 @@ def test_watchers_leak_no_threads_descriptors_or_mappings() -> None:
     assert pages() == pages_before
 
 
-@pytest.mark.parametrize(
-    ("name", "put", "why"),
-    [
-        ("confstr", None, "not the GNU C library"),
-        ("confstr", "musl 1.2.5", "not the GNU C library"),
-        ("memfd_create", OSError(38, "Function not implemented"), "Function not implemented"),
-    ],
-)
-def test_unsupported_platform_is_detected(monkeypatch: pytest.MonkeyPatch, name: str, put: object, why: str) -> None:
-    def answer(*_: object) -> object:
-        if isinstance(put, Exception):
-            raise put
-        return put
+@pytest.mark.parametrize("version", [None, "musl 1.2.5"])
+def test_unsupported_c_library_is_detected(monkeypatch: pytest.MonkeyPatch, version: str | None) -> None:
+    monkeypatch.setattr(os, "confstr", lambda _: version)
+    assert "not the GNU C library" in liveness_lock.unsupported_reason()
 
-    monkeypatch.setattr(os, name, answer)
-    assert why in liveness_lock.unsupported_reason()
+
+def test_kernel_without_memfd_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: str) -> int:
+        raise OSError(38, "Function not implemented")
+
+    monkeypatch.setattr(memfd, "create", fail)
+    assert "Function not implemented" in liveness_lock.unsupported_reason()
 
 
 def test_kernel_without_owner_death_notification_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,51 @@
+"""Anonymous files in memory, and their seals. See `memfd_create(2)`.
+
+Python builds for old versions of glibc, such as those of conda, lack `os.memfd_create` and the constants for seals.
+This module therefore calls the C library, which added the function in glibc 2.27. PyTorch requires glibc 2.28.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+
+SEAL_SEAL = 0x1
+SEAL_SHRINK = 0x2
+SEAL_GROW = 0x4
+SEAL_FUTURE_WRITE = 0x10
+
+_MFD_CLOEXEC = 0x1
+_MFD_ALLOW_SEALING = 0x2
+_F_ADD_SEALS = 1033
+_F_GET_SEALS = 1034
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def create(name: str, *, sealable: bool = False) -> int:
+    """Create an empty file in memory, and return its file descriptor, which is closed on exec.
+
+    Args:
+        name: The name that `/proc/PID/fd` shows. It need not be unique.
+        sealable: Whether :func:`add_seals` may be called for the file.
+
+    Raises:
+        OSError: If the kernel cannot create the file.
+    """
+    flags = _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if sealable else 0)
+    descriptor: int = _libc.memfd_create(os.fsencode(name), flags)
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"memfd_create: {os.strerror(number)}")
+    return descriptor
+
+
+def add_seals(descriptor: int, seals: int) -> None:
+    """Permanently forbid the operations that a bit mask of `SEAL_*` constants names. May raise `OSError`."""
+    fcntl.fcntl(descriptor, _F_ADD_SEALS, seals)
+
+
+def get_seals(descriptor: int) -> int:
+    """Return the bit mask of a file's seals. Raise `OSError` if the file does not support seals."""
+    return fcntl.fcntl(descriptor, _F_GET_SEALS)
