@@ -31,6 +31,8 @@ _LARGEST = 4 << 20
 """Maximum size in bytes of a source file in the snapshot. Larger modules are assumed to be data."""
 _from_snapshot: dict[str, bytes] = {}
 """The source that this process runs, for each file that has changed on disk since the snapshot was taken."""
+# `sysconfig` imports a module on first use, which must not happen while an import hook calls `is_user_file`.
+_INSTALLED_DIRS = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}
 _REKNIT_DIRS = tuple(
     Path(directory).resolve() for name in ("reknit", "reknit.worker") for directory in sys.modules[name].__path__
 )
@@ -102,9 +104,7 @@ def _current_source(file: str) -> bytes | None:
 def is_user_file(file: str) -> bool:
     """Return whether a file is the user's code, rather than part of the standard library or an installed package."""
     path = Path(file).absolute()
-    paths = sysconfig.get_paths()
-    installed = {paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")}
-    inside = any(path.is_relative_to(directory) for directory in installed)
+    inside = any(path.is_relative_to(directory) for directory in _INSTALLED_DIRS)
     return (
         not inside and "site-packages" not in path.parts and not any(map(path.resolve().is_relative_to, _REKNIT_DIRS))
     )

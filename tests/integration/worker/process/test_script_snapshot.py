@@ -72,3 +72,15 @@ def test_digests_ignore_line_endings() -> None:
         {"/b/x.py": b"a = 1\nb\n"}
     )
     assert script_snapshot.digests({"/a/x.py": b"a = 1"}) != script_snapshot.digests({"/a/x.py": b"a = 2"})
+
+
+def test_is_user_file_imports_nothing() -> None:
+    """An import hook calls the function, so an import would reenter it."""
+    program = """
+import sys
+from reknit.worker.process.script_snapshot import is_user_file
+before = set(sys.modules)
+assert is_user_file("/home/user/train.py")
+assert set(sys.modules) == before, set(sys.modules) - before
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
