@@ -74,7 +74,7 @@ def start(sandbox: Sandbox) -> Iterator[Start]:
             config = sandbox.script("ray.yaml", json.dumps(CONFIG))
             up = command(RAY, "start", "--head", "--include-dashboard=false", f"--autoscaling-config={config}", *flags)
             try:
-                assert up.wait(120) == 0, up.shown
+                assert up.wait() == 0, up.shown
                 yield command
             finally:
                 sandbox.clean()
@@ -121,7 +121,7 @@ def test_autoscaler_replaces_drained_and_lost_nodes(start: Start, sandbox: Sandb
         wait_until_training_together(notes, 1)
         assert not wait_until_training_together(notes, 2) & {drained, lost}
         (sandbox.directory / "steps" / "go").touch()
-        assert driver.wait(180) == 0
+        assert driver.wait() == 0
     finally:
         print(driver.shown)
     assert_matches_baseline(notes, sandbox.directory)
@@ -137,11 +137,10 @@ def test_job_exits_with_the_driver_and_the_same_command_resumes(start: Start, sa
             assert min(s.step for s in notes.read() if s.worker in workers) == len(before)
             assert (sandbox.home / "ray/t/secure/keys/ray.json").exists()
             driver.signal(number)
-            assert driver.wait(120) == code
+            assert driver.wait() == code
             until(
                 lambda: not any(map(sandbox.pids, ("reknit ", "reknit.", "nats-server"))),
                 "all processes have exited",
-                120,
             )
         finally:
             print(driver.shown)
@@ -153,7 +152,7 @@ def test_state_resumes_exactly_after_a_stop_a_drain_and_a_lost_node(start: Start
     try:
         ranks = wait_until_training_together(notes, 2)
         drivers[0].signal(signal.SIGTERM)
-        assert drivers[0].wait(120) == 143
+        assert drivers[0].wait() == 143
         drivers.append(start(*command))
         ranks = wait_for_restart(notes, ranks)
         drain_machine(start, raylet(notes, min(ranks)))
@@ -162,7 +161,7 @@ def test_state_resumes_exactly_after_a_stop_a_drain_and_a_lost_node(start: Start
         kill_machine(raylet(notes, min(ranks)))
         wait_for_restart(notes, ranks)
         sandbox.open("steps/go")
-        assert drivers[1].wait(180) == 0
+        assert drivers[1].wait() == 0
     finally:
         print(*(driver.shown for driver in drivers), sep="\n")
     assert_resumed_exactly(notes, 2)

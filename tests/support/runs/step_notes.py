@@ -11,10 +11,9 @@ import time
 from pathlib import Path
 
 from support.agents import until
+from support.timeouts import TIMEOUT
 
 SLOTS = 8
-START = 120.0
-"""Seconds to wait for all workers to start training. The limit only detects hangs, so it is generous."""
 SCRIPT = '''
 """Trains with batch norm, dropout, Adam and an incomplete last batch, and logs each completed step."""
 
@@ -114,7 +113,7 @@ def baseline_digests(directory: Path, steps: int) -> dict[int, str]:
     return {s.step: s.digest for s in StepLog(directory).read()}
 
 
-def wait_until_training_together(step_log: StepLog, workers: int, within: float = START) -> set[str]:
+def wait_until_training_together(step_log: StepLog, workers: int, within: float = TIMEOUT) -> set[str]:
     """Wait until exactly `workers` workers have shared each of three new steps, and return their names."""
     since = time.time()
 
