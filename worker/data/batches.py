@@ -92,6 +92,10 @@ def _size_warning(size: int | None, samples: int, missing: int) -> str:
     return ""
 
 
+def _no_slots(_step: int) -> Sequence[int]:
+    return ()  # A lambda could not be pickled for loader processes that are not started with `fork`.
+
+
 class Batches:
     """Provides the micro-batches of a map-style dataset according to a sample schedule.
 
@@ -109,7 +113,7 @@ class Batches:
         self._fetched = False
         self.declared_generators: list[tuple[str, Any]] = []  # See `random_generators.find_declared`.
         # Returns the slots that this worker is expected to compute in a step. It is used for prefetching.
-        self.owned: Callable[[int], Sequence[int]] = lambda _step: ()
+        self.owned: Callable[[int], Sequence[int]] = _no_slots
         self.first_order = 0  # Digest of the first epoch's sample order, if a sampler determines that order.
 
     def close(self) -> None:

@@ -11,8 +11,10 @@ import ctypes
 import functools
 import inspect
 import itertools
+import multiprocessing
 import os
 import signal
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
@@ -230,7 +232,7 @@ class _MicroBatchDataset(Dataset[Any]):
 class ProcessInit:
     """The ``worker_init_fn`` of the data loader processes that prefetch micro-batches.
 
-    It makes each process exit with its parent, and sets ``get_worker_info().dataset`` to the script's dataset.
+    It makes each process exit with the worker, and sets ``get_worker_info().dataset`` to the script's dataset.
     """
 
     def __init__(self, worker: int, loader: DataLoader[Any], own: Callable[[int], None] | None) -> None:
@@ -238,16 +240,26 @@ class ProcessInit:
 
     def __call__(self, number: int) -> None:
         """Initialize a data loader process, and then call the script's own ``worker_init_fn``, if any."""
-        if os.getppid() == self._worker:  # Otherwise the parent is a forkserver.
+        if os.getppid() == self._worker:
             die_with_parent(self._worker)
             # A scheduler may send SIGTERM to all processes, but the worker needs micro-batches until it has left.
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        else:  # The parent is a forkserver, which keeps running as long as any of its children does.
+            threading.Thread(target=_exit_with_worker, name="exit-with-worker", daemon=True).start()
         info = get_worker_info()
         if info is not None:
             _stdlib_compat.register_reducer(torch.UntypedStorage, _reduce_storage)
             object.__setattr__(info, "dataset", self._dataset)  # WorkerInfo is frozen.
         if self._own is not None:
             self._own(number)
+
+
+def _exit_with_worker() -> None:
+    """Exit this loader process when the process that requested it has ended."""
+    worker = multiprocessing.parent_process()
+    if worker is not None:
+        worker.join()
+        os._exit(1)
 
 
 def _reduce_storage(storage: torch.UntypedStorage) -> Any:

@@ -49,7 +49,9 @@ class InconsistentSampler(Sampler[int]):
         return SAMPLES
 
 
-def train(ring: Any, gate: Any, processes: int = 0, lies: str = "", **_: Any) -> dict[str, Any]:
+def train(
+    ring: Any, gate: Any, processes: int = 0, start_method: str | None = None, lies: str = "", **_: Any
+) -> dict[str, Any]:
     """Train briefly, and return the weight sums and the last loss."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 1))
@@ -57,7 +59,9 @@ def train(ring: Any, gate: Any, processes: int = 0, lies: str = "", **_: Any) ->
     ring.track(model=model, optimizer=optimizer)
     data = Noisy(gate.directory / f"{ring.id}.loaders")
     sampler = InconsistentSampler(lies=ring.id == lies) if lies else DistributedSampler(data, num_replicas=4, rank=0)
-    loader = DataLoader(data, batch_size=5, sampler=sampler, num_workers=processes)
+    loader = DataLoader(
+        data, batch_size=5, sampler=sampler, num_workers=processes, multiprocessing_context=start_method
+    )
     for step in ring.steps(loader, slots=4, epochs=2, seed=1):
         for number, (x, y) in enumerate(step):
             gate.hold_if_requested(step.index, number)

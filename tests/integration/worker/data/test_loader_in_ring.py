@@ -5,18 +5,23 @@ from __future__ import annotations
 from pathlib import Path
 
 import psutil
+import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerDiverged
 from reknit.ledger.exactly_once import verify
+from support.loader_datasets import START_METHODS
 from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT = "support.scripts.loaders:train"
 
 
-def test_loader_processes_give_identical_weights_when_workers_die_and_join(endpoint: Endpoint, tmp_path: Path) -> None:
+@pytest.mark.parametrize("start_method", START_METHODS)
+def test_loader_processes_give_identical_weights_when_workers_die_and_join(
+    endpoint: Endpoint, tmp_path: Path, start_method: str
+) -> None:
     expected = alone(SCRIPT, tmp_path)
-    with WorkerGroup(endpoint, tmp_path, SCRIPT, processes=2) as group:
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, processes=2, start_method=start_method) as group:
         group.verifies = True
         group.start("w0", "w1", "w2", hold={"w1": (3, 0), "w0": (9, 0)})
         group.world("w0", "w1", "w2")

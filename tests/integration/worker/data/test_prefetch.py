@@ -8,24 +8,10 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset, get_worker_info
+from torch.utils.data import DataLoader
 
 from reknit.worker.data.loader import LoaderBatches, batches_of_loader
-
-
-class Noisy(Dataset[Any]):
-    """A dataset that returns deterministic values, random noise, and the PID of the fetching process."""
-
-    level = 1.0
-    bad = -1
-
-    def __len__(self) -> int:
-        return 48
-
-    def __getitem__(self, sample: int) -> Any:
-        if sample == self.bad:
-            raise OSError(f"sample {sample} cannot be read")
-        return torch.tensor([sample, self.level]), torch.rand(2), os.getpid()
+from support.loader_datasets import START_METHODS, Noisy, raise_level
 
 
 def make_batches(processes: int, data: Noisy | None = None, **more: Any) -> LoaderBatches:
@@ -39,8 +25,9 @@ def fetched(batches: LoaderBatches, step: int, slot: int) -> tuple[Any, set[int]
     return [rows.tolist(), noise.tolist(), torch.rand(1).tolist()], set(pids.tolist())
 
 
-def test_batches_are_identical_for_any_slot_assignment() -> None:
-    alone, ahead = make_batches(0), make_batches(2, prefetch_factor=3)
+@pytest.mark.parametrize("start_method", START_METHODS)
+def test_batches_are_identical_for_any_slot_assignment(start_method: str) -> None:
+    alone, ahead = make_batches(0), make_batches(2, prefetch_factor=3, multiprocessing_context=start_method)
     try:
         pids: set[int] = set()
         ahead.owned = lambda _step: [0, 1]
@@ -95,17 +82,10 @@ def test_dataset_error_is_raised_when_its_batch_is_fetched() -> None:
         batches.close()
 
 
-def test_worker_init_fn_runs_in_loader_process() -> None:
-    reported: dict[str, Any] = {}
-
-    def init_worker(number: int) -> None:
-        info = get_worker_info()
-        assert info is not None
-        info.dataset.level = 10.0 + number  # type: ignore[attr-defined]
-
-    batches = make_batches(1, worker_init_fn=init_worker)
+@pytest.mark.parametrize("start_method", START_METHODS)
+def test_worker_init_fn_runs_in_loader_process(start_method: str) -> None:
+    batches = make_batches(1, worker_init_fn=raise_level, multiprocessing_context=start_method)
     try:
-        reported["level"] = fetched(batches, 0, 0)[0][0][0][1]
+        assert fetched(batches, 0, 0)[0][0][0][1] == 10.0
     finally:
         batches.close()
-    assert reported == {"level": 10.0}

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from reknit.runtime.errors import UsageError
 from reknit.worker.data.inputs import batches_of
 from reknit.worker.data.stream import Opened, Partitioner, PartitionReader, ResumePoint
+from support.loader_datasets import START_METHODS, RangeDataset, share
 
 
 class Numbers:
@@ -94,27 +95,10 @@ def test_stream_is_partitioned_only_if_it_splits_itself(*, splits: bool) -> None
     assert get_worker_info() is None
 
 
-class RangeDataset(IterableDataset[Any]):
-    """An iterable dataset that is split by `worker_init_fn`, as in the PyTorch documentation."""
-
-    def __init__(self) -> None:
-        self.start, self.end = 3, 26
-
-    def __iter__(self) -> Iterator[int]:
-        return iter(range(self.start, self.end))
-
-
-def share(_number: int) -> None:
-    info = get_worker_info()
-    assert info is not None
-    data: Any = info.dataset
-    each = -(-(data.end - data.start) // info.num_workers)
-    data.start, data.end = data.start + info.id * each, min(data.start + (info.id + 1) * each, data.end)
-
-
-@pytest.mark.parametrize("processes", [0, 2])
-def test_stream_can_be_split_by_worker_init_fn(processes: int) -> None:
-    loader = DataLoader(RangeDataset(), batch_size=2, num_workers=processes, worker_init_fn=share)
+@pytest.mark.parametrize("start_method", [None, *START_METHODS])
+def test_stream_can_be_split_by_worker_init_fn(start_method: str | None) -> None:
+    processes: dict[str, Any] = {"num_workers": 2, "multiprocessing_context": start_method} if start_method else {}
+    loader = DataLoader(RangeDataset(), batch_size=2, worker_init_fn=share, **processes)
     batches = batches_of(loader, micro_batch=None, slots=4, epochs=1, seed=0, collate=None)
     try:
         found = [batches.fetch(step, slot) for step in range(3) for slot in range(4)]
