@@ -103,7 +103,7 @@ class LoaderFetch:
                 "timeout": loader.timeout,
                 # For a stream, `worker_init_fn` is called separately for each partition.
                 "worker_init_fn": ProcessInit(os.getpid(), loader, None if home is not None else loader.worker_init_fn),
-                "multiprocessing_context": loader.multiprocessing_context,
+                "multiprocessing_context": _start_method(loader),
             }
         self._loader = DataLoader(
             _MicroBatchDataset(fetch),
@@ -192,6 +192,14 @@ class LoaderFetch:
         if others:
             return BatchRequest(_NOTHING)  # The pending requests belong to other processes.
         raise StopIteration
+
+
+def _start_method(loader: DataLoader[Any]) -> Any:
+    """Return the start method that the script has chosen for loader processes, or else ``fork`` in any Python version.
+
+    Only forked processes run the worker's copy of the source code, and survive a SIGTERM to all processes of a node.
+    """
+    return loader.multiprocessing_context or multiprocessing.get_start_method(allow_none=True) or "fork"
 
 
 class _Requests:

@@ -100,14 +100,14 @@ def finish(error: BaseException | None, *, must_join: bool = False) -> NoReturn:
         error = UsageError("ring mode was selected, but the script never joined the ring", hint=_USE_RESTART_MODE)
     elif unused and isinstance(error, Exception) and not isinstance(error, ReknitError):
         error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
-    code = _report_ending(error)
+    code = _report_exit(error)
     sys.stderr.flush()
     if error is not None and is_script_error(error):
         _try_to_report(error)
     _exit_like_interpreter(code)
 
 
-def _report_ending(error: BaseException | None) -> int:
+def _report_exit(error: BaseException | None) -> int:
     """Print the exception that ended the script as the interpreter would, and return the worker's exit code."""
     if isinstance(error, Interrupted):
         return 0  # The run was stopped, and the script has nothing left to do.

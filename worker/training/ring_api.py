@@ -15,6 +15,7 @@ from typing import IO, Any, Self, cast
 import torch
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.runtime import _stdlib_compat
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.worker.data.batches import Collate
@@ -400,6 +401,7 @@ def join() -> Ring:
     Raises:
         StateError: If this process has already joined.
         UsageError: If ``reknit run`` has no ``--ring`` flag, and the script has already used one of several devices.
+            Also raised in a child process of ``multiprocessing`` that is importing the script.
         UnsupportedInRingMode: If the script has already finished a training. A run has only one.
         ControlPlaneUnreachable: If the broker does not respond within ten minutes.
 
@@ -412,6 +414,11 @@ def join() -> Ring:
                     step.backward(F.cross_entropy(model(x), y))
                 optimizer.step()
     """
+    if _stdlib_compat.is_importing_parents_script():  # The child would register under the name of its parent.
+        raise UsageError(
+            "a child process, such as a DataLoader worker, called reknit.join() while it imported the script",
+            hint='put the training code under `if __name__ == "__main__":`',
+        )
     if isinstance(current_session.current(), Session):
         raise StateError(
             "this process has already called reknit.join()", hint="call reknit.join() only once in a process"

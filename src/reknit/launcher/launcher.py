@@ -230,7 +230,8 @@ class Launch:
             await self._record_completion()
         await self._observer.find_offline_checkpoint()
         all_leave = outcome == "drained" and self._observer.all_leaving(set(self._observer.status.nodes))
-        self._ended = summarize_outcome(self._observer.status, "stopped" if all_leave else outcome)
+        interrupted = outcome == "failed" and bool(self._fatal) and self._observer.status.finished is None
+        self._ended = summarize_outcome(self._observer.status, "stopped" if all_leave or interrupted else outcome)
         await self._close(bus, outcome, reason)
         return outcome
 

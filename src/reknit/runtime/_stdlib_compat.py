@@ -46,6 +46,11 @@ def reset_current_process() -> None:
     process._current_process, process._parent_process = main, None
 
 
+def is_importing_parents_script() -> bool:
+    """Return whether ``multiprocessing`` is starting this process, which imports the script of its parent again."""
+    return getattr(process.current_process(), "_inheriting", False)
+
+
 def resource_tracker_pid() -> int | None:
     """Return the PID of the resource tracker, or None if this process has not started one."""
     pid: int | None = resource_tracker._resource_tracker._pid

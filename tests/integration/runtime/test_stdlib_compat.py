@@ -170,3 +170,20 @@ def test_is_signal_handler_recognizes_the_installed_handler() -> None:
         assert _stdlib_compat.is_signal_handler(signal.SIGUSR2, handler)
     finally:
         signal.signal(signal.SIGUSR2, previous)
+
+
+def test_only_a_starting_child_is_importing_its_parents_script(tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text("""
+import multiprocessing
+from reknit.runtime._stdlib_compat import is_importing_parents_script
+
+def report():
+    print(is_importing_parents_script(), flush=True)
+
+report()
+if __name__ == "__main__":
+    multiprocessing.get_context("spawn").Process(target=report).start()
+""")
+    printed = subprocess.check_output([sys.executable, script], text=True, timeout=TIMEOUT)
+    assert printed.split() == ["False", "True", "False"]

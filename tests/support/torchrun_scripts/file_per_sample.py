@@ -40,7 +40,7 @@ if rank == 0 and not os.path.isdir(f"{OUT}/rows"):
 dist.barrier()
 data = Files(f"{OUT}/rows")
 sampler = DistributedSampler(data, shuffle=False)
-loader = DataLoader(data, batch_size=8, sampler=sampler, num_workers=1)
+loader = DataLoader(data, batch_size=8, sampler=sampler, num_workers=1, multiprocessing_context="fork")
 model = DDP(nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4)))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 for epoch in range(3):

@@ -23,7 +23,7 @@ for seed in (torch.manual_seed, random.seed, np.random.seed):
 loaders = {
     "shuffle": DataLoader(Augmented(), 12, shuffle=True),
     "generator": DataLoader(Augmented(), 12, shuffle=True, generator=torch.Generator().manual_seed(0)),
-    "workers": DataLoader(Augmented(), 12, shuffle=True, num_workers=2),
+    "workers": DataLoader(Augmented(), 12, shuffle=True, num_workers=2, multiprocessing_context="fork"),
     "stateful": StatefulDataLoader(Augmented(), 12, shuffle=True),
     "stream": DataLoader(Stream(), 12),
 }

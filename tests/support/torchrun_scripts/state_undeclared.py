@@ -5,7 +5,7 @@ from torch.utils.data import DataLoader
 import reknit
 
 torch.manual_seed(0)
-loader = DataLoader(torch.randn(32, 4), 4, num_workers=1, persistent_workers=True)
+loader = DataLoader(torch.randn(32, 4), 4, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
 model, undeclared = torch.nn.Linear(4, 1), 0
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 state = reknit.State(model=model, optimizer=optimizer, snapshot_every=1)

@@ -130,7 +130,7 @@ class Squares(Dataset):
         return 10_000_000
     def __getitem__(self, i):
         return torch.full((1000,), float(i))
-for n, batch in enumerate(DataLoader(Squares(), batch_size=8, num_workers=4)):
+for n, batch in enumerate(DataLoader(Squares(), batch_size=8, num_workers=4, multiprocessing_context="fork")):
     if n == 5:
         print("loads", flush=True)
 """

@@ -20,7 +20,8 @@ gc.disable()
 cycle = [GlooGroup(dist.HashStore(), 0, 1, cpu)]
 cycle.append(cycle)
 del cycle
-loader = DataLoader([7], num_workers=1, worker_init_fn=lambda _: gc.collect(), timeout=60)
+options = {"num_workers": 1, "multiprocessing_context": "fork", "timeout": 60}
+loader = DataLoader([7], worker_init_fn=lambda _: gc.collect(), **options)
 assert list(loader) == [7]
 """
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import psutil
@@ -52,3 +54,16 @@ def test_worker_is_evicted_when_its_sampler_order_differs(endpoint: Endpoint, tm
         assert group.of(WorkerDiverged)[0].worker == "w2"
         group.world("w0", "w1")
         assert group.finish("w0", "w1") == dict.fromkeys(("w0", "w1"), expected)
+
+
+@pytest.mark.slow
+def test_loader_process_cannot_join_when_it_imports_an_unguarded_script(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text("""
+import reknit, torch
+with reknit.join():
+    list(torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="spawn"))
+""")
+    result = subprocess.run([sys.executable, script], capture_output=True, text=True, check=False)
+    assert result.returncode != 0
+    assert "called reknit.join() while it imported the script" in result.stderr
