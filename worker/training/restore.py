@@ -23,6 +23,7 @@ from reknit.checkpoint.formats.weight_names import COUNT, Match, choose, match
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.restore import Restored
 from reknit.events import CheckpointRestored
 from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
@@ -151,7 +152,7 @@ class Restorer:
                 f"{driver.state.training_step}",
                 hint="this worker restarts, and the run resumes from the latest saved state",
             )
-        found: restore.Restored | None = None
+        found: Restored | None = None
         skipped: tuple[str, ...] = ()
         done = 0 if position > 0 or driver.state.weights.corrupted else self._done
         try:
@@ -205,7 +206,7 @@ class Restorer:
         driver.send(ev.StateRestored(step, chain, announcement=announcement))
         return step, chain
 
-    def _wait_for_checkpoint(self, earlier_error: str) -> tuple[restore.Restored | None, tuple[str, ...]]:
+    def _wait_for_checkpoint(self, earlier_error: str) -> tuple[Restored | None, tuple[str, ...]]:
         """Call ``wait_for_latest_state``, and keep ``store_error`` up to date meanwhile.
 
         ``earlier_error`` is reported at once, because the first attempt can take minutes to fail.
@@ -297,7 +298,7 @@ class Restorer:
 
 def wait_for_latest_state(
     directory: str, job: str, *, run: str, resume: bool, after: str, on_error: Callable[[str], None]
-) -> tuple[restore.Restored | None, tuple[str, ...]]:
+) -> tuple[Restored | None, tuple[str, ...]]:
     """Like ``latest_state``, but retry for as long as the object store is unreachable or the local cache is full.
 
     An exception would reach the script and count as its failure, which can fail the run. ``on_error`` receives the
