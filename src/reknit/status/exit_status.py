@@ -40,7 +40,7 @@ def describe_exit_code(code: int, *, out_of_memory: bool = False, machine_short:
     if code == -signal.SIGKILL and machine_short:
         return f"{description}, probably out of memory: the kernel's OOM killer ran on this machine at the time"
     if code == -signal.SIGKILL and machine_short is False:
-        return f"{description} from another process: the kernel's OOM killer did not run"
+        return f"{description} from another process, not from the kernel's OOM killer"
     return description
 
 

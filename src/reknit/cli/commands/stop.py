@@ -104,4 +104,4 @@ async def _wait_until_finished(reader: JobReader, run: str, wait: float) -> None
         raise ControlPlaneUnreachable(
             f"job {reader.job} did not stop within {wait:g} s", hint="add --now to stop it immediately"
         ) from None
-    output.note(f"job {reader.job} finished after {time.monotonic() - started:.1f} s: {end.outcome}")
+    output.note(f"job {reader.job} ended {time.monotonic() - started:.1f} s after the request: {end.outcome}")
