@@ -86,8 +86,11 @@ async def _create_on_leader(
     A follower may lack events that were already acknowledged. The cluster places each consumer on a random replica, so
     consumers are created and discarded until one is on the leader. Attempts overlap, because the cluster keeps choosing
     a failed broker for some minutes.
+
+    Raises:
+        RequestError: If the leader has changed meanwhile. A former leader that is restarting can report an empty log.
     """
-    leader = (await stream_info(connection, stream, timeout=_REPLY_TIMEOUT))["cluster"]["leader"]
+    leader, since = await _leadership(connection, stream)
     attempts: dict[asyncio.Task[dict[str, Any]], str] = {}
     delay = _NEXT_ATTEMPT
     try:
@@ -99,9 +102,12 @@ async def _create_on_leader(
                 delay *= _BACKOFF
             for attempt in done:
                 consumer = attempt.result()
-                del attempts[attempt]
                 if consumer["cluster"].get("leader") == leader:
+                    if await _leadership(connection, stream) != (leader, since):
+                        raise RequestError("the event log's leader changed", "lost")
+                    del attempts[attempt]
                     return consumer
+                del attempts[attempt]
                 await _delete(connection, stream, consumer["name"])
         raise RequestError(f"the cluster placed no consumer on {leader}, the leader of the event log", "late")
     finally:
@@ -110,6 +116,12 @@ async def _create_on_leader(
         await asyncio.gather(*attempts, return_exceptions=True)
         for name in attempts.values():
             await _delete(connection, stream, name)
+
+
+async def _leadership(connection: Connection, stream: str) -> tuple[str, str | None]:
+    """Return the name of the broker that leads a stream, and the time of its election if the broker reports it."""
+    cluster = (await stream_info(connection, stream, timeout=_REPLY_TIMEOUT))["cluster"]
+    return cluster["leader"], cluster.get("leader_since")
 
 
 def _new_name() -> str:
