@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import json
 import os
@@ -135,6 +136,23 @@ def test_launcher_restarts_broker_services_and_agent(sandbox: Sandbox) -> None:
     wait_for_scripts(run, 2)
     sandbox.open("gate")
     assert run.wait() == 0, run.shown
+    sandbox.assert_no_processes()
+
+
+def test_job_is_listed_as_interrupted_when_its_membership_service_keeps_crashing(sandbox: Sandbox) -> None:
+    run = sandbox.start("run", "--job", "j", str(sandbox.script("s.py", GATED)))
+    wait_for_scripts(run)
+
+    def kill_service_until_launcher_exits() -> bool:
+        for pid in sandbox.pids("reknit.services.membership"):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return run.process.poll() is not None
+
+    until(kill_service_until_launcher_exits, "the launcher to give up", TIMEOUT)
+    assert run.wait() == 1, run.shown
+    assert "membership keeps failing" in run.shown
+    assert [job["ended"] for job in sandbox.json("status", "--all")] == ["interrupted"]
     sandbox.assert_no_processes()
 
 
