@@ -317,6 +317,8 @@ class Agent:
             self._report(message)
         if preloader.address and not self._forkserver.uses_preloader:
             async with self._forking:
+                if not preloader.address:  # The previous holder of the lock has restarted the forkservers.
+                    return
                 self._forkserver.take_over()
             self._feed(Preloaded(time.monotonic()))
         elif preloader.wanted and not self._forking.locked():
@@ -416,8 +418,8 @@ class Agent:
             async with self._forking:
                 try:
                     self._store = await asyncio.to_thread(self._forkserver.fork_store, listener)
-                except (OSError, EOFError) as error:  # The ranks fail to connect, and are restarted.
-                    self._report(f"failed to start the TCPStore process: {error}")
+                except (OSError, EOFError) as error:  # The ranks would wait for the store until their timeout.
+                    self._do(End(1, f"failed to start the TCPStore process: {error}"))
 
     async def _stop_store(self) -> None:
         """Kill the TCPStore process of the previous restart attempt, so that the next attempt gets an empty store."""

@@ -123,6 +123,8 @@ class Forkserver:
         finally:
             out_end.close()
             err_end.close()
+        # The exit status can be read only once, and `exit_code` would mistake its absence for a dead forkserver.
+        _stdlib_compat.reserve_exit_code(process)
         for end in (out, err):
             os.set_blocking(end.fileno(), False)
         assert process.pid is not None

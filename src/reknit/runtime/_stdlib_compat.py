@@ -118,6 +118,11 @@ def serve_forks(listener: int, alive: int, key: bytes) -> None:
     forkserver.main(listener, alive, (), **options)
 
 
+def reserve_exit_code(child: process.BaseProcess) -> None:
+    """Stop ``multiprocessing`` from reading the exit status of a child process whenever another process is started."""
+    process._children.discard(child)
+
+
 def read_exit_code(sentinel: int) -> int:
     """Read the exit status or negated signal number that the forkserver writes to the sentinel of a process.
 

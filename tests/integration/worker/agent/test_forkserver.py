@@ -1,0 +1,40 @@
+"""Tests the agent's forkserver in a separate process, because it changes the global state of `multiprocessing`."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+from support.timeouts import TIMEOUT
+
+EXIT_DURING_FORK = """
+import os, signal
+from multiprocessing.connection import wait
+from reknit.worker.agent.forkserver import Forkserver
+from reknit.worker.process.script_runner import WorkerSpec
+from reknit.worker.restart import channel
+
+def fork_idle_rank():
+    ours, theirs = channel.pair()
+    spec = WorkerSpec(worker="n-0", context="{}", script="unused.py", args=(), module=False, threads=1)
+    return forkserver.fork(spec, theirs), ours
+
+if __name__ == "__main__":
+    forkserver = Forkserver(preload_torch=False)
+    forkserver.ensure_running()
+    try:
+        first, _first_channel = fork_idle_rank()
+        os.kill(first.pid, signal.SIGKILL)
+        wait([first.process.sentinel])
+        second, _second_channel = fork_idle_rank()
+        assert forkserver.exit_code(first) == -signal.SIGKILL
+        assert not forkserver.lost
+    finally:
+        forkserver.stop(10.0)
+"""
+
+
+def test_forkserver_is_not_considered_dead_if_a_worker_exits_while_another_is_forked(tmp_path: Path) -> None:
+    script = tmp_path / "agent.py"
+    script.write_text(EXIT_DURING_FORK)
+    result = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert result.returncode == 0, result.stderr
