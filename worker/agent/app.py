@@ -545,7 +545,7 @@ def main() -> None:
         code = error.exit_code
     sys.stdout.flush()
     sys.stderr.flush()
-    # At interpreter exit, multiprocessing would wait forever for a worker that is stuck in the kernel.
+    # At interpreter exit, multiprocessing would wait forever for a child process that is stuck in the kernel.
     os._exit(code)
 
 
