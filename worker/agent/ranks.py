@@ -333,6 +333,8 @@ class Ranks:
                 self._snapshots.release(name)
             case channel.CheckpointEnded(event=event):
                 self._post(Post(event, f"{event.checkpoint}-ended"))
+            case channel.ResumeCompared(event=checked):
+                self._post(Post(checked, f"resume-{checked.run}-{checked.generation}"))
             case channel.ServersSelected(event=selected):
                 self._post(Post(selected, f"servers-{self._generation}-{time.monotonic_ns()}"))
             case channel.Looping() | channel.ReadyToStop():

@@ -17,6 +17,7 @@ from reknit.events import (
     ReductionSelected,
     ReductionServerJoined,
     ReductionServerLeft,
+    ResumeChecked,
     Stall,
 )
 from reknit.runtime import msgpack_codec
@@ -103,6 +104,12 @@ class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
     event: CheckpointCommitted | CheckpointFailed
 
 
+class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
+    """Message that asks the agent to publish whether the steps that were repeated after a restart were identical."""
+
+    event: ResumeChecked
+
+
 class Looping(msgspec.Struct, frozen=True, tag=True):
     """Message that tells the agent whether a rank is inside ``state.loop()``, where it can save before stopping."""
 
@@ -126,7 +133,7 @@ class SignalSent(msgspec.Struct, frozen=True, tag=True):
 Message = (
     Start | RingConfirmed | Select | Progress | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
-    | ServerChanged | ServersSelected
+    | ServerChanged | ServersSelected | ResumeCompared
 )  # fmt: skip
 
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.

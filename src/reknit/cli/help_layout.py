@@ -49,7 +49,7 @@ OPTION_SECTIONS = {
         "verify_weights",
     ),
     "Gradient exchange": ("reduction", "reduction_servers", "gradient_dtype"),
-    "Checkpoints": (),
+    "Checkpoints": ("test_resume", "on_resume_mismatch"),
     "Failure detection": ("stuck_after", "hang_alert_after", "gossip", "predict_failures", "allow_chaos"),
     "Scaling and preemption": ("last_call", "autoscale", "discover", "discover_every", "preempt_url", "preempt_file"),
     "Job": (),

@@ -165,6 +165,17 @@ class JobSettings:
         "Restart mode only: seconds that the other ranks wait for a rank in a collective before an alert reports "
         "that rank as hung.",
     )
+    test_resume: bool = _setting(
+        False,
+        "Restart mode only: restart the ranks on purpose early in the job, and check that reknit.State repeats the "
+        "following steps exactly. The job fails if the resume differs, and continues otherwise.",
+    )
+    on_resume_mismatch: Literal["alert", "stop"] = _setting(
+        "alert",
+        "Restart mode only: response if the steps that reknit.State repeats after a restart give different results. "
+        "`alert` raises an alert and continues, and `stop` also fails the job.",
+        metavar="alert|stop",
+    )
     verify_weights: bool = _setting(True, "Check in every training step that all workers have identical weights.")
     numerics: Literal["strict", "relaxed"] = _setting(
         "strict",

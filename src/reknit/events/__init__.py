@@ -59,6 +59,7 @@ from .job import (
     JobSubmitted,
     JobUnverified,
     ModeSelected,
+    ResumeChecked,
 )
 from .lease import (
     FailedShard,

@@ -36,6 +36,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     stop_on_repeat: bool = True  # Restart mode: fail the run when two attempts in a row fail in the same way.
     stuck_after: float = 120.0  # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
     hang_alert_after: float = 30.0  # Restart mode: seconds that ranks wait for one of them before an alert is raised.
+    test_resume: bool = False  # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
+    on_resume_mismatch: Literal["alert", "stop"] = "alert"  # Restart mode: the response to a resume that differs.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
     resume: bool = False  # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
     resume_run: str = ""  # The earlier run to resume. Empty selects the run that wrote the job's latest checkpoint.
@@ -127,6 +129,18 @@ class JobInexact(Event, frozen=True, tag="job.inexact"):
     incarnation: int
     node: str
     difference: str  # Description of the first difference.
+
+
+class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
+    """Reports whether the steps that `reknit.State` repeated after a restart gave the same results as before."""
+
+    run: str
+    generation: int  # The generation of the attempt that repeated the steps.
+    step: int  # The step after which the ranks resumed.
+    verdict: Literal["verified", "differs", "nondeterministic"]
+    """`nondeterministic` means that results differ, but that the resume is not known to be the cause."""
+    detail: str  # What was compared, or the first difference and its likely causes.
+    test: bool = False  # Whether `--test-resume` restarted the ranks on purpose.
 
 
 class JobUnverified(Event, frozen=True, tag="job.unverified"):
