@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
+import signal
 import socket
 import time
 from collections.abc import Callable, Mapping
@@ -32,7 +33,7 @@ from reknit.worker.restart.channel import Progress
 from reknit.worker.restart.environment import rank_environment, uses_agent_store
 
 from . import procfs
-from .decision.state import Exited, Input, Post, Selected
+from .decision.state import Exited, Input, Post, RestartRequested, Selected
 from .snapshot_store import SnapshotStore
 from .worker_process import WorkerProcess
 
@@ -52,6 +53,8 @@ class RankProcess:
     stop_requested: bool = False
     attached: bool = False  # The script uses `reknit.State`.
     looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
+    replaces_sigterm: bool = False  # `State` defers a SIGTERM that would otherwise end the process at once.
+    awaits_kill: bool = False  # A resume test has asked for a restart, which must resemble a failure.
     ready_to_stop: bool = False  # It has saved, and waits for the signal.
     deferred_signal: int = 0  # Sent once the rank has saved.
     awaits_ring: bool = False  # The script has selected ring mode and waits for the confirmation.
@@ -90,6 +93,7 @@ class Ranks:
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._processes: dict[str, RankProcess] = {}
         self._servers: dict[str, ReductionServerJoined] = {}
+        self._resume_tests: dict[str, channel.ResumeTest] = {}  # By worker.
         self._master_port: socket.socket | None = None
         self._console = context.ranks.console or (0, 1, 2)
         self._logs = output.LogDirectory(context.ranks.log_dir or context.log_dir or os.devnull, context.ranks.run_id)
@@ -234,10 +238,17 @@ class Ranks:
         if not number:
             return
         running = self._running[worker]
+        if process.awaits_kill:
+            number = signal.SIGKILL
+        elif process.looping:
+            with suppress(OSError):
+                channel.send(process.channel, channel.Terminating())
         try:
             os.killpg(running.handle.pid, number)
         except ProcessLookupError:  # The process has not created its group yet, or has exited.
             running.signal(number)
+        if number == signal.SIGTERM and process.replaces_sigterm:
+            running.signal(signal.SIGKILL)  # A rank that is blocked in a collective would not run the handler.
         if process.ready_to_stop:
             with suppress(ConnectionError):
                 channel.send(process.channel, channel.SignalSent())
@@ -307,7 +318,7 @@ class Ranks:
         while self._receive(worker):
             pass
 
-    def _receive(self, worker: str) -> bool:  # noqa: C901 - There is one case for each message.
+    def _receive(self, worker: str) -> bool:  # noqa: C901, PLR0912 - There is one case for each message.
         """Handle one control message from a rank process. Returns False if no message was available."""
         process = self._processes[worker]
         try:
@@ -324,7 +335,7 @@ class Ranks:
                 process.error = message.error
             case channel.Select(mode=mode, reason=reason):
                 process.awaits_ring = mode == "ring"
-                self._select(Selected(worker, mode, reason, time.monotonic(), uses_network=True))
+                self._feed_soon(Selected(worker, mode, reason, time.monotonic(), uses_network=True))
             case channel.Attach():
                 self._attach(worker)
             case channel.HoldFile(name=name):
@@ -337,19 +348,36 @@ class Ranks:
                 self._post(Post(checked, f"resume-{checked.run}-{checked.generation}"))
             case channel.ServersSelected(event=selected):
                 self._post(Post(selected, f"servers-{self._generation}-{time.monotonic_ns()}"))
-            case channel.Looping() | channel.ReadyToStop():
-                process.looping = isinstance(message, channel.Looping) and message.looping
-                process.ready_to_stop |= isinstance(message, channel.ReadyToStop)
-                if not process.looping:
-                    self._send_deferred_signal(worker)
+            case channel.ResumeTestAdvanced(test=test):
+                self._advance_resume_test(worker, test)
+            case channel.Looping():
+                self._set_looping(worker, message)
+            case channel.ReadyToStop():
+                process.ready_to_stop = True
+                self._set_looping(worker, channel.Looping(looping=False))
         return True
 
-    def _select(self, selected: Selected) -> None:
+    def _set_looping(self, worker: str, message: channel.Looping) -> None:
+        process = self._processes[worker]
+        process.looping, process.replaces_sigterm = message.looping, message.replaces_sigterm
+        if message.sigterm_pending:
+            process.deferred_signal = process.deferred_signal or signal.SIGTERM
+        if not process.looping:
+            self._send_deferred_signal(worker)
+
+    def _advance_resume_test(self, worker: str, test: channel.ResumeTest) -> None:
+        self._resume_tests[worker] = test
+        if not test.finished:
+            self._processes[worker].awaits_kill = True
+            self._set_looping(worker, channel.Looping(looping=False))
+            self._feed_soon(RestartRequested("--test-resume repeats some steps", time.monotonic()))
+
+    def _feed_soon(self, trigger: Input) -> None:
         # The reducer may be running now, because it asked to stop this process.
-        asyncio.get_running_loop().call_soon(self._feed, selected)
+        asyncio.get_running_loop().call_soon(self._feed, trigger)
 
     def _attach(self, worker: str) -> None:
-        self._select(Selected(worker, "restart", "used reknit.State", time.monotonic()))
+        self._feed_soon(Selected(worker, "restart", "used reknit.State", time.monotonic()))
         attached = channel.Attached(
             self._generation,
             self._snapshots.paths(),
@@ -357,6 +385,9 @@ class Ranks:
             self._spec.checkpoint_every_steps,
             self._spec.checkpoint_every_seconds,
             tuple(self._servers.values()),
+            self._spec.on_resume_mismatch,
+            self._spec.test_resume,
+            self._resume_tests.get(worker, channel.ResumeTest()),
         )
         self._processes[worker].attached = True
         with suppress(ConnectionError):

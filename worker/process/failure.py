@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import traceback
 
 from reknit.events import WorkerFailed
@@ -33,6 +34,13 @@ _NOT_THE_SCRIPT = (RefusedByJob, ControlPlaneUnreachable, StaleGeneration)
 def is_script_error(error: BaseException) -> bool:
     """Return whether an exception is a failure of the user's script, rather than an exit or an infrastructure error."""
     return not isinstance(error, (SystemExit, Interrupted, *_NOT_THE_SCRIPT))
+
+
+def is_communication_error(error: BaseException) -> bool:
+    """Return whether an exception comes from a collective that failed, typically because a peer has died."""
+    distributed_error = getattr(sys.modules.get("torch.distributed"), "DistError", ())
+    # gloo has no exception type of its own. It raises a RuntimeError that names its source file.
+    return isinstance(error, distributed_error) or (type(error) is RuntimeError and "gloo/transport/" in str(error))
 
 
 def failure(

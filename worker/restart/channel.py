@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import array
 import os
 import socket
 import threading
@@ -63,6 +64,14 @@ class Attach(msgspec.Struct, frozen=True, tag=True):
     """Message that tells the agent that a rank's script uses ``reknit.State``. The reply is ``Attached``."""
 
 
+class ResumeTest(msgspec.Struct, frozen=True):
+    """The progress of ``--test-resume`` on one rank, which its agent keeps while the ranks restart."""
+
+    step: int = 0  # The step of the snapshot that the test resumes from.
+    traces: list[dict[int, tuple[int, ...]]] = []  # The digests by step: first the original ones, then a replay's.
+    finished: bool = False
+
+
 class Attached(msgspec.Struct, frozen=True, tag=True):
     """Message from the agent that gives a rank the snapshot files and checkpoint settings for ``reknit.State``."""
 
@@ -72,6 +81,9 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     checkpoint_steps: int
     checkpoint_seconds: float
     servers: tuple[ReductionServerJoined, ...] = ()  # The reduction servers that have been offered so far.
+    on_resume_mismatch: Literal["alert", "stop"] = "alert"
+    test_resume: bool = False
+    resume_test: ResumeTest = ResumeTest()
 
 
 class ServerChanged(msgspec.Struct, frozen=True, tag=True):
@@ -110,10 +122,22 @@ class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
     event: ResumeChecked
 
 
+class ResumeTestAdvanced(msgspec.Struct, frozen=True, tag=True):
+    """Message that gives the agent the progress of a resume test. Unless the test is finished, the ranks restart."""
+
+    test: ResumeTest
+
+
 class Looping(msgspec.Struct, frozen=True, tag=True):
     """Message that tells the agent whether a rank is inside ``state.loop()``, where it can save before stopping."""
 
     looping: bool
+    replaces_sigterm: bool = False  # SIGTERM would end the rank at once, if `State` did not defer that signal.
+    sigterm_pending: bool = False  # The rank has left the loop with a deferred SIGTERM, which the agent sends again.
+
+
+class Terminating(msgspec.Struct, frozen=True, tag=True):
+    """Message from the agent that tells a rank inside ``state.loop()`` not to defer the stop signal that follows."""
 
 
 class StopRequested(msgspec.Struct, frozen=True, tag=True):
@@ -133,7 +157,7 @@ class SignalSent(msgspec.Struct, frozen=True, tag=True):
 Message = (
     Start | RingConfirmed | Select | Progress | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
-    | ServerChanged | ServersSelected | ResumeCompared
+    | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating
 )  # fmt: skip
 
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.
@@ -175,13 +199,17 @@ def receive(channel: socket.socket, *, wait: bool = True) -> tuple[Message, list
         EOFError: If the other end is closed.
         BlockingIOError: If no message is waiting, and the socket is non-blocking or ``wait`` is false.
     """
-    if not wait:
-        channel.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    descriptors = array.array("i")
     try:
-        data, descriptors, _, _ = socket.recv_fds(channel, _MAX_MESSAGE_BYTES, 3)
+        # `socket.recv_fds` ignores its flags.
+        data, ancillary, _, _ = channel.recvmsg(
+            _MAX_MESSAGE_BYTES, socket.CMSG_LEN(3 * descriptors.itemsize), 0 if wait else socket.MSG_DONTWAIT
+        )
     except ConnectionResetError:
         # The peer exited without reading our last message. The messages that it sent can still be read.
-        return receive(channel)
+        return receive(channel, wait=wait)
     if not data:
         raise EOFError
-    return msgpack_codec.decode(data, Message), descriptors
+    for _, _, rights in ancillary:
+        descriptors.frombytes(rights)
+    return msgpack_codec.decode(data, Message), list(descriptors)

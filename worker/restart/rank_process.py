@@ -28,6 +28,7 @@ from reknit.runtime.non_utf8_text import for_os
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
 from reknit.worker.process import device_lease, mode, packages_to_preload, script_runner
+from reknit.worker.process.failure import is_communication_error
 from reknit.worker.process.script_runner import WorkerSpec
 
 from . import channel
@@ -202,15 +203,9 @@ def describe(error: BaseException) -> RankError:
         summary=f"{name}: {message[:500]}" if message else name,
         traceback="".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARACTERS:],
         origin=f"{name} at {Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else name,
-        communication=_is_communication_error(error),
+        communication=is_communication_error(error),
         fatal=isinstance(error, (mode.MixedModesError, quit_debugger)),
     )
-
-
-def _is_communication_error(error: BaseException) -> bool:
-    distributed_error = getattr(sys.modules.get("torch.distributed"), "DistError", ())
-    # gloo has no exception type of its own. It raises a RuntimeError that names its source file.
-    return isinstance(error, distributed_error) or (type(error) is RuntimeError and "gloo/transport/" in str(error))
 
 
 def _restore_default_signal_handlers() -> None:

@@ -8,6 +8,7 @@ load(tracked, captured.layout, memory)          # On a different worker, or afte
 from __future__ import annotations
 
 import dataclasses
+import types
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -320,8 +321,9 @@ def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
     plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
     if plain.numel() == 0:
         return np.empty(0, np.uint8)
-    flat: npt.NDArray[np.uint8] = plain.view(-1).view(torch.uint8).numpy()
-    return flat
+    # `Tensor.numpy()` would mark the storage as not resizable for good, and FSDP frees memory by resizing it.
+    interface = {"version": 3, "data": (plain.data_ptr(), False), "shape": (plain.nbytes,), "typestr": "|u1"}
+    return np.asarray(types.SimpleNamespace(__array_interface__=interface, owner=plain))
 
 
 def _check_places(places: dict[str, TensorLocation], saved: dict[str, tuple[str, int | None]], layout: Layout) -> None:

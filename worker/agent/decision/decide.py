@@ -44,6 +44,7 @@ from .state import (
     Post,
     Preloaded,
     Report,
+    RestartRequested,
     Selected,
     Signaled,
     StartupCompleted,
@@ -75,12 +76,14 @@ def decide(state: State, trigger: Input) -> Decision:
     return decision
 
 
-def _dispatch(state: State, trigger: Input) -> Decision:
+def _dispatch(state: State, trigger: Input) -> Decision:  # noqa: C901 - There is one case for each input.
     match trigger:
         case Dying():
             decision = exits.on_dying(state, trigger)
         case Exited() if ranks.manages(state, trigger.worker):
             decision = ranks.on_exit(state, trigger)
+        case RestartRequested():
+            decision = ranks.on_restart_requested(state, trigger)
         case Selected():
             decision = ranks.on_selected(state, trigger, trigger.now)
         case Preloaded():

@@ -25,7 +25,7 @@ from reknit.events import (
 from reknit.status.exit_status import signal_name
 
 from . import shutdown
-from .state import Decision, Exited, Post, Selected, StartRanks, State, WorkerRecord, add_worker
+from .state import Decision, Exited, Post, RestartRequested, Selected, StartRanks, State, WorkerRecord, add_worker
 
 STOPPED_AFTER = 3.0
 """Seconds for which a rank may be suspended by a signal before it counts as failed. Debugger stops are exempt."""
@@ -102,6 +102,12 @@ def on_failure(state: State, failure: WorkerFailed, now: float) -> Decision:
     if record is None or record.incarnation != failure.incarnation or not record.living:
         return Decision(state)
     return shutdown.kill(state, record, now, "it hangs")
+
+
+def on_restart_requested(state: State, request: RestartRequested) -> Decision:
+    """Restart the ranks at the request of one of them, unless they are already being stopped."""
+    is_running = state.attempt and not state.stopping
+    return restart(state, request.now, request.reason) if is_running else Decision(state)
 
 
 def on_preloaded(state: State, now: float) -> Decision:

@@ -254,6 +254,14 @@ class Selected:
 
 
 @dataclass(frozen=True, slots=True)
+class RestartRequested:
+    """Reducer input: a rank has asked for a planned restart of all ranks."""
+
+    reason: str
+    now: float
+
+
+@dataclass(frozen=True, slots=True)
 class Preloaded:
     """Reducer input: new worker processes are now forked with the script's imports already loaded."""
 
@@ -277,7 +285,17 @@ class Signaled:
 
 
 Input = (
-    EventReceived | StartupCompleted | Forked | ForkFailed | Dying | Exited | Ticked | Signaled | Selected | Preloaded
+    EventReceived
+    | StartupCompleted
+    | Forked
+    | ForkFailed
+    | Dying
+    | Exited
+    | Ticked
+    | Signaled
+    | Selected
+    | Preloaded
+    | RestartRequested
 )
 
 

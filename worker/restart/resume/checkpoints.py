@@ -50,8 +50,9 @@ from reknit.worker.restart import channel
 from reknit.worker.state.chunk_writer import CHUNK_BYTES, Writer
 from reknit.worker.state.snapshot import Snapshot
 
+from .dtensors import local
 from .group import Group
-from .items import Items, local
+from .items import Items
 from .memory import WrittenPart
 from .snapshot_format import LOOPS, Description, Part
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
-
-import torch
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime import log
@@ -18,15 +17,17 @@ from reknit.runtime.formatting import format_count
 from reknit.worker.restart import channel
 
 from . import schedule
+from .capture import capture
 from .checkpoints import Checkpoints
+from .deferred_sigterm import DeferredSigterm
 from .group import Group
 from .items import Items
 from .memory import MemorySnapshots
 from .ordered_reduction import HookState
 from .reduction_servers import RankServers
+from .resume_check import ResumeCheck
 from .saved import SavedState
 from .snapshot_format import LOOPS, Copy, Part, choose, complete_snapshots
-from .verification import Comparison, verdict
 
 Locate = Callable[[], tuple[bytes, Any]]
 """A callback that returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
@@ -44,8 +45,7 @@ class Coordinator:
         items: The objects that were passed to ``State``.
         agent: The socket to the agent.
         snapshot_every: Steps between two snapshots; 0 selects the interval from their cost.
-        ordered_reduction: Whether gradients are added in rank order.
-        hooks: The states of the communication hooks that add them.
+        hooks: The states of the communication hooks that add the gradients in rank order.
     """
 
     def __init__(
@@ -54,10 +54,9 @@ class Coordinator:
         agent: socket.socket,
         *,
         snapshot_every: int,
-        ordered_reduction: bool,
         hooks: Sequence[HookState],
     ) -> None:
-        self._items, self._agent, self._ordered_reduction = items, agent, ordered_reduction
+        self._items, self._agent = items, agent
         self._context = from_env(WORKER, WorkerContext)
         self.group = Group()
         channel.send(agent, channel.Attach())
@@ -69,10 +68,13 @@ class Coordinator:
         self._checkpoints = Checkpoints(self.group, agent, self._context)
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = self._next_coordination = 0
         self._snapshot_at = self._checkpoint_at = self._coordination_at = time.monotonic()
-        self._snapshot_seconds = self._digest_seconds = 0.0
+        self._snapshot_seconds = 0.0
         self._digest_interval = 1
-        self._comparison = Comparison({})
-        self._verdict_step = 0
+        self._check = ResumeCheck(items, self.group, agent, attached, self._context.run)
+        self.sigterm = DeferredSigterm(self._is_terminating)
+        self._terminating = False
+        self._server_changes: collections.deque[channel.ServerChanged] = collections.deque()
+        self._announced = channel.Looping(looping=False)
         self._stop: channel.StopRequested | None = None
         self._stopped = False
         self._servers = self._connect_servers(hooks, attached)
@@ -103,19 +105,28 @@ class Coordinator:
             return self._from_memory(complete[chosen])
         source = self._checkpoints.open_latest()
         if source is None:
+            self._check.start(0, None)
             if self._memory.copies:
                 self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
             return None
         saved = self._resume(SavedState(source, self.group.rank, self.group.size))
+        self._check.start(saved.step, None)
         self.group.report(f"resuming after step {saved.step} from checkpoint {source.manifest.directory}")
         self.group.report("resume not compared: a checkpoint has no record of later steps")
         return saved
 
     def set_looping(self, *, looping: bool) -> None:
         """Tell the agent whether the script is inside ``state.loop()``, where it can save before stopping."""
-        with suppress(OSError):
-            channel.send(self._agent, channel.Looping(looping and not self._stopped))
+        looping = looping and not self._stopped
+        if looping:
+            self.sigterm.start()
+        self._announce(looping=looping, sigterm_pending=not looping and self.sigterm.stop())
+
+    def iteration_starts(self, item: object) -> None:
+        """Record the item that a loop is about to yield, which is the batch if that loop is the innermost one."""
+        if not self._stopped and self._is_recorded(self._step + 1):
+            self._check.record_batch(item)
 
     def step_completed(self, locate: Locate, *, first: bool, resumable: bool) -> None:
         """Record a completed training step, and take a snapshot or checkpoint if one is due.
@@ -128,10 +139,10 @@ class Coordinator:
         if self._stopped:
             return
         self._step += 1
-        self._record_step()
-        if self._step == self._verdict_step:
-            self._report_verdict()
-        if first or self._step >= self._next_coordination:
+        self._memory.record(self._step, self._check.record_step(self._step) if self._is_recorded(self._step) else None)
+        if self._step == self._check.last_step:
+            self._conclude_check()
+        if first or self._step >= self._next_coordination or 0 < self._check.test_step <= self._step:
             self._meet(locate, postpone=not resumable)
 
     def loop_ended(self, locate: Locate) -> None:
@@ -139,8 +150,8 @@ class Coordinator:
         if self._stopped:
             return
         self._measure(postpone=True)
-        if self._step < self._verdict_step:
-            self._report_verdict()
+        if self._check.last_step:
+            self._conclude_check()
         self._snapshot(locate, checkpoint=True, loop_ended=True)
         self._finish_saving()
 
@@ -163,12 +174,10 @@ class Coordinator:
         reached = max(copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot)
         repeated = format_count(reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
+        self._check.start(saved.step, None if saved.resized else copies)
         if saved.resized:
             self.group.report("resume not compared: the world size has changed")
-        elif any(copy.digests for copy in copies):
-            self._comparison = Comparison(dict(copies[self.group.rank].digests))
-            self._verdict_step = max(step for copy in copies for step in copy.digests)
-        else:
+        elif not self._check.last_step:
             self.group.report("resume not compared: no recorded step is repeated")
         return saved
 
@@ -176,27 +185,29 @@ class Coordinator:
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = saved.step
         return saved
 
-    def _record_step(self) -> None:
+    def _is_recorded(self, step: int) -> bool:
         # The first step after a snapshot is always due, because every resume that repeats a step repeats this one.
-        due = (self._step - self._snapshot_step - 1) % self._digest_interval == 0
-        expected = self._step in self._comparison.expected
-        digest = None
-        if due or expected:
-            start_time = time.monotonic()
-            digest = self._items.weights_digest()
-            self._digest_seconds = time.monotonic() - start_time
-        if expected:
-            self._comparison.add(self._step, digest)
-        self._memory.record(self._step, digest)
+        return (step - self._snapshot_step - 1) % self._digest_interval == 0 or self._check.needs(step)
 
-    def _report_verdict(self) -> None:
-        self._verdict_step = 0
-        message = verdict(
-            self.group.all_gather(self._comparison, Comparison),
-            deterministic_kernels=self._items.accelerator() is None or torch.are_deterministic_algorithms_enabled(),
-            ordered_reduction=self._ordered_reduction,
-        )
-        self.group.report(message)
+    def _conclude_check(self) -> None:
+        if self._check.conclude():
+            self._finish_saving()
+            self._check.restart()
+
+    def _announce(self, *, looping: bool, sigterm_pending: bool = False) -> None:
+        message = channel.Looping(looping, self.sigterm.replaces_default, sigterm_pending)
+        if message != self._announced:
+            self._announced = message
+            with suppress(OSError):
+                channel.send(self._agent, message)
+
+    def _is_terminating(self) -> bool:
+        """Return whether the agent has announced a stop signal that must not be deferred. A signal handler calls it."""
+        try:
+            self._receive_messages()
+        except (EOFError, OSError):
+            return True
+        return self._terminating
 
     def _receive_messages(self) -> None:
         with suppress(BlockingIOError):
@@ -204,12 +215,19 @@ class Coordinator:
                 message, _ = channel.receive(self._agent, wait=False)
                 if isinstance(message, channel.StopRequested):
                     self._stop = message
-                elif isinstance(message, channel.ServerChanged) and self._servers is not None:
-                    self._servers.pool.on_event(message.event)
+                elif isinstance(message, channel.Terminating):
+                    self._terminating = True
+                elif isinstance(message, channel.ServerChanged):
+                    self._server_changes.append(message)
 
     def _measure(self, *, postpone: bool) -> schedule.Measurements:
         """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
         self._receive_messages()
+        while self._server_changes:
+            change = self._server_changes.popleft()
+            if self._servers is not None:
+                self._servers.pool.on_event(change.event)
+        self._announce(looping=True)  # The script may have replaced the SIGTERM handler.
         now = time.monotonic()
         ours = schedule.Measurements(
             step=self._step,
@@ -219,10 +237,13 @@ class Coordinator:
             writing=self._checkpoints.is_writing(),
             step_seconds=(now - self._coordination_at) / max(1, self._step - self._coordination_step),
             snapshot_seconds=self._snapshot_seconds + self._memory.replication_seconds,
-            digest_seconds=self._digest_seconds,
+            digest_seconds=self._check.digest_seconds,
             since_snapshot=now - self._snapshot_at,
             since_checkpoint=now - self._checkpoint_at,
             servers_changed=self._servers is not None and self._servers.is_outdated,
+            signaled=self.sigterm.is_pending,
+            mismatch=self._check.has_mismatch(),
+            testing=self._check.is_testing,
         )
         measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
         if measured.step != -measured.negated_step:
@@ -235,6 +256,8 @@ class Coordinator:
 
     def _meet(self, locate: Locate, *, postpone: bool) -> None:
         measured = self._measure(postpone=postpone)
+        if measured.mismatch:
+            self._conclude_check()
         if measured.servers_changed and self._servers is not None:
             self._servers.agree()
         if self._checkpoints.has_pending and not measured.writing:
@@ -243,10 +266,18 @@ class Coordinator:
             self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
         )
         self._digest_interval = plan.digest_interval
-        if plan.snapshot:
-            self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop)
+        starts_test = 0 < self._check.test_step <= self._step and not measured.postpone
+        if plan.snapshot or starts_test:
+            self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop or starts_test)
+        # A snapshot within the tested steps ends the test. If the script continues after the signal, it starts again.
+        if starts_test or (plan.snapshot and self._check.is_testing):
+            self._check.start_test(self._step)
         if plan.stop:
-            self._wait_for_signal()
+            self._finish_saving(f"saved step {self._step} before stopping")
+            if measured.stop_requested:
+                self._wait_for_signal()
+            else:
+                self.sigterm.deliver()
         self._coordination_step, self._coordination_at, self._next_coordination = (
             self._step,
             time.monotonic(),
@@ -265,7 +296,8 @@ class Coordinator:
             loop_ended=loop_ended,
         )
         leaving = self._stop is not None and self._stop.leaving
-        written = self._memory.write(self._items.capture({LOOPS: values}), position, header, leaving=leaving)
+        captured = capture(self._items, {**self._items.values, LOOPS: values})
+        written = self._memory.write(captured, position, header, leaving=leaving)
         self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
         self._snapshot_seconds = self._snapshot_at - start_time
         _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
@@ -277,13 +309,11 @@ class Coordinator:
         self._memory.wait_for_replication()
         if self._checkpoints.finish() and message:
             self.group.report(message)
-        # No rank may exit before rank 0 has committed. A rank that leaves this barrier first can break it for others.
-        with suppress(RuntimeError):
-            self.group.maximum([0.0])
+        self.group.barrier()  # No rank may exit before rank 0 has committed.
 
     def _wait_for_signal(self) -> None:
-        """Finish saving, then let the agent send its stop signal. A script that handles the signal continues."""
-        self._finish_saving(f"saved step {self._step} before stopping")
+        """Let the agent send its stop signal, which replaces a deferred one. A script that handles it continues."""
+        self.sigterm.stop()
         self._stopped = True
         channel.planned_stop.set()
         channel.send(self._agent, channel.ReadyToStop())

@@ -6,6 +6,7 @@ import datetime
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -46,6 +47,11 @@ class Group:
             self._work = dist.all_reduce(tensor, dist.ReduceOp.MAX, group=self._group, async_op=True)
             self._work.wait()
         return tensor.tolist()
+
+    def barrier(self) -> None:
+        """Wait until all ranks have arrived. The ranks may exit afterward."""
+        with suppress(RuntimeError):  # A rank that exits first can break the collective for the others.
+            self.maximum([0.0])
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:
         """Return each rank's ``value``, which must be of the type ``kind``. Values are sent as msgpack, not pickle."""

@@ -6,14 +6,12 @@ One iteration of an innermost ``state.loop()`` counts as a training step. Snapsh
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 import msgspec
 from torch.utils.data import DataLoader
 
-from reknit.checkpoint.formats.non_tensor_codec import decode
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
 
@@ -21,6 +19,8 @@ from . import data, random_state
 from .coordinator import Coordinator
 from .items import Items
 from .random_state import RandomState
+from .restore import Restorer
+from .restore_check import check_restored
 from .snapshot_format import LOOPS
 
 _END = object()
@@ -69,10 +69,18 @@ class Loops:
         items: The objects that were passed to ``State``.
         coordinator: Takes the snapshots.
         on_resize: Called with the saved and the current world size after the state is restored, if they differ.
+        unchecked: The names of the items that are not read back after a restore.
     """
 
-    def __init__(self, items: Items, coordinator: Coordinator, on_resize: Callable[[int, int], object] | None) -> None:
+    def __init__(
+        self,
+        items: Items,
+        coordinator: Coordinator,
+        on_resize: Callable[[int, int], object] | None,
+        unchecked: Collection[str],
+    ) -> None:
         self._items, self._coordinator, self._on_resize = items, coordinator, on_resize
+        self._unchecked = unchecked
         self._device = items.accelerator()
         self._open: list[_Loop] = []
         self._outermost_loops: list[_Moment | None] = []
@@ -87,7 +95,7 @@ class Loops:
             description = self._saved.description
             items.check_saved(description.items)
             self._target = msgpack_codec.decode(description.position, Position)
-            self._values = decode(description.items[LOOPS][1], items.tensor_factory(description.tensors, self._saved))
+            self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
 
     def run(self, iterable: Iterable[Any]) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
@@ -124,7 +132,8 @@ class Loops:
     def _iterate(self, loop: _Loop, depth: int) -> Iterator[Any]:
         frame = loop.frame
         self._check_iterable(loop, depth)
-        iterator, total = self._create_iterator(loop, depth)
+        with self._coordinator.sigterm.protecting_workers(loop.iterable):
+            iterator, total = self._create_iterator(loop, depth)
         first, steps_in_a_row = True, 0
         while (item := self._next(loop, iterator, check=first)) is not _END:
             frame.started += 1
@@ -136,6 +145,7 @@ class Loops:
                 self._return_to(self._values["iterations"][depth])
             loop.at_iteration = self._moment() if steps_in_a_row < _STEPS_UNTIL_INNERMOST else None
             loop.inner_loops = []
+            self._coordinator.iteration_starts(item)
             yield item
             if loop not in self._open:
                 raise UsageError(
@@ -253,12 +263,14 @@ class Loops:
     def _finish_resume(self, loop: _Loop) -> None:
         saved, group = self._saved, self._coordinator.group
         assert saved is not None
-        for name, coded in saved.description.items.items():
-            # An iterable that saves its position has been loaded already, and would resume in the next epoch again.
-            if name != LOOPS and not (
-                self._items.values.get(name) is loop.iterable and data.saves_position(loop.iterable)
-            ):
-                self._items.restore(name, coded, saved.description.tensors, saved)
+        names = saved.description.items.keys() - {LOOPS}
+        iterated = {name for name in names if any(self._items.values.get(name) is one.iterable for one in self._open)}
+        if data.saves_position(loop.iterable):  # It has been loaded already, and would resume in the next epoch again.
+            names -= {name for name in iterated if self._items.values[name] is loop.iterable}
+        restorer = Restorer(self._items, saved)
+        restorer.restore(names)
+        check_restored(self._items, saved, names - iterated - set(self._unchecked), group)
+        restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self._restore_random(self._target.random)
         self._saved = None
         saved.close()
@@ -275,11 +287,7 @@ class Loops:
         Errors are ignored, because the script may still add objects or parameter groups on its way there.
         """
         assert self._saved is not None
-        description = self._saved.description
-        for name, coded in description.items.items():
-            if name != LOOPS:
-                with suppress(StateError, ValueError, RuntimeError, KeyError):  # The last restore raises them.
-                    self._items.restore(name, coded, description.tensors, self._saved)
+        Restorer(self._items, self._saved).restore(self._saved.description.items.keys() - {LOOPS}, ignore_errors=True)
 
     def _restore_random(self, state: RandomState) -> None:
         # A new rank keeps its own generators. Otherwise it would draw the same numbers as an existing rank.

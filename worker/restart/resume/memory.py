@@ -22,10 +22,19 @@ from reknit.runtime.errors import ReknitError
 from reknit.worker.restart import channel, snapshot_transfer
 
 from . import part_file
+from .capture import CapturedState
 from .group import Group, report
-from .items import CapturedState
 from .part_file import PartFile
-from .snapshot_format import SHARED_FROM_BYTES, Copy, Description, Part, SnapshotId, place_shared, sharing_key
+from .snapshot_format import (
+    SHARED_FROM_BYTES,
+    Copy,
+    Description,
+    Part,
+    SnapshotId,
+    StepDigests,
+    place_shared,
+    sharing_key,
+)
 
 
 class _Inventory(msgspec.Struct, frozen=True):
@@ -132,10 +141,10 @@ class MemorySnapshots:
             self._replication = self._replicator.submit(self._replicate, peer, file.name, file.contents())
         return WrittenPart(part, description, memory)
 
-    def record(self, step: int, digest: int | None) -> None:
-        """Record a completed step and its weights digest in the latest snapshot's file, to verify a later resume."""
+    def record(self, step: int, digests: StepDigests | None) -> None:
+        """Record a completed step and its digests in the latest snapshot's file, to verify a later resume."""
         if self._files:
-            self._files[0].record(step, digest)
+            self._files[0].record(step, digests)
 
     def wait_for_replication(self) -> None:
         """Wait until this rank's latest snapshot has been copied to another node."""

@@ -13,14 +13,16 @@ import struct
 
 from reknit.runtime import memfd, msgpack_codec
 
-from .snapshot_format import Copy, Part
+from .snapshot_format import Copy, Part, StepDigests
 
 _JOURNAL = 4096
 DATA = 64 * 1024
 """The offset in bytes at which the rank's data starts in a snapshot file."""
 _NUMBER = struct.Struct("<Q")
 _PAIR = struct.Struct("<QQ")
-_MAX_DIGESTS = (DATA - _JOURNAL) // _PAIR.size - 1
+_RECORD = struct.Struct(f"<{1 + len(StepDigests._fields)}Q")  # A step and its digests.
+_RECORDS = _JOURNAL + _PAIR.size
+_MAX_DIGESTS = (DATA - _RECORDS) // _RECORD.size
 
 
 class PartFile:
@@ -49,11 +51,11 @@ class PartFile:
         self._map[_NUMBER.size : _NUMBER.size + len(header)] = header
         _NUMBER.pack_into(self._map, 0, len(header))
 
-    def record(self, step: int, digest: int | None) -> None:
-        """Record that a step is complete, and optionally the digest of the weights after it."""
-        if digest is not None and self._digests < _MAX_DIGESTS:
+    def record(self, step: int, digests: StepDigests | None) -> None:
+        """Record that a step is complete, and optionally its digests."""
+        if digests is not None and self._digests < _MAX_DIGESTS:
+            _RECORD.pack_into(self._map, _RECORDS + self._digests * _RECORD.size, step, *digests)
             self._digests += 1
-            _PAIR.pack_into(self._map, _JOURNAL + self._digests * _PAIR.size, step, digest)
         _PAIR.pack_into(self._map, _JOURNAL, step, self._digests)
 
     def contents(self) -> tuple[bytes, memoryview]:
@@ -72,5 +74,7 @@ def inspect(descriptor: int, *, name: str, node: str, address: str) -> Copy | No
     if not length:
         return None
     part: Part = msgpack_codec.decode(head[_NUMBER.size : _NUMBER.size + length], Part)
-    (last_step, count), *digests = _PAIR.iter_unpack(head[_JOURNAL:])
-    return Copy(part=part, name=name, node=node, address=address, last_step=last_step, digests=dict(digests[:count]))
+    last_step, count = _PAIR.unpack_from(head, _JOURNAL)
+    records = _RECORD.iter_unpack(head[_RECORDS : _RECORDS + count * _RECORD.size])
+    digests = {step: StepDigests(*values) for step, *values in records}
+    return Copy(part=part, name=name, node=node, address=address, last_step=last_step, digests=digests)

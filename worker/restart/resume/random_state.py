@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import array
 import random
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import msgspec
 import numpy as np
@@ -41,6 +43,17 @@ def restore(state: RandomState, device: torch.device | None) -> None:
     torch.set_rng_state(from_bytes(state.cpu))
     if state.accelerator and device is not None:
         torch.get_device_module(device).set_rng_state(from_bytes(state.accelerator), device)
+
+
+@contextmanager
+def preserved(device: torch.device | None) -> Iterator[None]:
+    """Undo all draws that the enclosed code makes from the global random number generators."""
+    before = capture(device)
+    try:
+        yield
+    finally:
+        if capture(device) != before:
+            restore(before, device)
 
 
 def to_bytes(state: torch.Tensor) -> bytes:

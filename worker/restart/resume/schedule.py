@@ -41,6 +41,9 @@ class Measurements:
     since_snapshot: float
     since_checkpoint: float
     servers_changed: float = 0.0  # The connections to the reduction servers have changed.
+    signaled: float = 0.0  # A rank has received SIGTERM directly.
+    mismatch: float = 0.0  # A repeated step has given a different result.
+    testing: float = 0.0  # A resume test is running, so only a stop may cause a snapshot.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -78,7 +81,9 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
     for interval in (intervals.snapshot_steps, intervals.checkpoint_steps):
         if interval:
             gap = min(gap, interval - step % interval)
-    stop = bool(measured.stop_requested)
+    stop = bool(measured.stop_requested or measured.signaled)
+    if measured.testing:
+        snapshot = checkpoint = False
     return Plan(snapshot or checkpoint or stop, checkpoint or stop, stop, step + gap, digest_interval)
 
 

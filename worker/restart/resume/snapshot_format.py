@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import collections
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -66,6 +66,18 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     loop_ended: bool = False  # An outermost loop had run to its end.
 
 
+class StepDigests(NamedTuple):
+    """The digests that a rank records for a step, to verify a resume that repeats this step."""
+
+    batch: int  # The item that the innermost loop yielded.
+    learning_rates: int
+    torch_generators: int
+    numpy_generator: int
+    python_generator: int
+    declared_generators: int
+    weights: int  # The parameters and their gradients.
+
+
 class Copy(msgspec.Struct, frozen=True, kw_only=True):
     """A copy of one rank's part of a snapshot in the memory of a node."""
 
@@ -74,7 +86,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     address: str  # Where the node's agent serves it.
     last_step: int  # The last step that the rank completed while this was its latest snapshot.
-    digests: dict[int, int]  # Step -> digest of the weights after that step.
+    digests: dict[int, StepDigests]  # By step.
 
 
 def sharing_key(tensor: StoredTensor) -> tuple[str, int, int]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+import socket
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from torch.nn.parallel import DistributedDataParallel
@@ -13,6 +14,7 @@ from reknit.runtime.errors import UsageError
 from reknit.worker.restart import channel
 
 from . import ordered_reduction as ordered
+from .capture import capture
 from .group import report
 from .items import Items
 
@@ -38,6 +40,8 @@ class State:
         ordered_reduction: Whether to register a communication hook on each ``DistributedDataParallel`` item that adds
             gradients in rank order. Without it, a resumed run can differ by rounding.
         on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after resuming with a different world size.
+        skip_restore_check: The names of items that must not be read back after a restore, for example because their
+            ``state_dict()`` has side effects or their ``load_state_dict()`` ignores some tensors on purpose.
         **items: The state to save.
 
     Raises:
@@ -62,13 +66,19 @@ class State:
         snapshot_every: int | None = None,
         ordered_reduction: bool = True,
         on_resize: Callable[[int, int], object] | None = None,
+        skip_restore_check: Collection[str] = (),
         **items: Any,
     ) -> None:
         if snapshot_every is not None and (type(snapshot_every) is not int or snapshot_every < 1):
             raise UsageError(f"snapshot_every must be a positive number of steps, not {snapshot_every!r}")
         for name in items:
             _check_name(name)
-        runner = _Runner(Items(items), snapshot_every or 0, ordered_reduction, on_resize)
+        if isinstance(skip_restore_check, str) or not set(skip_restore_check) <= items.keys():
+            raise UsageError(
+                f"skip_restore_check must be a list of the names of declared items, not {skip_restore_check!r}",
+                hint=f"the declared items are: {', '.join(items)}",
+            )
+        runner = _Runner(Items(items), snapshot_every or 0, ordered_reduction, on_resize, skip_restore_check)
         object.__setattr__(self, "_runner", runner)
 
     def loop(self, iterable: Iterable[T]) -> Loop[T]:
@@ -79,7 +89,8 @@ class State:
         after a restart.
 
         Raises:
-            StateError: After the first step, if an item cannot be serialized. The message names it.
+            StateError: After the first step, if an item cannot be serialized. The message names it. After a
+                restart, if an item has not loaded its saved tensors.
         """
         return Loop(iterable, self._runner.run)
 
@@ -90,9 +101,13 @@ class State:
         raise AttributeError(f"State has no item {name!r}")
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Replace a declared item, or add a new one."""
+        """Replace a declared item, or add a new one.
+
+        Raises:
+            UsageError: If an object with ``state_dict()`` or a random generator is first assigned inside a loop.
+        """
         _check_name(name)
-        self._runner.items.values[name] = value
+        self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
 
 
 class Loop(Generic[T]):
@@ -121,8 +136,10 @@ class _Runner:
         snapshot_every: int,
         ordered_reduction: bool,
         on_resize: Callable[[int, int], object] | None,
+        unchecked: Collection[str],
     ) -> None:
-        self.items = items
+        self.items, self._unchecked = items, unchecked
+        self.open_loops = 0
         self._snapshot_every, self._ordered_reduction, self._on_resize = snapshot_every, ordered_reduction, on_resize
         self._loops: Loops | None = None
         self._checked = False
@@ -150,8 +167,18 @@ class _Runner:
         return [ordered.install(name, model, compress=compress) for model, name in models.items()]
 
     def run(self, iterable: Iterable[T]) -> Iterator[T]:
-        if self._agent is None:
-            return self._run_unchanged(iterable)
+        return self._counting(
+            self._run_unchanged(iterable) if self._agent is None else self._attach(self._agent).run(iterable)
+        )
+
+    def _counting(self, loop: Iterator[T]) -> Iterator[T]:
+        self.open_loops += 1
+        try:
+            yield from loop
+        finally:
+            self.open_loops -= 1
+
+    def _attach(self, agent: socket.socket) -> Loops:
         if self._loops is None:
             if _Runner._attached:
                 raise UsageError("a process can use only one State", hint="declare all items in the first one")
@@ -160,22 +187,17 @@ class _Runner:
             from .coordinator import Coordinator  # noqa: PLC0415
             from .loops import Loops  # noqa: PLC0415
 
-            coordinator = Coordinator(
-                self.items,
-                self._agent,
-                snapshot_every=self._snapshot_every,
-                ordered_reduction=self._ordered_reduction,
-                hooks=self._hooks,
-            )
-            self._loops = Loops(self.items, coordinator, self._on_resize)
-        return self._loops.run(iterable)
+            coordinator = Coordinator(self.items, agent, snapshot_every=self._snapshot_every, hooks=self._hooks)
+            self._loops = Loops(self.items, coordinator, self._on_resize, self._unchecked)
+        return self._loops
 
     def _run_unchanged(self, iterable: Iterable[T]) -> Iterator[T]:
         for item in iterable:
             yield item
             if not self._checked:
                 self._checked = True
-                self.items.capture({})  # The script should fail in the same way under every launcher.
+                # The script should fail in the same way under every launcher.
+                capture(self.items, self.items.values)
 
 
 def _check_name(name: str) -> None:

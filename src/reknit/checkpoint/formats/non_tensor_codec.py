@@ -19,7 +19,7 @@ import math
 import operator
 import pathlib
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -80,6 +80,15 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
             f"{path} is {tensor.dtype} with layout {tensor.layout}, which cannot be serialized",
             hint=RESTART_MODE_HINT,
         )
+
+
+def has_plain_data(tensor: torch.Tensor) -> bool:
+    """Return whether the state of a tensor is a dense array of elements, as `check_tensor` requires."""
+    try:
+        check_tensor(tensor, "")
+    except StateError:
+        return False
+    return not tensor.is_nested
 
 
 def _behaves_like_plain_tensor(tensor: torch.Tensor) -> bool:
@@ -190,6 +199,25 @@ def decode(encoded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
         raise
     except Exception as error:  # Malformed input can make any of the constructors raise.
         raise WireError(f"malformed serialized state ({type(error).__name__}: {error})") from error
+
+
+def leaves(encoded: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Yield the path and the encoding of each value in an encoded state dict that is not a dict or a sequence."""
+    tag = encoded[0] if isinstance(encoded, list) else None
+    if tag in ("d", "c", "o", "dd"):
+        pairs = encoded[2:] if tag in ("o", "dd") else encoded[1:]
+        for key, value in zip(pairs[::2], pairs[1::2], strict=True):
+            yield from leaves(value, f"{path}.{key}")
+    elif tag in ("l", "t", "q"):
+        for index, value in enumerate(encoded[2:] if tag == "q" else encoded[1:]):
+            yield from leaves(value, f"{path}.{index}")
+    else:
+        yield path, encoded
+
+
+def tensor_index(leaf: Any) -> int | None:
+    """Return the index of the tensor or array that an encoded value refers to, or None for other values."""
+    return leaf[-1] if isinstance(leaf, list) and leaf[0] in ("T", "N") else None
 
 
 def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.ndarray[Any, Any]:

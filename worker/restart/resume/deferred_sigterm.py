@@ -1,0 +1,119 @@
+"""Defers a SIGTERM that is sent directly to a rank until the ranks have saved their state.
+
+Slurm signals every process of a job by default, so the agent cannot hold the signal back as it does otherwise.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from multiprocessing.sharedctypes import RawValue
+from types import FrameType
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+
+class DeferredSigterm:
+    """A SIGTERM handler that only records the signal, and the previous handler to which it is delivered later.
+
+    Args:
+        is_urgent: Returns whether the agent has sent the signal after a failure, so that saving is impossible.
+    """
+
+    def __init__(self, is_urgent: Callable[[], bool]) -> None:
+        self._is_urgent = is_urgent
+        self._previous: Any = None
+        self._deferring = RawValue(ctypes.c_bool, False)  # The worker processes of loaders read it.
+        self.is_pending = False
+        os.register_at_fork(after_in_child=self._uninstall)
+        atexit.register(self.stop)  # multiprocessing terminates the worker processes at exit, and waits for them.
+
+    @property
+    def replaces_default(self) -> bool:
+        """Whether SIGTERM would end this process at once if it were not deferred."""
+        return self._is_installed() and self._previous == signal.SIG_DFL
+
+    def start(self) -> None:
+        """Start to defer SIGTERM. Does nothing if the signal is ignored or has a native handler."""
+        previous = signal.getsignal(signal.SIGTERM)
+        if previous not in (None, signal.SIG_IGN, self._handle) and _in_main_thread():
+            self._previous, self._deferring.value = previous, True
+            signal.signal(signal.SIGTERM, self._handle)
+
+    def stop(self) -> bool:
+        """Stop deferring SIGTERM, and return whether a signal was pending, which the caller must deliver."""
+        self._deferring.value = False
+        self._uninstall()
+        was_pending, self.is_pending = self.is_pending, False
+        return was_pending
+
+    def deliver(self, frame: FrameType | None = None) -> None:
+        """Deliver a pending SIGTERM to the previous handler. If the script continues, later signals are deferred."""
+        if not self.is_pending:
+            return
+        self.is_pending = False
+        if callable(self._previous):
+            self._previous(signal.SIGTERM, frame)
+        else:
+            self.stop()
+            signal.raise_signal(signal.SIGTERM)
+
+    @contextmanager
+    def protecting_workers(self, loader: object) -> Iterator[None]:
+        """Make the worker processes that a ``DataLoader`` starts in this context ignore a deferred SIGTERM.
+
+        The loader would otherwise raise an exception in the rank before it has saved.
+        """
+        if not issubclass(type(loader), DataLoader):  # Accelerate's wrappers only claim to be instances.
+            yield
+            return
+        assert isinstance(loader, DataLoader)
+        original = loader.worker_init_fn
+        loader.worker_init_fn = _WorkerInit(original, self._deferring)
+        try:
+            yield
+        finally:
+            loader.worker_init_fn = original
+
+    def _is_installed(self) -> bool:
+        return signal.getsignal(signal.SIGTERM) == self._handle
+
+    def _uninstall(self) -> None:
+        if self._is_installed() and _in_main_thread():
+            signal.signal(signal.SIGTERM, self._previous)
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        if not self._is_installed():  # The script has installed a handler since, which calls the one it replaced.
+            if callable(self._previous):
+                self._previous(number, frame)
+            return
+        self.is_pending = True
+        if not self._deferring.value or self._is_urgent():
+            self.deliver(frame)
+
+
+class _WorkerInit:
+    """A ``worker_init_fn`` that replaces torch's SIGTERM handler, and then calls the loader's own function."""
+
+    def __init__(self, original: Callable[[int], None] | None, deferring: ctypes.c_bool) -> None:
+        self._original, self._deferring = original, deferring
+
+    def __call__(self, worker: int) -> None:
+        if self._deferring.value:
+            signal.signal(signal.SIGTERM, self._handle)
+        if self._original is not None:
+            self._original(worker)
+
+    def _handle(self, *_: object) -> None:
+        if not self._deferring.value:
+            os._exit(0)  # torch's handler does the same if the signal comes from the rank.
+
+
+def _in_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
