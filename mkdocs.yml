@@ -77,6 +77,7 @@ nav:
       - Restart mode:
           - how-to/torchrun-scripts.md
           - how-to/resume-with-state.md
+          - how-to/state-recipes.md
       - Ring mode:
           - how-to/ring-mode.md
           - how-to/ring-data.md

@@ -42,6 +42,12 @@ def code_blocks(*languages: str) -> list[CodeBlock]:
     return blocks
 
 
+def recipe(page: str, heading: str) -> str:
+    """Return the first Python block below a heading of a page."""
+    line = (ROOT / page).read_text().splitlines().index(f"## {heading}")
+    return next(block.code for block in code_blocks("python") if block.page == page and block.line > line)
+
+
 def program(page: str, title: str) -> CodeBlock:
     """Return the Python block that has the given title on the given page."""
     [block] = [block for block in code_blocks("python") if (block.page, block.title) == (page, title)]

@@ -68,8 +68,11 @@ class Outcome:
 def run_in_sequence(
     directory: Path, launcher: list[str], scripts: Mapping[str, Mapping[str, str]]
 ) -> dict[str, Outcome]:
-    """Run scripts one after the other in a single job. `scripts` maps each script to its environment variables."""
-    plan = {name: [str(SCRIPTS / f"{name}.py"), dict(variables)] for name, variables in scripts.items()}
+    """Run scripts one after the other in a single job.
+
+    `scripts` maps each script to its environment variables. A suffix such as `:2` lets a script run several times.
+    """
+    plan = {name: [str(SCRIPTS / f"{name.partition(':')[0]}.py"), dict(values)] for name, values in scripts.items()}
     sandbox = Sandbox(directory)
     try:
         command = start(sandbox, launcher, "run_in_sequence", "out", json.dumps(plan))

@@ -8,7 +8,6 @@ import pytest
 
 from reknit.worker.restart.resume.schedule import SNAPSHOT_SHARE, Intervals, Measurements, plan
 from reknit.worker.restart.resume.snapshot_format import Copy, Part, choose, complete_snapshots, place_shared
-from reknit.worker.restart.resume.verification import Comparison, verdict
 
 MEASURED = Measurements(
     step=7,
@@ -85,15 +84,9 @@ def test_choice_of_snapshot(latest: list[Copy], fixed_interval: bool, world_size
     assert choose(complete, world_size, fixed_interval=fixed_interval) == (1, expected)
 
 
-def test_verdict_claims_only_what_was_compared() -> None:
-    def message(*comparisons: Comparison) -> str:
-        return verdict(comparisons, deterministic_kernels=False, ordered_reduction=True)
-
-    assert "not compared" in message(Comparison({5: 1}))
-    assert "2 repeated steps (up to step 6) on 1 of 2 ranks" in message(Comparison({}, [5, 6]), Comparison({}))
-    differs = message(Comparison({}, [5], [7]), Comparison({}, [], [6]))
-    assert "after step 6, the weights of rank 1" in differs
-    assert "nondeterministic kernels" in differs
+def test_resume_test_suspends_snapshots_but_not_a_stop() -> None:
+    assert not planned(Intervals(snapshot_steps=1, checkpoint_steps=1), testing=1).snapshot
+    assert planned(Intervals(), testing=1, signaled=1).checkpoint
 
 
 @pytest.mark.parametrize(("digest_seconds", "interval"), [(0.0, 1), (0.00001, 1), (0.001, 34)])

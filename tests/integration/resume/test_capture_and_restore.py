@@ -1,0 +1,208 @@
+"""Saving has no effect on the user's objects, and a restore is complete or fails."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.distributed.checkpoint import state_dict as dcp
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import reknit
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import StateError, UsageError
+from reknit.worker.restart.resume import step_digests
+from reknit.worker.restart.resume.capture import capture
+from reknit.worker.restart.resume.group import Group
+from reknit.worker.restart.resume.items import Items
+from reknit.worker.restart.resume.restore import Restorer
+from reknit.worker.restart.resume.restore_check import check_restored
+from reknit.worker.restart.resume.saved import SavedState
+from reknit.worker.restart.resume.snapshot_format import Description, Part
+from reknit.worker.state.serialization import raw
+
+
+class InMemory:
+    """The snapshot of a single rank, as a byte string."""
+
+    def __init__(self, values: dict[str, Any]) -> None:
+        captured, self.data, tensors = capture(Items(values), values), b"", []
+        for stored, tensor in zip(captured.stored, captured.tensors, strict=True):
+            tensors.append(msgspec.structs.replace(stored, offset=len(self.data)))
+            self.data += raw(tensor).tobytes()
+        offset = len(self.data)
+        description = Description(tensors=tuple(tensors), items=captured.items, position=b"", replicated_digest=0)
+        self.data += msgpack_codec.encode(description)
+        self.parts = [Part(step=1, rank=0, world_size=1, description_offset=offset, size=len(self.data))]
+
+    def read(self, rank: int, offset: int, size: int) -> np.ndarray:
+        return np.frombuffer(self.data, np.uint8, size, offset).copy()
+
+
+def transfer(source: dict[str, Any], target: dict[str, Any], *, world_size: int = 1) -> None:
+    saved, items = SavedState(InMemory(source), 0, world_size), Items(target)
+    names: Collection[str] = source.keys()
+    Restorer(items, saved).restore(names)
+    check_restored(items, saved, names, Group())
+
+
+class Flattened:
+    """Saves an optimizer as torchtitan does."""
+
+    options = dcp.StateDictOptions(flatten_optimizer_state_dict=True)
+
+    def __init__(self, model: nn.Module, kind: type = torch.optim.AdamW) -> None:
+        self.model, self.inner = model, kind(model.parameters(), 0.1)
+
+    def state_dict(self) -> dict:
+        return dcp.get_optimizer_state_dict(self.model, self.inner, options=self.options)
+
+    def load_state_dict(self, state: dict) -> None:
+        dcp.set_optimizer_state_dict(self.model, self.inner, state, options=self.options)
+
+
+class Holder:
+    """An object that passes the state that it loads through a function."""
+
+    def __init__(self, state: dict | None = None, change: Any = dict) -> None:
+        self.state, self.change = state, change
+
+    def state_dict(self) -> dict | None:
+        return self.state
+
+    def load_state_dict(self, state: dict) -> None:
+        self.state = self.change(state)
+
+
+def flattened_items(order: int) -> dict[str, Any]:
+    model = nn.Linear(3, 2)
+    return dict([("model", model), ("optimizers", Flattened(model))][::order])
+
+
+@pytest.mark.parametrize("has_stepped", [True, False])
+@pytest.mark.parametrize("order", [1, -1])
+def test_flattened_optimizer_is_restored_together_with_gradients(order: int, has_stepped: bool) -> None:
+    source, target = flattened_items(order), flattened_items(-order)
+    source["model"](torch.ones(3)).sum().backward()
+    if has_stepped:
+        source["optimizers"].inner.step()
+    target["model"](torch.zeros(3)).sum().backward()  # A warmup pass leaves gradients behind.
+    transfer(source, target)
+    for items in (source, target):
+        items["optimizers"].inner.step()
+    torch.testing.assert_close(target["model"].state_dict(), source["model"].state_dict(), rtol=0, atol=0)
+
+
+def test_tensors_in_containers_are_restored_in_any_order_of_the_keywords() -> None:
+    first, second = torch.zeros(1), torch.zeros(1)
+    transfer({"a": [torch.tensor([1.0])], "b": [torch.tensor([2.0])]}, {"b": [second], "a": [first]})
+    assert (first.item(), second.item()) == (1.0, 2.0)
+
+
+STATE = {"moment": torch.tensor([1.001, 2.0]), "count": 3}
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda state: {"count": 3}, "item.moment is missing"),
+        (lambda state: state | {"moment": torch.zeros(2)}, "item.moment does not have the saved values"),
+        (lambda state: state | {"moment": torch.zeros(2).bfloat16()}, "item.moment does not have the saved values"),
+        (lambda state: state | {"moment": state["moment"][None]}, r"item.moment has the shape \[1, 2\]"),
+        (lambda state: state["other"], "failed to restore item: KeyError"),
+    ],
+)
+def test_restore_fails_when_a_tensor_is_not_loaded(change: Any, message: str) -> None:
+    with pytest.raises(StateError, match=message):
+        transfer({"item": Holder(STATE)}, {"item": Holder(change=change)})
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (dict, ""),
+        (lambda state: state | {"moment": state["moment"].bfloat16()}, "was cast from float32 to bfloat16"),
+        (lambda state: state | {"count": 4}, "item.count has a different value"),
+        (lambda state: state | {"extra": torch.ones(1)}, "item.extra was not in the saved state"),
+    ],
+)
+def test_other_differences_are_warnings(change: Any, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    transfer({"item": Holder(STATE)}, {"item": Holder(change=change)})
+    printed = capsys.readouterr().err
+    assert message in printed
+    assert bool(printed) == bool(message)
+
+
+def test_only_keys_and_shapes_are_compared_after_a_resize() -> None:
+    transfer(
+        {"item": Holder(STATE)}, {"item": Holder(change=lambda _: STATE | {"moment": torch.ones(2)})}, world_size=2
+    )
+    with pytest.raises(StateError, match="missing"):
+        transfer({"item": Holder(STATE)}, {"item": Holder(change=lambda _: {})}, world_size=2)
+
+
+def test_storage_remains_resizable_after_saving_and_hashing() -> None:
+    model = nn.Linear(3, 2)
+    items = Items({"model": model})
+    capture(items, items.values)
+    step_digests.of_step(items, 0)
+    assert model.weight.untyped_storage().resizable()
+
+
+def test_random_numbers_that_state_dict_draws_are_returned() -> None:
+    class Drawing(Holder):
+        def state_dict(self) -> dict:
+            return {"drawn": [torch.rand(()), random.random(), np.random.rand()]}
+
+    items = Items({"item": Drawing()})
+    before = step_digests.of_step(items, 0)
+    capture(items, items.values)
+    assert step_digests.of_step(items, 0) == before
+
+
+@pytest.mark.parametrize("consumed", [0, 3])
+def test_saving_and_restoring_do_not_start_a_stateful_loader(consumed: int) -> None:
+    def loader() -> StatefulDataLoader:
+        return StatefulDataLoader(range(8), shuffle=True, generator=torch.Generator().manual_seed(0))
+
+    source, second, third = loader(), loader(), loader()
+    iterator = iter(source) if consumed else None
+    for _ in range(consumed):
+        next(iterator)
+    transfer({"loader": source}, {"loader": second})
+    transfer({"loader": second}, {"loader": third})  # The second loader has a state, but has not started yet.
+    assert second._iterator is None
+    assert third._iterator is None
+    assert list(third) == list(loader())[consumed:]
+
+
+def test_state_dict_that_would_step_an_unused_optimizer_is_rejected() -> None:
+    stateless = {"optimizers": Flattened(nn.Linear(3, 2), torch.optim.SGD)}
+    capture(Items(stateless), stateless)
+    unused = {"optimizers": Flattened(nn.Linear(3, 2))}
+    with pytest.raises(StateError, match=r"optimizers.state_dict\(\) called step\(\)"):
+        capture(Items(unused), unused)
+
+
+def test_object_can_be_created_between_loops_but_not_inside_one() -> None:
+    state = reknit.State(ema=None, best=None)
+    for _ in state.loop(range(1)):
+        state.best = torch.ones(1)
+        with pytest.raises(UsageError, match=r"state\.ema is first assigned") as raised:
+            state.ema = nn.Linear(1, 1)
+        assert "State(ema=Linear(...))" in raised.value.hint
+    state.ema = nn.Linear(1, 1)
+    for _ in state.loop(range(1)):
+        state.ema = nn.Linear(1, 1)
+
+
+@pytest.mark.parametrize("names", ["model", ["other"]])
+def test_skip_restore_check_must_list_declared_items(names: Any) -> None:
+    with pytest.raises(UsageError, match="skip_restore_check"):
+        reknit.State(model=nn.Linear(1, 1), skip_restore_check=names)
