@@ -41,6 +41,7 @@ from . import quarantine
 from .admission import quarantined_nodes
 from .failure_detector import compute_reachability, make_evidence
 from .observations import is_cut_off, node_is_gone
+from .progress import made_progress, steps_reached
 from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, put
 from .topology import natural_sort_key
 
@@ -66,10 +67,18 @@ def apply(log_state: LogState, event: Event) -> LogState:
         return _mode_selected(log_state, event)
     if log_state.mode == "ring":
         return log_state
-    if isinstance(event, WorkerFailed) and event.rank >= 0:
-        return _record_rank_failure(log_state, event)
-    attempts = _apply_to_attempts(log_state, event)
-    return log_state if attempts is log_state.attempts else dataclasses.replace(log_state, attempts=attempts)
+    before, attempts = log_state.attempts.latest, _apply_to_attempts(log_state, event)
+    if attempts is log_state.attempts:
+        return log_state
+    log_state, attempt = dataclasses.replace(log_state, attempts=attempts), attempts.latest
+    if before is None or attempt is None or attempt.running:
+        return log_state
+    if before.running:
+        log_state = _record_progress(log_state, attempt)
+    # A hang is reported before the ranks exit, and any other failure afterwards. The decision needs their last steps.
+    if attempt.failure is not None and (before.running or before.failure is None):
+        log_state = _handle_failure(log_state, attempt, attempt.failure)
+    return log_state
 
 
 def _mode_selected(log_state: LogState, event: ModeSelected) -> LogState:
@@ -93,7 +102,10 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             return _record_node_exit(attempts, event.node, event.reason or "its agent exited")
         case WorldChanged(run=log_state.run, mode="restart", generation=log_state.generation):
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
-            return _started(attempts, event) if event.status == "running" else _stopping(attempts, event)
+            running = event.status == "running"
+            return _started(attempts, event, log_state.clock) if running else _stopping(attempts, event)
+        case WorkerFailed() if event.rank >= 0:
+            return _record_failure(attempts, event)
         case WorkerLeaving() | WorkerExited():
             return _worker_reported(attempts, event)
     return attempts
@@ -108,12 +120,13 @@ def _record_node_exit(attempts: Attempts, node: str, reason: str) -> Attempts:
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
 
 
-def _started(attempts: Attempts, world: WorldChanged) -> Attempts:
+def _started(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
     members = set(world.members)
     used = {node for node, report in attempts.ready.items() if members.issuperset(report.members)}
     # If a node's processes changed while this event was being published, its agent does not start them.
     outdated = {m.node: "its processes changed during the start" for m in members if m.node not in used}
-    attempt = Attempt(world.generation, world.members, lost=outdated, planned=next(iter(outdated.values()), ""))
+    planned = next(iter(outdated.values()), "")
+    attempt = Attempt(world.generation, world.members, lost=outdated, planned=planned, started_at=at)
     ready = {node: report for node, report in attempts.ready.items() if node not in used}
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
 
@@ -151,11 +164,27 @@ def _reason_to_stop(event: WorkerLeaving | WorkerExited) -> str:
     return f"node {event.node} stopped its processes during the start" if event.expected and event.code else ""
 
 
-def _record_rank_failure(log_state: LogState, failure: WorkerFailed) -> LogState:
-    """Record a rank's failure, and decide whether to restart the ranks, quarantine the node or fail the run."""
-    attempts, attempt, spec = log_state.attempts, log_state.attempts.latest, log_state.spec
+def _record_failure(attempts: Attempts, failure: WorkerFailed) -> Attempts:
+    attempt = attempts.latest
     if attempt is None or attempt.failure is not None or attempt.rank_of(failure.worker, failure.incarnation) is None:
+        return attempts
+    return dataclasses.replace(attempts, latest=dataclasses.replace(attempt, failure=failure))
+
+
+def _record_progress(log_state: LogState, attempt: Attempt) -> LogState:
+    """Forget earlier failures if an attempt that has just ended made progress, whether or not it failed."""
+    assert log_state.spec is not None
+    # The time for which the ranks may have hung is not progress.
+    seconds = log_state.clock - attempt.started_at - log_state.spec.stuck_after
+    if not made_progress(attempt, log_state.attempts.last_steps, seconds):
         return log_state
+    attempts = dataclasses.replace(log_state.attempts, last_signature="", restarts_without_progress=0)
+    return dataclasses.replace(log_state, attempts=attempts)
+
+
+def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
+    """Decide whether to restart the ranks, quarantine the node or fail the run after a failed attempt has ended."""
+    attempts, spec = log_state.attempts, log_state.spec
     assert spec is not None
     node = attempt.members[failure.rank].node
     can_exclude_node = sum(not known.left for known in log_state.nodes.values()) > spec.min_nodes
@@ -163,21 +192,25 @@ def _record_rank_failure(log_state: LogState, failure: WorkerFailed) -> LogState
     dampers, fatal = log_state.dampers, ""
     if failure.fatal:
         fatal = "a restart would not help"
-    elif log_state.restarts >= spec.max_restarts:
+    elif not spec.stop_on_repeat and log_state.restarts >= spec.max_restarts:
         fatal = f"the limit of {format_count(spec.max_restarts, 'restart')} was reached (--max-restarts)"
+    elif attempts.restarts_without_progress >= spec.max_restarts:
+        restarts = format_count(spec.max_restarts, "restart")
+        fatal = f"the job made no progress in {restarts} (set --max-restarts to keep restarting)"
     elif repeated and node == attempts.last_node and can_exclude_node:
         # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
         dampers = quarantine.quarantine(
             dampers, node, log_state.clock, f"the same failure occurred twice: {failure.error}"
         )
     elif repeated and spec.stop_on_repeat:
-        fatal = "the same failure occurred twice in a row (set --max-restarts to keep restarting)"
+        fatal = "the same failure occurred twice in a row without progress (set --max-restarts to keep restarting)"
     elif failure.signature:
         dampers = quarantine.failed(dampers, node, log_state.clock, failure.error, alone=not can_exclude_node)
     attempts = dataclasses.replace(
         attempts,
-        latest=dataclasses.replace(attempt, failure=failure),
         last_signature=failure.signature,
+        last_steps=steps_reached(attempt) or attempts.last_steps,
+        restarts_without_progress=attempts.restarts_without_progress + 1,
         last_node=node,
         fatal=fatal,
     )
@@ -256,7 +289,9 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
         how = describe_exit_code(exit_.code, out_of_memory=exit_.out_of_memory)
         external = quarantine.is_external(exit_)
         text = f"{subject} {'was ' if exit_.code < 0 else ''}{how}"
-        return _failure(attempt, failed_rank, text, exit_.stderr_tail, signature="" if external else how)
+        # A process that is killed from outside writes nothing about it, so its latest output is unrelated.
+        output = "" if external or exit_.out_of_memory else exit_.stderr_tail
+        return _failure(attempt, failed_rank, text, output, signature="" if external else how)
     text = f"{subject} failed: {exit_.error.summary}"
     finished = [e for e in attempt.exits.values() if e.code == 0 and e.error is None]
     if not primary and finished:

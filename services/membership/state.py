@@ -42,6 +42,14 @@ from .quarantine import NodeFailureHistory
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class StepRange:
+    """The numbers of steps that the slowest and the fastest rank of an attempt have completed."""
+
+    slowest: int
+    fastest: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
     """One launch of all ranks of a job in restart mode. Each restart creates a new attempt."""
 
@@ -53,6 +61,7 @@ class Attempt:
     planned: str = ""  # Why the attempt is stopped deliberately. Failures that follow such a stop do not count.
     stopping: bool = False  # The agents have been asked to stop the ranks.
     failure: WorkerFailed | None = None  # The root cause, once it has been published.
+    started_at: float = 0.0  # On the broker's clock.
 
     @property
     def running(self) -> tuple[Member, ...]:
@@ -71,7 +80,9 @@ class Attempts:
 
     ready: Mapping[str, NodeReady] = dataclasses.field(default_factory=dict)  # By node, in order of arrival.
     latest: Attempt | None = None
-    last_signature: str = ""  # Signature of the latest failure.
+    last_signature: str = ""  # Signature of the latest failure; empty if the job has made progress since.
+    last_steps: StepRange | None = None  # The steps reached at the latest failure for which they are known.
+    restarts_without_progress: int = 0
     last_node: str = ""  # Node of the latest failure.
     fatal: str = ""  # Why the latest failure ends the run; empty if the ranks are restarted.
     awaiting: str = ""  # What the run is waiting for, according to the latest membership change.

@@ -27,7 +27,7 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.worker.restart import channel, output
+from reknit.worker.restart import channel, output, step_counter
 from reknit.worker.restart.channel import Progress
 from reknit.worker.restart.environment import rank_environment, uses_agent_store
 
@@ -51,6 +51,7 @@ class RankProcess:
     error: RankError | None = None
     stop_requested: bool = False
     attached: bool = False  # The script uses `reknit.State`.
+    step_counter: int | None = None  # The file descriptor of the step counter of `reknit.State`.
     looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
     ready_to_stop: bool = False  # It has saved, and waits for the signal.
     deferred_signal: int = 0  # Sent once the rank has saved.
@@ -62,9 +63,11 @@ class RankProcess:
         return join(*self.port.getsockname()[:2])
 
     def close(self) -> None:
-        """Close the control socket to the rank process and release its reserved port."""
+        """Close the control socket to the rank process, and release its reserved port and its step counter."""
         self.channel.close()
         self.port.close()
+        if self.step_counter is not None:
+            os.close(self.step_counter)
 
 
 class Ranks:
@@ -255,13 +258,14 @@ class Ranks:
         self._remove(worker)
 
     def exited(self, exited: Exited) -> Exited:
-        """Close the sockets of a rank process that has exited, and add the error that it reported to ``exited``."""
+        """Close the sockets of a rank process that has exited, and add its error and last step to ``exited``."""
         self._receive_all(exited.worker)
+        step = step_counter.read(self._processes[exited.worker].step_counter)
         process = self._remove(exited.worker)
         if exited.code == 0 and process.started_at is not None and not process.stop_requested:
             self._feed(Selected(exited.worker, "restart", "exited without joining the ring", exited.now))
         stack = process.progress.stack if process.progress is not None else ""
-        return dataclasses.replace(exited, error=process.error, stack=stack)
+        return dataclasses.replace(exited, error=process.error, stack=stack, step=step)
 
     def heartbeats(self) -> tuple[WorkerHeartbeat, ...]:
         """Return a heartbeat for each rank that is running."""
@@ -326,6 +330,7 @@ class Ranks:
                 process.awaits_ring = mode == "ring"
                 self._select(Selected(worker, mode, reason, time.monotonic(), uses_network=True))
             case channel.Attach():
+                process.step_counter = descriptors[0]
                 self._attach(worker)
             case channel.HoldFile(name=name):
                 self._snapshots.hold(name, descriptors[0])

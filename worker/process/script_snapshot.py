@@ -55,12 +55,15 @@ def read_loaded_sources() -> dict[str, bytes]:
 
 
 def digests(texts: Mapping[str, bytes]) -> dict[str, str]:
-    """Return a digest for each source file. Paths are relative to the script, whose location can differ by node."""
+    """Return a digest for each source file. Paths are relative to the script, whose location can differ by node.
+
+    Only line endings are ignored, because a checkout may convert them. Other white space can change what code means.
+    """
     if not texts:
         return {}
     script_dir = Path(next(iter(texts))).parent
     return {
-        os.path.relpath(file, script_dir): xxhash.xxh3_64_hexdigest(b"\n".join(text.split()))
+        os.path.relpath(file, script_dir): xxhash.xxh3_64_hexdigest(b"\n".join(text.splitlines()))
         for file, text in texts.items()
     }
 

@@ -60,7 +60,10 @@ class Raised(msgspec.Struct, frozen=True, tag=True):
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent that a rank's script uses ``reknit.State``. The reply is ``Attached``."""
+    """Message that tells the agent that a rank's script uses ``reknit.State``. The reply is ``Attached``.
+
+    The file descriptor of the rank's ``StepCounter`` is sent with this message.
+    """
 
 
 class Attached(msgspec.Struct, frozen=True, tag=True):

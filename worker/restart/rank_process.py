@@ -24,6 +24,7 @@ from typing import NoReturn
 from reknit.config.child_process_env import RANK, WORKER, WorkerContext, from_env
 from reknit.events import RankError
 from reknit.runtime import process_title
+from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.non_utf8_text import for_os
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
@@ -203,7 +204,7 @@ def describe(error: BaseException) -> RankError:
         traceback="".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARACTERS:],
         origin=f"{name} at {Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else name,
         communication=_is_communication_error(error),
-        fatal=isinstance(error, (mode.MixedModesError, quit_debugger)),
+        fatal=isinstance(error, (UsageError, StateError, quit_debugger)),
     )
 
 

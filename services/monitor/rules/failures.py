@@ -26,8 +26,7 @@ def check_script_errors(view: View, now: float) -> Iterable[Finding]:
         failure, world = status.failure, status.world
         if failure is None or world is None or status.state in ("completed", "stopped"):
             return
-        restarted = world.status == "running" and all(m.incarnation != failure.incarnation for m in world.members)
-        if not restarted or (failure.worker in world.removed and now - status.began < RECOVERED_AFTER):
+        if not status.restarted or (failure.worker in world.removed and now - status.began < RECOVERED_AFTER):
             yield Finding(AlertType.WORKER_FAILED, failure.worker, failure.error, details=failure.traceback)
         return
     for name, event in view.incidents.failed.items():
@@ -53,6 +52,8 @@ def check_restart_budget(view: View, _now: float) -> Iterable[Finding]:
     status = view.status
     if status.world is None or status.spec is None or status.finished is not None:
         return
+    if status.mode != "ring" and status.spec.stop_on_repeat:
+        return  # Without --max-restarts, the total number of restarts is not limited.
     limit, used = status.spec.max_restarts, status.world.restarts
     if used and used >= math.ceil(BUDGET_WARNING_FRACTION * limit):
         reason = f"{used} of {limit} restarts have been used; the job fails if it exceeds this limit"

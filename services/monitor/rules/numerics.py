@@ -9,6 +9,7 @@ from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.status.alerts import AlertType
 from reknit.status.json_report import describe_nondeterminism
+from reknit.status.resume_checks import describe_check
 
 from .rule import Rule
 
@@ -84,6 +85,13 @@ def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
         yield Finding(AlertType.RUN_NONDETERMINISTIC, worker or view.job, reason, hint)
 
 
+def _resume_differs(view: View, _now: float) -> Iterable[Finding]:
+    """Report that a resume changed the results. Later resumes cannot undo that, so the alert lasts for the run."""
+    if (check := view.status.resume_mismatch) is not None:
+        hint = "pass the missing state to reknit.State, and check the script with --test-resume"
+        yield Finding(AlertType.RESUME_DIFFERS, view.job, describe_check(check), hint)
+
+
 def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
     """Report that two workers computed different results for the same micro-batch of an evaluation."""
     event = view.incidents.differed
@@ -150,6 +158,7 @@ RULES = (
     Rule((AlertType.WORKER_DIVERGED, AlertType.DIVERGED_WORKER_EVICTED), _check_divergence),
     Rule((AlertType.REPEATED_DIVERGENCE,), _repeated_divergence),
     Rule((AlertType.RUN_NONDETERMINISTIC,), _nondeterministic, clears_at_end=True),
+    Rule((AlertType.RESUME_DIFFERS,), _resume_differs),
     Rule((AlertType.EVALUATION_MISMATCH,), _evaluation_mismatch),
     Rule((AlertType.NON_FINITE_LOSS,), _non_finite_loss),
     Rule((AlertType.NON_FINITE_GRADIENT,), _non_finite_gradient),

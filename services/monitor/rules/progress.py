@@ -94,7 +94,11 @@ def hung_rank(view: View, now: float) -> Iterable[Finding]:
     hang = find_hang([stalls.get((m.worker, m.incarnation)) for m in members], status.spec.hang_alert_after)
     if hang is None:
         return ()
-    suggestion = "a long evaluation or save looks the same; to restart hung jobs automatically, set --stuck-after"
+    if limit := status.spec.stuck_after:
+        remedy = f"the ranks restart when they have waited for {limit:g} s (--stuck-after)"
+    else:
+        remedy = "to restart hung jobs automatically, set --stuck-after"
+    suggestion = f"a long evaluation or save looks the same; {remedy}"
     return [Finding(AlertType.RANK_HUNG, members[hang.rank].worker, hang.description, suggestion, details=hang.stack)]
 
 

@@ -28,6 +28,7 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         lines += [("mode", "restart"), ("restarts", _restarts(report))]
     elif report["world"]["generation"] or not report["leases"]:
         lines.append(("steps", "  ".join(_progress(report, progress))))
+    lines += [("resume", line.removeprefix("resume ")) for line in report["resume"]["summary"]]
     lines += [("shards", line) for line in leases.summary_lines(report["leases"])]
     if world["generation"]:
         how = ", graceful" if world["planned"] else ""

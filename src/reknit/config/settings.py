@@ -151,8 +151,8 @@ class JobSettings:
     tf_config: bool = _setting(False, "Set TF_CONFIG in every rank, for TensorFlow's MultiWorkerMirroredStrategy.")
     max_restarts: NonNegativeInt = _setting(
         100,
-        "Maximum number of restarts in the whole job. If this is not set, restart mode also stops when the same "
-        "failure repeats.",
+        "Maximum number of restarts in the whole job. If this is not set, restart mode counts only restarts without "
+        "progress in between, and also stops when the same failure repeats without progress.",
         also=("PET_MAX_RESTARTS",),
     )
     stuck_after: NonNegativeFloat = _setting(

@@ -33,10 +33,13 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     keep_best: str = ""  # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
     mode: Mode = "ring"  # The mode at submission. If it is undecided, `job.mode` follows.
     max_restarts: int = 100  # Maximum number of worker restarts after failures, across the whole job.
-    stop_on_repeat: bool = True  # Restart mode: fail the run when two attempts in a row fail in the same way.
+    stop_on_repeat: bool = True
+    """Restart mode: count only failures without progress in between, and fail the run if two in a row are the same."""
     stuck_after: float = 120.0  # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
     hang_alert_after: float = 30.0  # Restart mode: seconds that ranks wait for one of them before an alert is raised.
-    test_resume: bool = False  # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
+    test_resume: bool = (
+        False  # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
+    )
     on_resume_mismatch: Literal["alert", "stop"] = "alert"  # Restart mode: the response to a resume that differs.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
     resume: bool = False  # Whether to resume from the latest checkpoint in the lineage of `resume_run`.

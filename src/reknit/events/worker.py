@@ -62,7 +62,7 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     out_of_memory: bool = False
     stderr_tail: str = ""
     seconds_alive: float = 0.0
-    last_step: int = -1
+    last_step: int = -1  # In restart mode, the number of steps that `reknit.State` has counted. -1 if unknown.
     expected: bool = False  # True if the worker had finished, or was asked to drain or stop.
     log: str = ""  # Path of the worker's log file on its node.
     error: RankError | None = None  # Restart mode: the exception that the rank raised before it was asked to stop.

@@ -28,6 +28,7 @@ from reknit.ledger.report import Proof
 from reknit.run import lifecycle
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.formatting import format_count, format_names
+from reknit.status.resume_checks import summarize_checks
 from reknit.status.status import CheckpointStatus, Status
 
 from .output import Color
@@ -98,9 +99,9 @@ class Failures:
         what = f"killed by signal {-event.code} ({event.signal})" if event.code < 0 else f"exit code {event.code}"
         if event.out_of_memory:
             what += ": out of memory"
-        self.all.append(
-            Failure(event.worker, event.incarnation, event.node, what, event.stderr_tail, event.log, event.last_step)
-        )
+        # A process cannot write anything about SIGKILL, so its latest output is unrelated.
+        output = "" if event.code == -signal.SIGKILL else event.stderr_tail
+        self.all.append(Failure(event.worker, event.incarnation, event.node, what, output, event.log, event.last_step))
 
     @property
     def root(self) -> Failure | None:
@@ -249,7 +250,7 @@ def _ring_mode(ending: RunSummary) -> list[tuple[str, Color]]:
     alone = ending.outcome == "completed" and status.terms is None and not leases
     if alone:
         message, color = f"{message}: the script exited, but no step was trained in the ring", "yellow"
-    shown.append((message, color))
+    shown.append(_with_resume_checks(ending, message, color))
     if alone:
         shown.append((f"  {_NEVER_JOINED}", "yellow"))
     shown += [(f"  {line}", "") for line in leases]
@@ -273,13 +274,26 @@ def _restart_mode(ending: RunSummary) -> list[tuple[str, Color]]:
     facts += [format_count(restarts, "restart")] if restarts else []
     text = f"{ending.outcome}: {status.job}" + (f" ({', '.join(facts)})" if facts else "")
     if ending.outcome == "completed":
-        return [(text, "green")]
-    shown: list[tuple[str, Color]] = [(f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow")]
+        return [_with_resume_checks(ending, text, "green")]
+    shown = [_with_resume_checks(ending, f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow")]
     if status.saving.step >= 0:
         shown.append((f"  {_latest_checkpoint(ending)}", ""))
     if status.saving.failures:
         shown.append((f"  {_failed(status.saving)}", "yellow"))
     return shown
+
+
+def _with_resume_checks(ending: RunSummary, text: str, color: Color) -> tuple[str, Color]:
+    """Add a resume that differed and the result of `--test-resume` to the line that states the run's outcome."""
+    status = ending.status
+    ended = ending.outcome in {"completed", "failed", "stopped"}
+    # The line of a run that did not complete already has a reason, which is often the same difference.
+    checks = summarize_checks(status, ended=ended, detail=ending.outcome == "completed")
+    if status.resume_mismatch is not None:
+        color = "red"
+    elif checks and color == "green" and (status.resume_test is None or status.resume_test.verdict != "verified"):
+        color = "yellow"
+    return "; ".join([text, *checks]), color
 
 
 def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:

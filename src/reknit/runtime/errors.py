@@ -96,7 +96,10 @@ class RefusedByJob(ReknitError):
 
 
 class StateError(ReknitError):
-    """Training state could not be saved or loaded, for example due to an unsupported type or a shape mismatch."""
+    """Training state could not be saved or loaded, for example due to an unsupported type or a shape mismatch.
+
+    Restart mode does not retry this error or a `UsageError`, so a fault that may be transient needs another type.
+    """
 
 
 class ShardsFailed(ReknitError):

@@ -174,7 +174,7 @@ class AlertType(enum.Enum):
         variant="collective",
         severity="warning",
         description="In restart mode, ranks have waited in a collective for longer than `--hang-alert-after`.",
-        action="Read the stack in the alert. Set `--stuck-after` to restart hung jobs automatically.",
+        action="Read the stack in the alert. If `--stuck-after` is set, a hung job restarts automatically.",
     )
     NO_PROGRESS = AlertDefinition(
         name="no-progress",
@@ -235,6 +235,13 @@ class AlertType(enum.Enum):
         severity="critical",
         description="Two workers computed different results for the same evaluation batch.",
         action="Make the evaluation depend only on the weights and the samples.",
+    )
+    RESUME_DIFFERS = AlertDefinition(
+        name="resume-differs",
+        severity="critical",
+        description="The steps that `reknit.State` repeated after a restart gave different results than before.",
+        action="Pass the missing state to `reknit.State`, and check the script with `--test-resume`. To stop such a "
+        "job automatically, set `--on-resume-mismatch stop`.",
     )
     RUN_NONDETERMINISTIC = AlertDefinition(
         name="run-nondeterministic",

@@ -10,6 +10,7 @@ from reknit.leases.progress import progress_of
 from reknit.runtime.formatting import format_count
 
 from .alerts import silenced_until
+from .resume_checks import summarize_checks
 from .status import SILENT, Server, Status, Worker, finite_or_none, sort_by_severity
 from .worker_counts import count_spares
 
@@ -46,6 +47,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "reason": _reason(status),
         "root_worker": end.root_worker if end else "",
         "failure": _fields(status.failure, "worker rank error traceback") if status.failure else None,
+        "resume": _resume(status),
         "state_hash": end.state_hash if end else "",
         "progress": _progress(status, now),
         "world": {
@@ -114,6 +116,15 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             }
             for w in status.worlds
         ],
+    }
+
+
+def _resume(status: Status) -> dict[str, Any]:
+    """Describe the first resume that differed and the verdict of `--test-resume`."""
+    checks = {"mismatch": status.resume_mismatch, "test": status.resume_test}
+    return {
+        **{name: _fields(check, "verdict step generation detail") if check else None for name, check in checks.items()},
+        "summary": summarize_checks(status, ended=status.finished is not None),
     }
 
 

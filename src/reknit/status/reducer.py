@@ -36,6 +36,7 @@ from reknit.events import (
     ReductionSelected,
     ReductionServerJoined,
     ReductionServerLeft,
+    ResumeChecked,
     RingRecovered,
     ServerHeartbeat,
     ShardsPlanned,
@@ -109,7 +110,9 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case ModeSelected() | NodeReady() | WorldChanged(mode="restart"):
             return _apply_restart_mode_event(status, event, now, wall) if event.run == status.run else status
         case WorkerFailed() if event.rank >= 0:
-            return change(_apply_worker_event(status, event, now), failure=event)
+            return change(_apply_worker_event(status, event, now), failure=event, restarted=False)
+        case ResumeChecked() if event.run == status.run:
+            return _resume_checked(status, event)
         case WorldChanged():
             return _apply_membership_change(status, event, now, wall)
         case JobSubmitted() if lifecycle.is_run_start(event, status.run, over=over):
@@ -213,6 +216,12 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
         wanted=event.max_nodes * event.nproc_per_node,
         **alerts_of(status),
     )
+
+
+def _resume_checked(status: Status, event: ResumeChecked) -> Status:
+    if event.verdict == "differs" and status.resume_mismatch is None:
+        status = dataclasses.replace(status, resume_mismatch=event)
+    return dataclasses.replace(status, resume_test=event) if event.test else status
 
 
 def _apply_server_event(status: Status, event: ReductionServerJoined | ReductionServerLeft, now: float) -> Status:
@@ -487,6 +496,7 @@ def _apply_restart_membership_change(status: Status, world: WorldChanged, now: f
         worlds=(*status.worlds[-MAX_MEMBERSHIP_RECORDS + 1 :], line),
         changed=now,
         began=now if world.status == "running" else status.began,
+        restarted=status.restarted or world.status == "running",
     )
 
 

@@ -24,6 +24,7 @@ from reknit.events import (
     NodeHeartbeat,
     NodeQuarantined,
     ReductionSelected,
+    ResumeChecked,
     ServerHeartbeat,
     ShardsPlanned,
     Terms,
@@ -161,6 +162,9 @@ class Status:
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
     failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
+    restarted: bool = False  # Restart mode: whether the ranks have been started again since `failure`.
+    resume_mismatch: ResumeChecked | None = None  # The first resume that differed. It affects all later steps.
+    resume_test: ResumeChecked | None = None  # The verdict of `--test-resume`.
     terms: Terms | None = None
     world: WorldChanged | None = None
     changed: float = 0.0  # Monotonic time of the latest membership change.

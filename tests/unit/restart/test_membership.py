@@ -28,6 +28,7 @@ from reknit.events import (
 )
 from reknit.run.hangs import find_hang
 from reknit.services.membership.decide import decide
+from reknit.services.membership.progress import PROGRESS_SECONDS
 from reknit.services.membership.restart_mode import RETURN_TIMEOUT
 from reknit.services.membership.state import MembershipState
 from support.services.reducer_harness import ReducerHarness
@@ -43,6 +44,7 @@ class Cluster:
         self.desk = ReducerHarness(decide, MembershipState("j", "membership"), now=0.0)
         self.alive: list[str] = []
         self.stalls: dict[int, Stall] = {}
+        self.steps: dict[int, int] = {}  # The step counter of each rank that has one.
         self._incarnations = itertools.count(1)
         size = {"min_nodes": len(nodes), "max_nodes": len(nodes), "nproc_per_node": 2, "stuck_after": 0}
         self.desk.publish(JobSubmitted(run="r", script="train.py", mode="undecided", **size | spec))
@@ -94,7 +96,8 @@ class Cluster:
 
     def exit(self, rank: int, code: int, error: RankError | None = None, *, expected: bool = False) -> None:
         m = self.attempts[-1].members[rank]
-        self.desk.publish(WorkerExited(m.worker, m.incarnation, m.node, 2, code, expected=expected, error=error))
+        details = {"expected": expected, "error": error, "last_step": self.steps.get(rank, -1), "stderr_tail": "output"}
+        self.desk.publish(WorkerExited(m.worker, m.incarnation, m.node, 2, code, **details))
         self.wait(0.25)
 
     def stop_others(self, *but: int) -> None:
@@ -107,6 +110,13 @@ class Cluster:
         self.exit(rank, code, error)
         self.stop_others(rank)
         self.ready(nodes)
+
+    def abort(self, *steps: int, after: float = 0.0) -> None:
+        """Abort rank 0 after some seconds, when the ranks have completed these numbers of steps."""
+        self.desk.now += after
+        self.wait(0.25)
+        self.steps = dict(enumerate(steps))
+        self.fail(0, -6, None)
 
 
 def test_run_completes_when_all_ranks_exit_with_zero() -> None:
@@ -237,6 +247,91 @@ def test_same_failure_twice_in_a_row_fails_the_run() -> None:
     assert cluster.end is None
     cluster.fail(1)
     assert (cluster.end.outcome, cluster.end.root_worker) == ("failed", "a-1")
+
+
+WEEK = 7 * 24 * 3600.0
+
+
+@pytest.mark.parametrize(
+    ("failures", "seconds", "survives"),
+    [
+        pytest.param([(20, 20), (80, 80), (81, 81)], 0, True, id="later steps"),
+        pytest.param([(20, 20), (20, 20)], WEEK, False, id="same step"),
+        pytest.param([(20, 19), (20, 21)], WEEK, False, id="the other rank is ahead"),
+        pytest.param([(19, 20), (20, 20)], WEEK, False, id="the failing rank was behind"),
+        pytest.param([(80, 80), (78, 78)], 0, False, id="while repeating steps"),
+        pytest.param([(80, 80), (30, 30), (40, 40)], WEEK, True, id="started again from step 0"),
+        pytest.param([(80, 80), ()], WEEK, False, id="setup after a failure"),
+        pytest.param([(), (5, 5)], 0, True, id="steps after a failure in the setup"),
+        pytest.param([(), (0, 0)], 0, False, id="no step after a failure in the setup"),
+        pytest.param([(), (), ()], PROGRESS_SECONDS, True, id="long attempts without State"),
+        pytest.param([(), ()], PROGRESS_SECONDS / 2, False, id="short attempts without State"),
+    ],
+)
+def test_same_failure_ends_the_run_only_without_progress(
+    failures: list[tuple[int, ...]], seconds: float, *, survives: bool
+) -> None:
+    cluster = Cluster("a")
+    for steps in failures:
+        assert cluster.end is None
+        cluster.abort(*steps, after=seconds)
+    assert (cluster.end is None) == survives
+    assert cluster.desk.replayed(MembershipState("j", "other")).log_state == cluster.desk.state.log_state
+
+
+def test_progress_before_a_planned_restart_separates_two_failures_in_the_setup() -> None:
+    cluster = Cluster("a", max_nodes=2, last_call=0)
+    cluster.abort()
+    cluster.steps = {0: 50, 1: 50}
+    cluster.join("b")
+    cluster.stop_others()
+    cluster.ready("a")
+    cluster.abort()
+    assert (cluster.end, cluster.layout, cluster.attempts[-1].restarts) == (None, "aabb", 2)
+
+
+@pytest.mark.parametrize(("steps", "survives"), [((20, 80), True), ((20, 20), False), ((-1, -1), False)])
+def test_same_hang_ends_the_run_only_without_progress(steps: tuple[int, int], *, survives: bool) -> None:
+    cluster = Cluster("a", stuck_after=PROGRESS_SECONDS)
+    for step in steps:
+        cluster.desk.now += PROGRESS_SECONDS
+        cluster.stalls = {0: Stall(seconds=WEEK, collective="all_reduce"), 1: Stall(seconds=WEEK, stack="evaluate")}
+        cluster.wait(1)
+        cluster.stalls, cluster.steps = {}, {0: step, 1: step}
+        cluster.stop_others()
+        cluster.ready("a")
+    assert (len(cluster.failures), cluster.end is None) == (2, survives)
+
+
+def test_default_limit_counts_only_restarts_without_progress() -> None:
+    cluster = Cluster("a", max_restarts=3)
+    for step in range(1, 11):
+        cluster.abort(step, step)
+    while cluster.end is None:
+        cluster.fail(0, -9, None)
+    assert cluster.attempts[-1].restarts == 12
+
+
+def test_explicit_limit_counts_restarts_despite_progress() -> None:
+    cluster = Cluster("a", max_restarts=2, stop_on_repeat=False)
+    for step in (10, 20, 30):
+        cluster.abort(step, step)
+    assert (cluster.end.outcome, cluster.attempts[-1].restarts) == ("failed", 2)
+
+
+def test_node_is_not_quarantined_when_its_failures_are_a_week_apart() -> None:
+    cluster = Cluster("ab")
+    cluster.join("c")
+    for step in range(1, 6):
+        cluster.abort(step, step, step, step, after=WEEK)
+    assert (cluster.desk.events(NodeQuarantined), cluster.layout, cluster.end) == ([], "aabb", None)
+
+
+@pytest.mark.parametrize(("code", "quoted"), [(-9, ""), (-6, "output"), (3, "output")])
+def test_root_cause_quotes_output_unless_the_rank_was_killed(code: int, quoted: str) -> None:
+    cluster = Cluster("a")
+    cluster.fail(0, code, None)
+    assert cluster.failures[0].traceback == quoted
 
 
 def test_external_kills_do_not_count_as_a_repeated_failure() -> None:

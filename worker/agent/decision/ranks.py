@@ -140,6 +140,7 @@ def on_exit(state: State, exited: Exited) -> Decision:
         out_of_memory=exited.out_of_memory,
         stderr_tail=exited.stderr_tail,
         seconds_alive=exited.now - record.forked_at,
+        last_step=exited.step,
         expected=requested or exited.code == 0,
         log=exited.log,
         error=error if exited.code != 0 else None,

@@ -236,7 +236,7 @@ class Exited:
     machine_short: bool = False  # Whether the machine-wide OOM kill counter increased.
     orphaned: bool = False  # Whether the worker died because the forkserver was killed.
     stderr_tail: str = ""  # The last lines that the process wrote to stderr.
-    step: int = -1  # Latest step in the worker's heartbeats; -1 if there is none.
+    step: int = -1  # Latest step in the worker's heartbeats, or in a rank's step counter; -1 if there is none.
     log: str = ""  # Path of the worker's log file.
     error: RankError | None = None  # The exception that a rank reported.
     stack: str = ""  # The latest Python stack that a rank reported.

@@ -16,6 +16,7 @@ from reknit.runtime import log
 from reknit.runtime.errors import StoreUnreachable, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.worker.restart import channel
+from reknit.worker.restart.step_counter import StepCounter
 
 from . import schedule
 from .checkpoints import Checkpoints
@@ -60,7 +61,8 @@ class Coordinator:
         self._items, self._agent, self._ordered_reduction = items, agent, ordered_reduction
         self._context = from_env(WORKER, WorkerContext)
         self.group = Group()
-        channel.send(agent, channel.Attach())
+        self._step_counter = StepCounter()
+        channel.send(agent, channel.Attach(), [self._step_counter.descriptor])
         attached, _ = channel.receive(agent)
         assert isinstance(attached, channel.Attached)
         seconds = attached.checkpoint_seconds or (0.0 if attached.checkpoint_steps else _DEFAULT_CHECKPOINT_SECONDS)
@@ -106,6 +108,7 @@ class Coordinator:
             if self._memory.copies:
                 self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
+            self._step_counter.store(0)
             return None
         saved = self._resume(SavedState(source, self.group.rank, self.group.size))
         self.group.report(f"resuming after step {saved.step} from checkpoint {source.manifest.directory}")
@@ -128,6 +131,7 @@ class Coordinator:
         if self._stopped:
             return
         self._step += 1
+        self._step_counter.store(self._step)
         self._record_step()
         if self._step == self._verdict_step:
             self._report_verdict()
@@ -174,6 +178,7 @@ class Coordinator:
 
     def _resume(self, saved: SavedState) -> SavedState:
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = saved.step
+        self._step_counter.store(saved.step)
         return saved
 
     def _record_step(self) -> None:

@@ -13,7 +13,7 @@ import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import StateError
+from reknit.runtime.errors import CheckpointError, StateError
 
 from .snapshot_format import Description, Part, StoredTensor
 
@@ -62,14 +62,14 @@ class SavedState:
         """Read a tensor from the snapshot or checkpoint into a new CPU tensor.
 
         Raises:
-            StateError: If the bytes do not have the recorded digest.
+            CheckpointError: If the bytes do not have the recorded digest.
         """
         dtype = parse_dtype(stored.dtype)
         if not stored.size:
             return torch.empty(stored.shape, dtype=dtype, device="cpu")
         data = self._source.read(stored.owner, stored.offset, stored.size)
         if xxhash.xxh3_64_intdigest(data.data) != stored.digest:
-            raise StateError(f"the saved copy of {stored.path} is damaged")
+            raise CheckpointError(f"the saved copy of {stored.path} is damaged")
         # Kernels may round differently at another alignment, so the tensor gets memory from torch's allocator.
         return torch.from_numpy(data).view(dtype).view(stored.shape).clone()
 

@@ -24,10 +24,13 @@ function jobs() {
 }
 
 function stats() {
-  const { progress = {}, world = {}, live, mode } = job, { committed = 0, steps, epochs } = progress;
+  const { progress = {}, world = {}, live, mode, resume } = job, { committed = 0, steps, epochs } = progress;
   const leases = Object.values(job.leases ?? {}), sum = part => leases.reduce((all, lease) => all + lease[part], 0);
   const of = (value, total) => [value, total ? `of ${total}` : ""];
-  const shown = mode !== "ring" ? [["restarts", number(world.restarts)]] : [
+  const shown = mode !== "ring" ? [
+    ["restarts", number(world.restarts)],
+    ["resume", ...(resume ? [resume.verdict, `after step ${number(resume.step)}`] : [""])],
+  ] : [
     ...leases.map(lease => [`shards: ${lease.lease}`, number(lease.done), `of ${number(lease.shards)}` +
       (lease.failed_shards ? `, ${number(lease.failed_shards)} failed` : "")]),
     ["step", ...(leases.length && !steps ? [""] : of(number(committed), number(steps || undefined)))],
@@ -66,5 +69,5 @@ $("jobs").addEventListener("change", event => {
 });
 on(["state", "reason", "job"], header);
 on(["jobs", "job"], jobs);
-on(["progress", "world", "live", "latest", "leases"], stats);
+on(["progress", "world", "live", "latest", "leases", "resume"], stats);
 connect(new URLSearchParams(location.search).get("job") ?? "", connection);

@@ -80,9 +80,10 @@ def trace(
         output.document([[dataclasses.asdict(span) for span in spans] for spans in shown])
         return
     if not shown:
+        reason = "only ring mode traces steps, starting with step 10" if steps else "no failure or recovery was traced"
         output.note(
-            f"no traces in {directory.traces}: job {directory.name} has not run on this machine, "
-            "or it ran with OTEL_SDK_DISABLED"
+            f"no {'step ' if steps else ''}traces of job {directory.name} in {directory.traces}: {reason}; "
+            "processes on other machines, or with OTEL_SDK_DISABLED, write no traces here"
         )
     for i, spans in enumerate(shown):
         if i:

@@ -74,6 +74,14 @@ def test_digests_ignore_line_endings() -> None:
     assert script_snapshot.digests({"/a/x.py": b"a = 1"}) != script_snapshot.digests({"/a/x.py": b"a = 2"})
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [(b"for x in y:\n    a()\n    b()\n", b"for x in y:\n    a()\nb()\n"), (b"a = ' '", b"a = '  '")],
+)
+def test_digests_differ_when_white_space_changes_the_meaning(first: bytes, second: bytes) -> None:
+    assert script_snapshot.digests({"/a/x.py": first}) != script_snapshot.digests({"/a/x.py": second})
+
+
 def test_is_user_file_imports_nothing() -> None:
     """An import hook calls the function, so an import would reenter it."""
     program = """

@@ -1,0 +1,134 @@
+"""Tests for the alerts of restart mode, and for how the status and the final line report checks of resumes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from reknit.cli import status_lines
+from reknit.events import (
+    Alert,
+    JobFinished,
+    JobSubmitted,
+    Member,
+    NodeHeartbeat,
+    ResumeChecked,
+    Stall,
+    WorkerFailed,
+    WorkerHeartbeat,
+    WorkerStarted,
+    WorldChanged,
+)
+from reknit.launcher.outcome import Failures, RunSummary, final_summary
+from reknit.services.monitor.decide import decide
+from reknit.services.monitor.rules.failures import RECOVERED_AFTER
+from reknit.services.monitor.state import View
+from reknit.status.json_report import report
+from support.services.reducer_harness import ReducerHarness
+from support.services.watched import fresh
+
+
+class Job(ReducerHarness[View]):
+    """The monitor's view of a job with two ranks on one node."""
+
+    def __init__(self, **spec: Any) -> None:
+        super().__init__(decide, fresh())
+        self.generation = self.incarnation = 0
+        self.publish(JobSubmitted(run="r", script="train.py", **{"mode": "restart"} | spec))
+        self.start()
+
+    def change(self, **fields: Any) -> None:
+        self.generation += 1
+        self.publish(WorldChanged(generation=self.generation, run="r", mode="restart", reason="", **fields))
+
+    def start(self, **fields: Any) -> None:
+        self.incarnation += 1
+        members = tuple(
+            Member(worker=f"a-{i}", incarnation=self.incarnation, node="a", pid=1, address="h:1") for i in range(2)
+        )
+        self.publish(*(WorkerStarted(m.worker, m.incarnation, "a", 1) for m in members))
+        self.change(status="running", members=members, **fields)
+
+    def check(self, verdict: Any, step: int = 40, *, test: bool = False) -> None:
+        self.publish(ResumeChecked("r", self.generation, step, verdict, "the details", test))
+
+    def raised(self, name: str) -> list[Alert]:
+        return [alert for alert in self.events(Alert) if (alert.alert, alert.state) == (name, "raised")]
+
+    def complete(self) -> tuple[str, str]:
+        """End the run, and return the text and the color of the launcher's line about its outcome."""
+        self.publish(JobFinished(run="r", outcome="completed"))
+        return final_summary(RunSummary("completed", "", 0.0, self.state.status, Failures()))[0]
+
+
+def test_each_failure_raises_one_alert() -> None:
+    job = Job()
+    for rank in range(2):
+        job.change(status="paused", members=())
+        job.publish(WorkerFailed(f"a-{rank}", job.incarnation, "killed", "", rank=rank))
+        job.start(removed=(f"a-{rank}",))
+        job.tick(RECOVERED_AFTER + 1)
+    assert [alert.subject for alert in job.raised("worker-failed")] == ["a-0", "a-1"]
+
+
+@pytest.mark.parametrize(("explicit", "alerts"), [(True, 1), (False, 0)])
+def test_restart_budget_applies_only_to_an_explicit_limit(*, explicit: bool, alerts: int) -> None:
+    job = Job(stop_on_repeat=not explicit)
+    job.start(restarts=90)
+    assert len(job.raised("restart-budget-low")) == alerts
+
+
+@pytest.mark.parametrize(("stuck_after", "advice"), [(0, "set --stuck-after"), (90, "waited for 90 s")])
+def test_hang_alert_advises_stuck_after_only_when_it_is_not_set(stuck_after: float, advice: str) -> None:
+    job = Job(stuck_after=stuck_after)
+    stalls = (Stall(seconds=40, collective="all_reduce"), Stall(seconds=40))
+    ranks = tuple(WorkerHeartbeat(f"a-{i}", 1, 0, 0, 0, stall=stall) for i, stall in enumerate(stalls))
+    for _ in range(4):
+        job.heartbeat(NodeHeartbeat(node="a", ranks=ranks))
+        job.tick(0.25)
+    (alert,) = job.raised("no-progress")
+    assert advice in alert.suggestion
+
+
+def test_resume_that_differs_remains_visible_after_a_verified_resume_and_completion() -> None:
+    job = Job()
+    job.check("differs")
+    job.start()
+    job.check("verified", 80)
+    text, color = job.complete()
+    assert (text.partition("; ")[2], color) == ("resume differs after step 40: the details", "red")
+    assert [alert.severity for alert in job.raised("resume-differs")] == ["critical"]
+    for view in (job.state, job.replayed(fresh())):
+        found = report(view.status)
+        assert found["resume"]["mismatch"]["step"] == 40
+        assert [alert["alert"] for alert in found["alerts"]] == ["resume-differs"]
+        assert dict(status_lines.summary_lines(found))["resume"] == "differs after step 40: the details"
+
+
+@pytest.mark.parametrize("verdict", ["verified", "nondeterministic"])
+def test_other_verdicts_are_not_reported_without_a_test(verdict: str) -> None:
+    job = Job()
+    job.check(verdict)
+    text, color = job.complete()
+    assert ("resume" in text, color, job.events(Alert)) == (False, "green", [])
+
+
+@pytest.mark.parametrize(
+    ("verdict", "color"), [("verified", "green"), ("nondeterministic", "yellow"), ("differs", "red")]
+)
+def test_verdict_of_a_test_is_always_reported(verdict: str, color: str) -> None:
+    job = Job(test_resume=True)
+    job.check(verdict, test=True)
+    job.check("verified", 80)
+    line = job.complete()
+    assert (line[0].partition("; ")[2], line[1]) == (f"resume test: {verdict} after step 40: the details", color)
+    assert report(job.state.status)["resume"]["test"]["verdict"] == verdict
+    assert bool(job.raised("resume-differs")) == (verdict == "differs")
+
+
+@pytest.mark.parametrize("mode", ["restart", "ring"])
+def test_missing_verdict_of_a_test_is_reported_when_the_run_has_ended(mode: str) -> None:
+    job = Job(test_resume=True, mode=mode)
+    assert report(job.state.status)["resume"]["summary"] == []
+    assert "resume not tested" in job.complete()[0]
