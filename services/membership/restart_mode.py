@@ -67,7 +67,11 @@ def apply(log_state: LogState, event: Event) -> LogState:
         return _mode_selected(log_state, event)
     if log_state.mode == "ring":
         return log_state
-    before, attempts = log_state.attempts.latest, _apply_to_attempts(log_state, event)
+    before = log_state.attempts.latest
+    if isinstance(event, WorkerFailed) and event.rank >= 0:
+        attempts = _record_failure(log_state.attempts, event)
+    else:
+        attempts = _apply_to_attempts(log_state, event)
     if attempts is log_state.attempts:
         return log_state
     log_state, attempt = dataclasses.replace(log_state, attempts=attempts), attempts.latest
@@ -104,8 +108,6 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
             running = event.status == "running"
             return _started(attempts, event, log_state.clock) if running else _stopping(attempts, event)
-        case WorkerFailed() if event.rank >= 0:
-            return _record_failure(attempts, event)
         case WorkerLeaving() | WorkerExited():
             return _worker_reported(attempts, event)
     return attempts

@@ -311,7 +311,7 @@ class Ranks:
         while self._receive(worker):
             pass
 
-    def _receive(self, worker: str) -> bool:  # noqa: C901 - There is one case for each message.
+    def _receive(self, worker: str) -> bool:  # noqa: C901, PLR0912 - There is one case for each message.
         """Handle one control message from a rank process. Returns False if no message was available."""
         process = self._processes[worker]
         try:
