@@ -15,6 +15,7 @@ from reknit.runtime import log
 from reknit.runtime.errors import StoreUnreachable, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.worker.restart import channel
+from reknit.worker.restart.step_counter import StepCounter
 
 from . import schedule
 from .capture import capture
@@ -59,7 +60,8 @@ class Coordinator:
         self._items, self._agent = items, agent
         self._context = from_env(WORKER, WorkerContext)
         self.group = Group()
-        channel.send(agent, channel.Attach())
+        self._step_counter = StepCounter()
+        channel.send(agent, channel.Attach(), [self._step_counter.descriptor])
         attached, _ = channel.receive(agent)
         assert isinstance(attached, channel.Attached)
         seconds = attached.checkpoint_seconds or (0.0 if attached.checkpoint_steps else _DEFAULT_CHECKPOINT_SECONDS)
@@ -109,6 +111,7 @@ class Coordinator:
             if self._memory.copies:
                 self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
+            self._step_counter.store(0)
             return None
         saved = self._resume(SavedState(source, self.group.rank, self.group.size))
         self._check.start(saved.step, None)
@@ -139,6 +142,7 @@ class Coordinator:
         if self._stopped:
             return
         self._step += 1
+        self._step_counter.store(self._step)
         self._memory.record(self._step, self._check.record_step(self._step) if self._is_recorded(self._step) else None)
         if self._step == self._check.last_step:
             self._conclude_check()
@@ -183,6 +187,7 @@ class Coordinator:
 
     def _resume(self, saved: SavedState) -> SavedState:
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = saved.step
+        self._step_counter.store(saved.step)
         return saved
 
     def _is_recorded(self, step: int) -> bool:
