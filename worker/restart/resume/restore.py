@@ -80,8 +80,8 @@ class Restorer:
         except _LOAD_ERRORS as error:
             if self._ignore_errors:
                 return
-            if is_communication_error(error):
-                raise
+            if is_communication_error(error) or isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError):
+                raise  # A restart may help.
             raise StateError(
                 f"failed to restore {name}: {type(error).__name__}: {error}",
                 hint="create the object as in the run that saved it, or start a new run with --resume never",
