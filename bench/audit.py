@@ -31,7 +31,7 @@ from harness.job import Job, NotInTime, wait_for
 from harness.offspring import ProcessTracker
 
 from reknit.events import WorkerDiverged, WorkerRefused
-from reknit.worker.collective.redundant_computation import INTERVAL, is_audit_due
+from reknit.worker.ring.collective.redundant_computation import INTERVAL, is_audit_due
 
 WITHIN = 200
 """Number of steps within which the faulty worker must be identified."""

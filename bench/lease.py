@@ -33,7 +33,7 @@ from reknit.bus.bus import Received
 from reknit.events import LeaseGranted, ShardsReported, WorkerStarted
 from reknit.leases import ranges
 from reknit.leases.state import READ, Leases, apply_event, results_of
-from reknit.worker.state.value_bytes import from_bytes
+from reknit.worker.leases.value_bytes import from_bytes
 
 MAX_REISSUE_MS = 50.0
 WITHIN = 240.0

@@ -18,8 +18,8 @@ from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from reknit.worker.collective import transport
-from reknit.worker.collective.group_transport import GlooGroup
+from reknit.worker.ring.collective import transport
+from reknit.worker.ring.collective.group_transport import GlooGroup
 
 _setup_privateuseone_for_python_backend(rename="fake")
 DEVICE = torch.device("fake", 0)

@@ -29,13 +29,13 @@ from reknit.links.peer_authentication import Hello
 from reknit.reduction.block_sum import SlotSum
 from reknit.runtime.large_buffers import Buffer
 from reknit.services.reduction.server import ReductionServer
-from reknit.worker.collective import all_reduce
-from reknit.worker.collective.all_reduce import route
-from reknit.worker.collective.flat_layout import Section, Shape
-from reknit.worker.collective.servers.exchange import ServerExchange
-from reknit.worker.collective.servers.pool import ServerPool
-from reknit.worker.collective.servers.ring_transport import ServerTransport
-from reknit.worker.collective.step_agreement import Settled, StepRequests
+from reknit.worker.reduction.exchange import ServerExchange
+from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.reduction.pool import ServerPool
+from reknit.worker.ring.collective import all_reduce
+from reknit.worker.ring.collective.all_reduce import route
+from reknit.worker.ring.collective.server_transport import ServerTransport
+from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
 
 TILE = 997
 """Period, in elements, with which the test data repeats, so that the expected sum is cheap to compute."""

@@ -80,8 +80,8 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
     """Load a checkpoint that the given system wrote into the model and optimizer."""
     if system == "reknit":
         from reknit.checkpoint.restore import read_checkpoint
-        from reknit.worker.state import serialization
-        from reknit.worker.state.tracked import Tracked
+        from reknit.worker.ring.training import serialization
+        from reknit.worker.ring.training.tracked import Tracked
 
         restored = read_checkpoint(path)
         serialization.load(Tracked(model=model, optimizer=optimizer), restored.layout, restored.memory)

@@ -19,17 +19,17 @@ if TYPE_CHECKING:
 __all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "Values", "join", "lease", "load", "subscribe"]
 # `open` is not in `__all__`, so that `from reknit import *` does not shadow the built-in function.
 _LAZY_IMPORTS = {
-    "GradientNoise": "reknit.worker.training.accumulation_schedule",
-    "join": "reknit.worker.training.ring_api",
-    "lease": "reknit.worker.training.lease_api",
+    "GradientNoise": "reknit.worker.ring.training.accumulation_schedule",
+    "join": "reknit.worker.ring.training.ring_api",
+    "lease": "reknit.worker.leases.api",
     "ShardsFailed": "reknit.runtime.errors",
     "load": "reknit.checkpoint.formats.state_dicts",
-    "open": "reknit.worker.data.file_cache.open_file",
-    "Ring": "reknit.worker.training.ring_api",
-    "State": "reknit.worker.restart.resume.state",
-    "Step": "reknit.worker.training.step_api",
+    "open": "reknit.worker.leases.file_cache.open_file",
+    "Ring": "reknit.worker.ring.training.ring_api",
+    "State": "reknit.worker.state.api",
+    "Step": "reknit.worker.ring.training.step_api",
     "subscribe": "reknit.launcher.subscription",
-    "Values": "reknit.worker.state.tracked",
+    "Values": "reknit.worker.ring.training.tracked",
 }
 
 

@@ -20,11 +20,11 @@ import pytest
 
 from reknit.events import Member, WorldChanged
 from reknit.run.ring_repair_without_broker import ConfirmedExit, bypassed_members, name_in_ring
-from reknit.worker.collective.flat_layout import Shape
-from reknit.worker.ring import events as ev
-from reknit.worker.ring import protocol
-from reknit.worker.ring.protocol import Config, RingProtocol, Stage
-from reknit.worker.ring.verification import DataQueries
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol import state_machine as protocol
+from reknit.worker.ring.protocol.state_machine import Config, RingProtocol, Stage
+from reknit.worker.ring.protocol.verification import DataQueries
 
 HISTORIES = int(os.environ.get("REKNIT_HISTORIES", "300"))
 NAMES = "abcde"

@@ -11,7 +11,7 @@ import pytest
 from reknit.events import JobSubmitted
 from reknit.run import lifecycle
 from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
-from reknit.worker.ring.checkpoint_timing import LeaveCheckpoint
+from reknit.worker.ring.protocol.checkpoint_timing import LeaveCheckpoint
 from support.membership.run_model import GRACE, Job
 
 SEEDS = 80

@@ -85,7 +85,7 @@ class AgentUnderTest:
             [sys.executable, "-P", "-m", "reknit.worker.agent"],
             # Most test scripts do not need torch, and the agent starts three times faster without preloading it.
             env=os.environ
-            | {AGENT: to_env(self.context), "REKNIT_PRELOAD_MODULES": "reknit.worker.training.process_main"}
+            | {AGENT: to_env(self.context), "REKNIT_PRELOAD_MODULES": "reknit.worker.ring.training.process_main"}
             | (env or {}),
             stdout=self.out.open("ab") if stdout is None else stdout,
             stderr=self.err.open("ab"),

@@ -19,7 +19,7 @@ from support.agents import until
 from support.timeouts import TIMEOUT
 
 REKNIT = [sys.executable, "-m", "reknit.cli"]
-WITHOUT_TORCH = {"REKNIT_PRELOAD_MODULES": "reknit.worker.training.process_main"}
+WITHOUT_TORCH = {"REKNIT_PRELOAD_MODULES": "reknit.worker.ring.training.process_main"}
 """Environment for scripts that do not need torch. The agent starts three times faster without preloading it."""
 WITH_TORCH = {"REKNIT_PRELOAD_MODULES": "torch,torch._dynamo,reknit.worker.restart.rank_process"}
 """Environment for restart mode tests that are not about preloading. The agent imports torch once, not once per rank."""

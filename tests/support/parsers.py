@@ -51,10 +51,12 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.runtime.errors import MALFORMED, ReknitError
     from reknit.security import authority, key_file
     from reknit.services.monitor.dashboard import actions
-    from reknit.worker.collective import flat_layout, recovery_collectives, step_agreement
-    from reknit.worker.ring import recovery
-    from reknit.worker.state import serialization, value_bytes
-    from reknit.worker.state.tracked import Tracked
+    from reknit.worker.leases import value_bytes
+    from reknit.worker.reduction import flat_layout
+    from reknit.worker.ring.collective import recovery_collectives, step_agreement
+    from reknit.worker.ring.protocol import recovery
+    from reknit.worker.ring.training import serialization
+    from reknit.worker.ring.training.tracked import Tracked
     from support.samples import SAMPLES
 
 PARSERS: dict[str, Callable[[bytes], bool]] = {}  # Each target returns True if the parser accepted the input.

@@ -273,7 +273,7 @@ def server() -> ForkServerContext:
     """Return the forkserver context for workers, which preloads the modules that the scripts need."""
     context = multiprocessing.get_context("forkserver")
     # Creating the first optimizer in a process imports torch._dynamo, which takes seconds.
-    context.set_forkserver_preload(["torch", "torch._dynamo", "reknit", "reknit.worker.training.ring_api"])
+    context.set_forkserver_preload(["torch", "torch._dynamo", "reknit", "reknit.worker.ring.training.ring_api"])
     return context
 
 
@@ -282,7 +282,7 @@ def _run_worker(context: str, directory: str, script: str, at: tuple[int, int] |
     import torch
 
     import reknit
-    from reknit.worker.training import current_session
+    from reknit.worker.process import current_session
 
     torch.set_num_threads(1)
     # Match real workers, whose scripts can fork DataLoader processes.

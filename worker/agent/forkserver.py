@@ -27,7 +27,7 @@ from reknit.runtime.formatting import format_names
 from reknit.worker.process import packages_to_preload
 from reknit.worker.process.script_runner import WorkerSpec
 from reknit.worker.restart import rank_process, store
-from reknit.worker.training import process_main
+from reknit.worker.ring.training import process_main
 
 from . import preloading_forkserver, procfs
 from .last_will import LastWill

@@ -28,10 +28,10 @@ WARM = (
     "reknit",
     "reknit.bus.bus_thread",
     "reknit.worker.integrations.substitution",
-    "reknit.worker.restart.resume.loops",
-    "reknit.worker.restart.resume.state",
-    "reknit.worker.training.ring_api",
-    "reknit.worker.training.process_main",
+    "reknit.worker.state.loops.nested_loops",
+    "reknit.worker.state.api",
+    "reknit.worker.ring.training.ring_api",
+    "reknit.worker.ring.training.process_main",
 )
 
 

@@ -28,8 +28,9 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.worker.restart import channel, output, step_counter
-from reknit.worker.restart.channel import Progress
+from reknit.worker.process import agent_channel, step_counter
+from reknit.worker.process.agent_channel import Progress
+from reknit.worker.restart import output
 from reknit.worker.restart.environment import rank_environment, uses_agent_store
 
 from . import procfs
@@ -96,7 +97,7 @@ class Ranks:
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._processes: dict[str, RankProcess] = {}
         self._servers: dict[str, ReductionServerJoined] = {}
-        self._resume_tests: dict[str, channel.ResumeTest] = {}  # By worker.
+        self._resume_tests: dict[str, agent_channel.ResumeTest] = {}  # By worker.
         self._master_port: socket.socket | None = None
         self._console = context.ranks.console or (0, 1, 2)
         self._logs = output.LogDirectory(context.ranks.log_dir or context.log_dir or os.devnull, context.ranks.run_id)
@@ -118,7 +119,7 @@ class Ranks:
             port = self._master_port.dup()
         else:
             port = self._listen(0)
-        ours, theirs = channel.pair()
+        ours, theirs = agent_channel.pair()
         ours.setblocking(False)
         return RankProcess(ours, port, incarnation), theirs
 
@@ -138,7 +139,7 @@ class Ranks:
         for process in self._processes.values():
             if process.attached:
                 with suppress(OSError):  # The rank has died, or no longer reads messages because its loop has ended.
-                    channel.send(process.channel, channel.ServerChanged(event))
+                    agent_channel.send(process.channel, agent_channel.ServerChanged(event))
 
     def store_socket(self, world: WorldChanged) -> socket.socket | None:
         """Return a duplicate of the listening socket for the TCPStore, or ``None`` if this node does not host it."""
@@ -179,11 +180,11 @@ class Ranks:
             streams = (0, *self._route_output(self._running[worker], rank, local_rank, directory))
             # Scripts give rank 0 extra work, so the last rank is the most typical one.
             is_last = rank == len(world.members) - 1
-            start = channel.Start(environment, local_rank, streams, stall_after, imports_file if is_last else "")
+            start = agent_channel.Start(environment, local_rank, streams, stall_after, imports_file if is_last else "")
             process = self._processes[worker]
             process.started_at = time.monotonic()
             with suppress(ConnectionError):  # The process has died, and its exit will be reported.
-                channel.send(process.channel, start, [self._console[stream] for stream in streams])
+                agent_channel.send(process.channel, start, [self._console[stream] for stream in streams])
 
     def _route_output(self, running: WorkerProcess, rank: int, local_rank: int, directory: Path | None) -> list[int]:
         """Route a rank's stdout and stderr to the console and to log files.
@@ -223,7 +224,7 @@ class Ranks:
         process.deferred_signal = number
         if graceful and process.looping:
             with suppress(ConnectionError):
-                channel.send(process.channel, channel.StopRequested(leaving))
+                agent_channel.send(process.channel, agent_channel.StopRequested(leaving))
         else:
             self._send_deferred_signal(worker)
 
@@ -245,7 +246,7 @@ class Ranks:
             number = signal.SIGKILL
         elif process.looping:
             with suppress(OSError):
-                channel.send(process.channel, channel.Terminating())
+                agent_channel.send(process.channel, agent_channel.Terminating())
         try:
             os.killpg(running.handle.pid, number)
         except ProcessLookupError:  # The process has not created its group yet, or has exited.
@@ -254,7 +255,7 @@ class Ranks:
             running.signal(signal.SIGKILL)  # A rank that is blocked in a collective would not run the handler.
         if process.ready_to_stop:
             with suppress(ConnectionError):
-                channel.send(process.channel, channel.SignalSent())
+                agent_channel.send(process.channel, agent_channel.SignalSent())
 
     def confirm_ring(self, worker: str) -> None:
         """Let a process that has selected ring mode continue as a ring worker. Does nothing for other processes."""
@@ -265,7 +266,7 @@ class Ranks:
         for pipe in (running.out, running.err):
             pipe.stop_forwarding()
         with suppress(ConnectionError):
-            channel.send(process.channel, channel.RingConfirmed())
+            agent_channel.send(process.channel, agent_channel.RingConfirmed())
         self._remove(worker)
 
     def exited(self, exited: Exited) -> Exited:
@@ -326,43 +327,43 @@ class Ranks:
         """Handle one control message from a rank process. Returns False if no message was available."""
         process = self._processes[worker]
         try:
-            message, descriptors = channel.receive(process.channel)
+            message, descriptors = agent_channel.receive(process.channel)
         except BlockingIOError:
             return False
         except EOFError:
             asyncio.get_running_loop().remove_reader(process.channel)
             return False
         match message:
-            case channel.Progress():
+            case agent_channel.Progress():
                 process.progress = message
-            case channel.Raised() if not process.stop_requested:
+            case agent_channel.Raised() if not process.stop_requested:
                 process.error = message.error
-            case channel.Select(mode=mode, reason=reason):
+            case agent_channel.Select(mode=mode, reason=reason):
                 process.awaits_ring = mode == "ring"
                 self._feed_soon(Selected(worker, mode, reason, time.monotonic(), uses_network=True))
-            case channel.Attach():
+            case agent_channel.Attach():
                 process.step_counter = descriptors[0]
                 self._attach(worker)
-            case channel.HoldFile(name=name):
+            case agent_channel.HoldFile(name=name):
                 self._snapshots.hold(name, descriptors[0])
-            case channel.ReleaseFile(name=name):
+            case agent_channel.ReleaseFile(name=name):
                 self._snapshots.release(name)
-            case channel.CheckpointEnded(event=event):
+            case agent_channel.CheckpointEnded(event=event):
                 self._post(Post(event, f"{event.checkpoint}-ended"))
-            case channel.ResumeCompared(event=checked):
+            case agent_channel.ResumeCompared(event=checked):
                 self._post(Post(checked, f"resume-{checked.run}-{checked.generation}"))
-            case channel.ServersSelected(event=selected):
+            case agent_channel.ServersSelected(event=selected):
                 self._post(Post(selected, f"servers-{self._generation}-{time.monotonic_ns()}"))
-            case channel.ResumeTestAdvanced(test=test):
+            case agent_channel.ResumeTestAdvanced(test=test):
                 self._advance_resume_test(worker, test)
-            case channel.Looping():
+            case agent_channel.Looping():
                 self._set_looping(worker, message)
-            case channel.ReadyToStop():
+            case agent_channel.ReadyToStop():
                 process.ready_to_stop = True
-                self._set_looping(worker, channel.Looping(looping=False))
+                self._set_looping(worker, agent_channel.Looping(looping=False))
         return True
 
-    def _set_looping(self, worker: str, message: channel.Looping) -> None:
+    def _set_looping(self, worker: str, message: agent_channel.Looping) -> None:
         process = self._processes[worker]
         process.looping, process.replaces_sigterm = message.looping, message.replaces_sigterm
         if message.sigterm_pending:
@@ -370,11 +371,11 @@ class Ranks:
         if not process.looping:
             self._send_deferred_signal(worker)
 
-    def _advance_resume_test(self, worker: str, test: channel.ResumeTest) -> None:
+    def _advance_resume_test(self, worker: str, test: agent_channel.ResumeTest) -> None:
         self._resume_tests[worker] = test
         if not test.finished:
             self._processes[worker].awaits_kill = True
-            self._set_looping(worker, channel.Looping(looping=False))
+            self._set_looping(worker, agent_channel.Looping(looping=False))
             self._feed_soon(RestartRequested("--test-resume repeats some steps", time.monotonic()))
 
     def _feed_soon(self, trigger: Input) -> None:
@@ -383,7 +384,7 @@ class Ranks:
 
     def _attach(self, worker: str) -> None:
         self._feed_soon(Selected(worker, "restart", "used reknit.State", time.monotonic()))
-        attached = channel.Attached(
+        attached = agent_channel.Attached(
             self._generation,
             self._snapshots.paths(),
             self._snapshots.listen(),
@@ -392,8 +393,8 @@ class Ranks:
             tuple(self._servers.values()),
             self._spec.on_resume_mismatch,
             self._spec.test_resume,
-            self._resume_tests.get(worker, channel.ResumeTest()),
+            self._resume_tests.get(worker, agent_channel.ResumeTest()),
         )
         self._processes[worker].attached = True
         with suppress(ConnectionError):
-            channel.send(self._processes[worker].channel, attached)
+            agent_channel.send(self._processes[worker].channel, attached)

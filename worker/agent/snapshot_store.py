@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from reknit.config.child_process_env import RunContext
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_connection import SideServer
-from reknit.worker.restart import snapshot_transfer
+from reknit.worker.state.snapshots import transfer
 
 if TYPE_CHECKING:
     from reknit.links.listener import Listener
@@ -26,8 +26,8 @@ class SnapshotStore:
         self._context = context
         self._files: dict[str, int] = {}
         self._lock = threading.Lock()
-        serve = functools.partial(snapshot_transfer.serve, hold=self.hold, borrow=self._borrow)
-        self._server = SideServer(snapshot_transfer.PURPOSE, serve)
+        serve = functools.partial(transfer.serve, hold=self.hold, borrow=self._borrow)
+        self._server = SideServer(transfer.PURPOSE, serve)
         self._listener: Listener | None = None
 
     def listen(self) -> str:

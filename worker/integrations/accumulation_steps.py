@@ -8,8 +8,8 @@ from typing import Any
 
 from reknit.config.child_process_env import WorkerContext
 from reknit.worker.process import script_misuse
-from reknit.worker.training.ring_api import Ring
-from reknit.worker.training.step_api import Step
+from reknit.worker.ring.training.ring_api import Ring
+from reknit.worker.ring.training.step_api import Step
 
 from . import substitution
 

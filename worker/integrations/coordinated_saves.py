@@ -20,10 +20,10 @@ from reknit.bus.bus_thread import BusThread
 from reknit.events import CheckpointRestored, TrainerSaveProgress
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
-from reknit.worker.training import once_per_machine
-from reknit.worker.training.evaluation import find_run_start
-from reknit.worker.training.session import Session
-from reknit.worker.training.step_loop import StepLoop
+from reknit.worker.ring.training import once_per_machine
+from reknit.worker.ring.training.evaluation import find_run_start
+from reknit.worker.ring.training.session import Session
+from reknit.worker.ring.training.step_loop import StepLoop
 
 _POLL_SECONDS = 0.05
 _START_TIMEOUT = 60.0

@@ -20,8 +20,7 @@ import wrapt
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime.errors import UnsupportedInRingMode
-from reknit.worker.process import device_lease, mode
-from reknit.worker.training import current_session
+from reknit.worker.process import current_session, device_lease, mode
 
 # Each entry has the module that defines `Trainer`, its training method, and the module and name of the ring Trainer.
 _TRAINERS = (

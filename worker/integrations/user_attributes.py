@@ -14,8 +14,8 @@ import torch
 from reknit.runtime.formatting import format_names
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import is_user_class
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.untracked_state import MAX_NAMES, ChangeDetector, is_check_due, warn_not_restored
+from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.training.untracked_state import MAX_NAMES, ChangeDetector, is_check_due, warn_not_restored
 
 
 class AttributeCheck:

@@ -18,9 +18,8 @@ from typing import Any
 
 from reknit.events import Stall
 from reknit.runtime import _stdlib_compat, _torch_compat
+from reknit.worker.process import agent_channel
 from reknit.worker.process.script_runner import is_launcher_frame
-
-from . import channel
 
 _INTERVAL = 0.25  # Seconds between two reports.
 _STACK_DEPTH = 25
@@ -92,13 +91,15 @@ class ProgressReporter:
         initialized = process_group_exists()
         if (initializing or initialized) and not self._selected:
             self._selected = True
-            channel.send(self._agent, channel.Select("restart", "called torch.distributed.init_process_group()"))
+            agent_channel.send(
+                self._agent, agent_channel.Select("restart", "called torch.distributed.init_process_group()")
+            )
         activity = initializing, _torch_compat.collective_counters() if initialized else []
         active = activity != self._activity
         if active:
             self._activity, self._active_at, self._pending = activity, now, None
         stall = self._stall(now - self._active_at, initializing=initializing, initialized=initialized)
-        channel.send(self._agent, channel.Progress(_format(frames), stall))
+        agent_channel.send(self._agent, agent_channel.Progress(_format(frames), stall))
         self._check_started_up(now, active=active and initialized)
 
     def _stall(self, seconds: float, *, initializing: bool, initialized: bool) -> Stall | None:

@@ -27,12 +27,11 @@ from reknit.runtime import process_title
 from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.non_utf8_text import for_os
 from reknit.runtime.prctl import die_with_parent
-from reknit.worker.data.initial_seed import seed_generators
-from reknit.worker.process import device_lease, mode, packages_to_preload, script_runner
+from reknit.worker.process import agent_channel, device_lease, mode, packages_to_preload, script_runner
 from reknit.worker.process.failure import is_communication_error
+from reknit.worker.process.initial_seed import seed_generators
 from reknit.worker.process.script_runner import WorkerSpec
 
-from . import channel
 from .progress_reporter import ProgressReporter, process_group_exists
 
 _MAX_TRACEBACK_CHARACTERS = 16_000
@@ -83,10 +82,10 @@ def main(
     for descriptor in (agent.fileno(), stdout.fileno(), stderr.fileno()):
         os.set_inheritable(descriptor, False)
     try:
-        start, descriptors = channel.receive(agent)
+        start, descriptors = agent_channel.receive(agent)
     except EOFError:
         os._exit(1)
-    assert isinstance(start, channel.Start)
+    assert isinstance(start, agent_channel.Start)
     _open_standard_streams(
         {1: stdout.fileno(), 2: stderr.fileno()} | dict(zip(start.streams, descriptors, strict=True))
     )
@@ -109,7 +108,7 @@ class _Rank:
     def __init__(
         self,
         order: WorkerSpec,
-        start: channel.Start,
+        start: agent_channel.Start,
         agent: socket.socket,
         stdout: Connection,
         stderr: Connection,
@@ -130,7 +129,7 @@ class _Rank:
         if self._start.imports_file:
             packages_to_preload.record_import_order(self._start.environment, process_group_exists)
         mode.on_select_ring(self._select_ring)
-        channel.set_agent(self._agent)
+        agent_channel.set_agent(self._agent)
         seed_generators(context)
         self._reporter.start()
         error = script_runner.run(self._order.script, args, module=self._order.module)
@@ -140,8 +139,8 @@ class _Rank:
             self._reporter.stop()
             if error is not None and not isinstance(error, SystemExit):
                 with suppress(OSError):
-                    channel.send(self._agent, channel.Raised(describe(error)))
-        if isinstance(error, KeyboardInterrupt) and channel.planned_stop.is_set():
+                    agent_channel.send(self._agent, agent_channel.Raised(describe(error)))
+        if isinstance(error, KeyboardInterrupt) and agent_channel.planned_stop.is_set():
             error.__traceback__ = None  # It would only show where `State` waited. The script's excepthook still runs.
         code = script_runner.report(error)
         del error  # Its traceback keeps the script's objects alive, and they must be finalized.
@@ -160,10 +159,10 @@ class _Rank:
             )
         mode.check_devices_are_unused(reason)
         self._reporter.stop()
-        channel.send(self._agent, channel.Select("ring", reason))
-        channel.receive(self._agent)  # If the job is in restart mode, it fails, and the agent stops this process.
+        agent_channel.send(self._agent, agent_channel.Select("ring", reason))
+        agent_channel.receive(self._agent)  # If the job is in restart mode, it fails, and the agent stops this process.
         self._agent.close()
-        channel.set_agent(None)
+        agent_channel.set_agent(None)
         packages_to_preload.stop_recording()
         self._is_ring_worker = True
         with packages_to_preload.launcher_changes():

@@ -74,7 +74,7 @@ class ShardResult(Part, frozen=True):
 
     number: int
     token: int  # Fencing token under which the worker held the shard.
-    value: bytes  # The result, encoded by `worker/state/value_bytes.py`.
+    value: bytes  # The result, encoded by `worker/leases/value_bytes.py`.
 
 
 class ResultsPublished(Event, frozen=True, tag="results.given"):

@@ -117,7 +117,7 @@ async def check_transport(name: str, node: str) -> None:
         sys.executable,
         "-P",
         "-m",
-        "reknit.worker.collective.transport",
+        "reknit.worker.ring.collective.transport",
         name,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,

@@ -19,7 +19,7 @@ from selenium.webdriver.common.by import By
 from reknit.links import peer_authentication
 from reknit.links.peer_authentication import Hello, Refused
 from reknit.security.key_file import key_path, read_key
-from reknit.worker.restart import snapshot_transfer
+from reknit.worker.state.snapshots import transfer
 from support.agents import until
 from support.keys import permission_violations
 from support.launchers import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
@@ -152,7 +152,7 @@ def assert_requires_tls(sandbox: Sandbox, agent: int) -> None:
     key = read_key(str(key_path(sandbox.home / "secure")))
     addresses = [one.laddr for one in psutil.Process(agent).net_connections("tcp") if one.status == psutil.CONN_LISTEN]
     assert addresses
-    hello = Hello("t", snapshot_transfer.PURPOSE, 0, "b", 0, "a")
+    hello = Hello("t", transfer.PURPOSE, 0, "b", 0, "a")
     for address in addresses:
         with socket.create_connection(address, TIMEOUT) as plain, pytest.raises(Refused):
             peer_authentication.initiate(plain, hello, key.for_job(key.secret, "t"))

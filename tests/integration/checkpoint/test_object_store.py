@@ -28,7 +28,7 @@ from reknit.checkpoint.storage import KEPT_CLAIMS, claim
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.services.checkpoint import cleanup
-from reknit.worker.state.chunk_writer import Writer
+from reknit.worker.state.checkpoints.writer import Writer
 from support.checkpoints import JOB, RUN, manifest_of, save, snapshot, write_files
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
@@ -305,7 +305,7 @@ def test_writer_reports_failed_upload(server: ObjectServer) -> None:
 
 def test_uploads_respect_rate_limit(server: ObjectServer) -> None:
     waited: list[float] = []
-    from reknit.worker.state.chunk_writer import Uploads
+    from reknit.worker.state.checkpoints.writer import Uploads
 
     directory = save(local_directory(ADDRESS), 10)
     names = sorted(path.name for path in directory.glob("chunk-*"))[:4]

@@ -15,10 +15,10 @@ from reknit.checkpoint.restore import latest_state
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.events import CheckpointWritten
 from reknit.services.checkpoint import cleanup
-from reknit.worker.state import chunk_writer
-from reknit.worker.state.chunk_writer import Writer
-from reknit.worker.state.serialization import load
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.serialization import load
+from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.state.checkpoints import writer as chunk_writer
+from reknit.worker.state.checkpoints.writer import Writer
 from support.checkpoints import JOB, RUN, Model, manifest_of, snapshot
 from support.worker.power_cut import Killed, Recorder, Tree, cuts, lay
 

@@ -23,8 +23,8 @@ from reknit.events import (
     StepsCommitted,
     Terms,
 )
-from reknit.worker.state.serialization import load
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.serialization import load
+from reknit.worker.ring.training.tracked import Tracked
 from support.buses import joined, until
 from support.checkpoints import JOB, Model, latest_verified, manifest_of, write_files
 from support.services.history import member, registered, world

@@ -18,8 +18,8 @@ from reknit.checkpoint.restore import read_checkpoint
 from reknit.checkpoint.tensor_layout import Index, chunk_count
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime.atomic_file import DurableFile, make_directory
-from reknit.worker.state import chunk_writer as module
-from reknit.worker.state.chunk_writer import Writer
+from reknit.worker.state.checkpoints import writer as module
+from reknit.worker.state.checkpoints.writer import Writer
 from support.checkpoints import CHUNK, JOB, Model, latest_verified, manifest_of, save, snapshot, write_files
 
 
@@ -61,8 +61,8 @@ def test_reported_files_match_disk(tmp_path: Path) -> None:
 
 
 def test_empty_state_has_index_and_one_chunk(tmp_path: Path) -> None:
-    from reknit.worker.state.snapshot import Snapshotter
-    from reknit.worker.state.tracked import Tracked
+    from reknit.worker.ring.training.snapshotter import Snapshotter
+    from reknit.worker.ring.training.tracked import Tracked
 
     snapshotter = Snapshotter(Tracked())
     future = snapshotter.begin(0, chain=0, generation=0)

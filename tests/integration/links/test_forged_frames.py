@@ -8,9 +8,9 @@ import pytest
 from reknit.links.frames import Kind
 from reknit.links.link import LinkBroken
 from reknit.reduction.block_sum import SlotSum
-from reknit.worker.collective.all_reduce import Reduction, Route
-from reknit.worker.collective.flat_layout import Chunk, Section, Shape
-from reknit.worker.collective.step_agreement import Settled, StepRequests
+from reknit.worker.reduction.flat_layout import Chunk, Section, Shape
+from reknit.worker.ring.collective.all_reduce import Reduction, Route
+from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
 from support.ring.links import linked
 
 CUT = (Chunk("f4", 0, 16), Chunk("f4", 16, 32))

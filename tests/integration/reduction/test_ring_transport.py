@@ -19,14 +19,13 @@ from reknit.reduction.addition import Dtype
 from reknit.reduction.block_sum import Blocks, SlotSum
 from reknit.runtime.large_buffers import Buffer
 from reknit.services.reduction.server import ReductionServer
-from reknit.worker.collective import flat_layout
-from reknit.worker.collective.all_reduce import Reduction, route
-from reknit.worker.collective.flat_layout import Chunk, Section, Shape
-from reknit.worker.collective.servers import exchange, pool
-from reknit.worker.collective.servers.exchange import ServerExchange, Transfer
-from reknit.worker.collective.servers.pool import ServerPool
-from reknit.worker.collective.servers.ring_transport import ServerTransport
-from reknit.worker.collective.step_agreement import Settled, StepRequests
+from reknit.worker.reduction import exchange, flat_layout, pool
+from reknit.worker.reduction.exchange import ServerExchange, Transfer
+from reknit.worker.reduction.flat_layout import Chunk, Section, Shape
+from reknit.worker.reduction.pool import ServerPool
+from reknit.worker.ring.collective.all_reduce import Reduction, route
+from reknit.worker.ring.collective.server_transport import ServerTransport
+from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
 from support.agents import until
 from support.ring.pairs import pair
 

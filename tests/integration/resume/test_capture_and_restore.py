@@ -17,15 +17,15 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import reknit
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
-from reknit.worker.restart.resume import step_digests
-from reknit.worker.restart.resume.capture import capture
-from reknit.worker.restart.resume.group import Group
-from reknit.worker.restart.resume.items import Items
-from reknit.worker.restart.resume.restore import Restorer
-from reknit.worker.restart.resume.restore_check import check_restored
-from reknit.worker.restart.resume.saved import SavedState
-from reknit.worker.restart.resume.snapshot_format import Description, Part
-from reknit.worker.state.serialization import raw
+from reknit.worker.ring.training.serialization import raw
+from reknit.worker.state.capture import capture
+from reknit.worker.state.group import Group
+from reknit.worker.state.items import Items
+from reknit.worker.state.restore import Restorer
+from reknit.worker.state.saved import SavedState
+from reknit.worker.state.snapshots.parts import Description, Part
+from reknit.worker.state.verification import step_digests
+from reknit.worker.state.verification.restore_check import check_restored
 
 
 class InMemory:

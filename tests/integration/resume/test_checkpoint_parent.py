@@ -9,10 +9,10 @@ import pytest
 from reknit.checkpoint.manifest import MANIFEST, list_manifests, read_manifest
 from reknit.checkpoint.policy import find_deletable
 from reknit.config.child_process_env import Endpoint, WorkerContext
-from reknit.worker.restart import channel
-from reknit.worker.restart.resume.checkpoints import Checkpoints, _Pending
-from reknit.worker.restart.resume.group import Group
-from reknit.worker.restart.resume.snapshot_format import Part
+from reknit.worker.process import agent_channel
+from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints, _Pending
+from reknit.worker.state.group import Group
+from reknit.worker.state.snapshots.parts import Part
 from support.checkpoints import JOB, RUN, save
 
 
@@ -37,7 +37,7 @@ def test_retention_covers_the_resumed_run_when_no_checkpoint_was_listed_at_the_r
         resume_run=RUN,
     )
     pending = _Pending(manifest.checkpoint, Part(step=20, rank=0, world_size=1), finite=True, missing=0)
-    agent, rank = channel.pair()
+    agent, rank = agent_channel.pair()
     with agent, rank:
         Checkpoints(Group(), rank, context)._commit(pending, manifest.files, finite=True)
     assert [path for path, *_ in find_deletable(list_manifests(tmp_path, JOB), run="new", keep=1)] == [earlier]

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampl
 
 import reknit
 from reknit.runtime.errors import StateError, UsageError
-from reknit.worker.restart.resume import data
+from reknit.worker.state.loops import skipping
 
 
 def test_loop_yields_the_items_and_values_are_attributes() -> None:
@@ -49,7 +49,7 @@ def test_invalid_arguments_are_rejected(arguments: dict) -> None:
 @pytest.mark.slow
 def test_importing_reknit_draws_no_random_number() -> None:
     code = (
-        "import random, torch; before = random.getstate(); import reknit.worker.restart.resume.loops;"
+        "import random, torch; before = random.getstate(); import reknit.worker.state.loops.nested_loops;"
         "assert random.getstate() == before"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
@@ -81,7 +81,7 @@ def test_batches_are_skipped_without_loading_them(options: dict) -> None:
     expected = torch.cat(list(loader)[2:]).flatten().tolist()
     dataset.loaded.clear()
     torch.manual_seed(0)
-    iterator = data.start_at(loader, 2)
+    iterator = skipping.start_at(loader, 2)
     torch.manual_seed(1)  # The order must be fixed by now, because the saved generator state is restored next.
     assert torch.cat(list(iterator)).flatten().tolist() == expected == dataset.loaded
 
@@ -94,7 +94,7 @@ def test_rest_of_epoch_completes_the_samples_of_three_ranks(size: int) -> None:
         return DataLoader(Recording(), 2, sampler=sampler)
 
     used = [batch for rank in range(3) for batch in list(loader(3, rank))[:2]]
-    rest = [list(data.rest_of_epoch(loader(size, rank), 12)) for rank in range(size)]
+    rest = [list(skipping.rest_of_epoch(loader(size, rank), 12)) for rank in range(size)]
     samples = torch.cat([*used, *(batch for share in rest for batch in share)]).flatten().tolist()
     assert set(samples) == set(range(23))
     assert len(samples) == 23 + -11 % size

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 
 from reknit.events import Range
-from reknit.worker.ring.checkpoint_timing import CheckpointPolicy, LeaveCheckpoint
-from reknit.worker.ring.recovery import Report
+from reknit.worker.ring.protocol.checkpoint_timing import CheckpointPolicy, LeaveCheckpoint
+from reknit.worker.ring.protocol.recovery import Report
 
 GRACE = 30.0
 """Seconds from SIGTERM to SIGKILL."""

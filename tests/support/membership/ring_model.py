@@ -28,10 +28,10 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.collective.step_agreement import Plan, Settled, StepRequests, can_exit, merge
-from reknit.worker.ring import recovery
-from reknit.worker.ring.protocol import LAST_CHECKPOINT_TIMEOUT
-from reknit.worker.training.checkpointing import STANDBY_WRITERS
+from reknit.worker.ring.collective.step_agreement import Plan, Settled, StepRequests, can_exit, merge
+from reknit.worker.ring.protocol import recovery
+from reknit.worker.ring.protocol.state_machine import LAST_CHECKPOINT_TIMEOUT
+from reknit.worker.ring.training.checkpointing import STANDBY_WRITERS
 from support.membership.fake_cluster import FakeCluster
 from support.membership.process_model import Copy, Process
 

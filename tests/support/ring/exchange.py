@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 from reknit.config.child_process_env import Endpoint, WorkerContext
-from reknit.worker.collective.flat_layout import Section, Shape
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.driver import RingDriver
-from reknit.worker.ring.event_sink import EventSink
-from reknit.worker.ring.tasks import Result
+from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import Result
+from reknit.worker.ring.runtime.driver import RingDriver
+from reknit.worker.ring.runtime.event_sink import EventSink
 
 SECRET = "secret"
 

@@ -15,14 +15,14 @@ import numpy as np
 
 from reknit.events import Member, Range, WorldChanged
 from reknit.links.listener import Listener
-from reknit.worker.collective import flat_layout
-from reknit.worker.collective.flat_layout import Section, Shape
-from reknit.worker.collective.step_agreement import Committed, Settled
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.joining.catch_up_client import CatchUpClient
-from reknit.worker.ring.joining.catch_up_server import BacklogLimit, CatchUpServer
-from reknit.worker.ring.joining.state_transfer import StateServer
-from reknit.worker.ring.tasks import Apply, Begin, Copy, Load, Result, StateCopy
+from reknit.worker.reduction import flat_layout
+from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.ring.collective.step_agreement import Committed, Settled
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import Apply, Begin, Copy, Load, Result, StateCopy
+from reknit.worker.ring.runtime.joining.catch_up_client import CatchUpClient
+from reknit.worker.ring.runtime.joining.catch_up_server import BacklogLimit, CatchUpServer
+from reknit.worker.ring.runtime.joining.state_transfer import StateServer
 from support.ring.exchange import SECRET, exchange, intercept
 from support.ring.rings import wait_until
 

@@ -17,14 +17,14 @@ from reknit.events import Member, RingBroken, WorkerLeaving, WorldChanged
 from reknit.reduction.block_sum import SlotSum
 from reknit.runtime.errors import ReknitError
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.collective.all_reduce import route
-from reknit.worker.collective.flat_layout import Shape
-from reknit.worker.collective.step_agreement import Plan, merge
-from reknit.worker.ring import events as ev
-from reknit.worker.ring import instructions as op
-from reknit.worker.ring import tasks
-from reknit.worker.ring.protocol import Config, Observations, RingProtocol
-from reknit.worker.ring.verification import DataQueries
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.all_reduce import route
+from reknit.worker.ring.collective.step_agreement import Plan, merge
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol import instructions as op
+from reknit.worker.ring.protocol import tasks
+from reknit.worker.ring.protocol.state_machine import Config, Observations, RingProtocol
+from reknit.worker.ring.protocol.verification import DataQueries
 
 SLOTS, STEPS = 8, 10
 SHAPE = Shape(())

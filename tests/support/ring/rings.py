@@ -14,14 +14,12 @@ import torch
 
 from reknit.events import Event, Member, StepsCommitted, WorldChanged
 from reknit.reduction.block_sum import SlotSum
-from reknit.worker.collective import flat_layout, group_transport
-from reknit.worker.collective.flat_layout import Section, Shape
-from reknit.worker.collective.group_transport import GroupFactory, GroupTransport
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.buffer_pool import host_buffer
-from reknit.worker.ring.event_sink import EventSink
-from reknit.worker.ring.ring_thread import RingThread
-from reknit.worker.ring.tasks import (
+from reknit.worker.reduction import flat_layout
+from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.ring.collective import group_transport
+from reknit.worker.ring.collective.group_transport import GroupFactory, GroupTransport
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import (
     Apply,
     Audit,
     Begin,
@@ -36,6 +34,9 @@ from reknit.worker.ring.tasks import (
     StateCopy,
     Verify,
 )
+from reknit.worker.ring.runtime.buffer_pool import host_buffer
+from reknit.worker.ring.runtime.event_sink import EventSink
+from reknit.worker.ring.runtime.ring_thread import RingThread
 from support.ring.exchange import exchange
 
 FLOATS = 3000

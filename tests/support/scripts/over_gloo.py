@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch.distributed import Store
 
-from reknit.worker.collective import transport
-from reknit.worker.collective.group_transport import GlooGroup
+from reknit.worker.ring.collective import transport
+from reknit.worker.ring.collective.group_transport import GlooGroup
 from support import cases
 
 

@@ -7,7 +7,7 @@ import signal
 import time
 from pathlib import Path
 
-from reknit.worker.training.once_per_machine import once
+from reknit.worker.ring.training.once_per_machine import once
 
 
 def prepare(directory: str) -> None:

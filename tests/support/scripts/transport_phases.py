@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 from reknit.links.frames import PIECE
-from reknit.worker.collective import group_transport
-from reknit.worker.collective.all_reduce import Reduction, Route
-from reknit.worker.ring.partial_slot import PartialSlot
+from reknit.worker.ring.collective import group_transport
+from reknit.worker.ring.collective.all_reduce import Reduction, Route
+from reknit.worker.ring.runtime.partial_slot import PartialSlot
 from support.scripts import on_device
 from support.worker_group import Gate
 

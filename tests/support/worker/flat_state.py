@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.runtime.errors import StateError
-from reknit.worker.state.serialization import Memory, capture, write
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.serialization import Memory, capture, write
+from reknit.worker.ring.training.tracked import Tracked
 
 
 def describe(tracked: Tracked) -> Layout:

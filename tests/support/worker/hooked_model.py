@@ -15,12 +15,12 @@ from reknit.events import Range
 from reknit.links.link import LinkBroken
 from reknit.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.process.accelerator import Downloads
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.buffer_pool import BufferPool
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.flat_buffer import FlatLayout
-from reknit.worker.training.overlap import DRY_RUNS, STABLE_SLOTS, BackwardOverlap
-from reknit.worker.training.slot_sums import SlotSums
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.runtime.buffer_pool import BufferPool
+from reknit.worker.ring.training.flat_buffer import FlatLayout
+from reknit.worker.ring.training.overlap import DRY_RUNS, STABLE_SLOTS, BackwardOverlap
+from reknit.worker.ring.training.slot_sums import SlotSums
+from reknit.worker.ring.training.tracked import Tracked
 from support.ring.exchange import exchange
 
 WARMUP_SLOTS = STABLE_SLOTS + DRY_RUNS

@@ -24,8 +24,8 @@ from reknit.checkpoint.manifest import (
 )
 from reknit.checkpoint.restore import latest_state, read_checkpoint
 from reknit.runtime.errors import CheckpointError
-from reknit.worker.state.serialization import load
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.serialization import load
+from reknit.worker.ring.training.tracked import Tracked
 from support.checkpoints import JOB, Model, latest_verified, save
 
 

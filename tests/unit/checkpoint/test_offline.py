@@ -11,8 +11,8 @@ from reknit.checkpoint.commit import commit
 from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.runtime.errors import CheckpointError
-from reknit.worker.ring.checkpoint_timing import OfflineSchedule
-from reknit.worker.ring.driver import checkpoint_policy
+from reknit.worker.ring.protocol.checkpoint_timing import OfflineSchedule
+from reknit.worker.ring.runtime.driver import checkpoint_policy
 
 
 def schedule(**options: Any) -> OfflineSchedule:

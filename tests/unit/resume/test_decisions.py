@@ -6,8 +6,8 @@ import dataclasses
 
 import pytest
 
-from reknit.worker.restart.resume.schedule import SNAPSHOT_SHARE, Intervals, Measurements, plan
-from reknit.worker.restart.resume.snapshot_format import Copy, Part, choose, complete_snapshots, place_shared
+from reknit.worker.state.schedule import SNAPSHOT_SHARE, Intervals, Measurements, plan
+from reknit.worker.state.snapshots.parts import Copy, Part, choose, complete_snapshots, place_shared
 
 MEASURED = Measurements(
     step=7,

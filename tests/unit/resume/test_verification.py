@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.worker.restart.resume.snapshot_format import StepDigests
-from reknit.worker.restart.resume.verification import Comparison, compare, is_conclusive, verdict
+from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.verification.verdict import Comparison, compare, is_conclusive, verdict
 
 SAME = StepDigests(*[0] * len(StepDigests._fields))
 

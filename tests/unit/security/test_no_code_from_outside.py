@@ -18,7 +18,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.atomic_file import own_directory
 from reknit.runtime.errors import StateError, UsageError, WireError
 from reknit.services.monitor.providers.provision import Provisioner
-from reknit.worker.collective import flat_layout
+from reknit.worker.reduction import flat_layout
 
 
 class MaliciousPickle:

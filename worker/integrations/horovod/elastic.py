@@ -14,8 +14,8 @@ import torch
 from torch.utils.data import Sampler
 
 from reknit.runtime.errors import StateError, UsageError
-from reknit.worker.restart.resume.items import has_state_dict
-from reknit.worker.restart.resume.state import State
+from reknit.worker.state.api import State
+from reknit.worker.state.items import has_state_dict
 
 from .collectives import broadcast_object, broadcast_optimizer_state, broadcast_parameters
 from .process_group import rank, size

@@ -16,14 +16,14 @@ from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
 from lightning.pytorch.loops.optimization.automatic import ClosureResult
 
 from reknit.runtime.errors import UnsupportedInRingMode
-from reknit.worker.data import content_digest
 from reknit.worker.integrations.accumulation_steps import MicroBatches
 from reknit.worker.integrations.loader import first_batch, ring_loader
 from reknit.worker.integrations.user_attributes import AttributeCheck, named_callbacks
 from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import Interrupted
-from reknit.worker.training.ring_api import Ring
-from reknit.worker.training.step_api import Step
+from reknit.worker.ring.training.ring_api import Ring
+from reknit.worker.ring.training.step_api import Step
+from reknit.worker.state import content_digest
 
 from . import _compat, csv_writer, unsupported_options
 from .logged_values import LoggedValues

@@ -16,7 +16,7 @@ from lightning.pytorch.utilities.data import extract_batch_size
 from torchmetrics import Metric
 
 from reknit.runtime.errors import UnsupportedInRingMode
-from reknit.worker.training.step_api import Step
+from reknit.worker.ring.training.step_api import Step
 
 _ORDER = ("prog_bar", "logger", "on_step", "on_epoch", "reduce_fx")
 _FORWARDED_OPTIONS = (*_ORDER, "add_dataloader_idx", "rank_zero_only")

@@ -9,7 +9,7 @@ import torchmetrics
 from torchmetrics.utilities import data
 
 from reknit.worker.process import script_misuse
-from reknit.worker.training.ring_api import Ring
+from reknit.worker.ring.training.ring_api import Ring
 
 from . import _compat
 

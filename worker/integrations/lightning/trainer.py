@@ -14,7 +14,7 @@ from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.integrations.accumulation_steps import processes
 from reknit.worker.integrations.coordinated_saves import CoordinatedSaves
 from reknit.worker.process import script_misuse
-from reknit.worker.training.ring_api import join
+from reknit.worker.ring.training.ring_api import join
 
 from . import _compat, csv_writer, unsupported_options
 from .epoch_loop import RingEpochLoop, Stopped

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from reknit.worker.integrations.user_attributes import state_keys
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.tracked import Tracked
 
 from . import _compat
 

@@ -16,11 +16,11 @@ from typing import Any, Literal
 import torch
 
 from reknit.runtime.errors import UnsupportedInRingMode
-from reknit.worker.data.random_generators import seed_all
 from reknit.worker.integrations.accumulation_steps import MicroBatches
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.module_buffers import preserve_buffers_and_rng
-from reknit.worker.training.step_api import Step
+from reknit.worker.ring.data.random_generators import seed_all
+from reknit.worker.ring.training.module_buffers import preserve_buffers_and_rng
+from reknit.worker.ring.training.step_api import Step
+from reknit.worker.ring.training.tracked import Tracked
 
 from . import _compat
 

@@ -29,8 +29,8 @@ from reknit.worker.integrations.accumulation_steps import MicroBatches, processe
 from reknit.worker.integrations.coordinated_saves import CoordinatedSaves, PostTrainingSaves
 from reknit.worker.integrations.loader import first_batch, ring_loader
 from reknit.worker.integrations.user_attributes import AttributeCheck, named_callbacks
-from reknit.worker.training.ring_api import Ring, join
-from reknit.worker.training.step_api import Step
+from reknit.worker.ring.training.ring_api import Ring, join
+from reknit.worker.ring.training.step_api import Step
 
 from . import _compat, evaluation, unsupported_options
 from .accumulation import Accumulation, detect_scaling

@@ -12,8 +12,8 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from reknit.worker.integrations.user_attributes import named_callbacks, state_keys
-from reknit.worker.state.tracked import Stateful
-from reknit.worker.training.untracked_state import warn_not_restored
+from reknit.worker.ring.training.tracked import Stateful
+from reknit.worker.ring.training.untracked_state import warn_not_restored
 
 from . import _compat
 

@@ -139,7 +139,9 @@ for n, batch in enumerate(DataLoader(Squares(), batch_size=8, num_workers=4, mul
 @pytest.mark.slow
 def test_loader_processes_exit_with_their_worker(make_agent: Make) -> None:
     agent = (
-        make_agent(LOADER).submit().start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.training.process_main"})
+        make_agent(LOADER)
+        .submit()
+        .start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.ring.training.process_main"})
     )
     kills = 5  # The restart backoff grows with each kill.
     shm = len(list(Path("/dev/shm").iterdir()))

@@ -9,13 +9,12 @@ import pytest
 import torch
 
 from reknit.events import CheckpointRestored
-from reknit.worker.collective.step_agreement import Committed, Settled
 from reknit.worker.process.memory import NodeMemory, Sealed
-from reknit.worker.state import serialization
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training import memory_snapshots
-from reknit.worker.training.memory_snapshots import MemorySnapshots
-from reknit.worker.training.restore import is_in_lineage
+from reknit.worker.ring.collective.step_agreement import Committed, Settled
+from reknit.worker.ring.training import memory_snapshots, serialization
+from reknit.worker.ring.training.memory_snapshots import MemorySnapshots
+from reknit.worker.ring.training.restore import is_in_lineage
+from reknit.worker.ring.training.tracked import Tracked
 from support.ring.exchange import context
 from support.ring.rings import wait_until
 

@@ -14,12 +14,13 @@ from reknit.events import Range
 from reknit.links.connect_neighbors import MembershipChangedError
 from reknit.links.link import Link, LinkBroken
 from reknit.reduction.block_sum import SlotSum
-from reknit.worker.collective import flat_layout, group_transport
-from reknit.worker.collective.all_reduce import Reduction, Route
-from reknit.worker.collective.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
-from reknit.worker.collective.group_transport import GroupTransport, ProcessGroupUnusable
-from reknit.worker.collective.link_monitor import LinkMonitor
-from reknit.worker.collective.step_agreement import Settled, StepRequests
+from reknit.worker.reduction import flat_layout
+from reknit.worker.reduction.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
+from reknit.worker.reduction.link_monitor import LinkMonitor
+from reknit.worker.ring.collective import group_transport
+from reknit.worker.ring.collective.all_reduce import Reduction, Route
+from reknit.worker.ring.collective.group_transport import GroupTransport, ProcessGroupUnusable
+from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
 from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
 

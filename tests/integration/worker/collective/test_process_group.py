@@ -8,8 +8,8 @@ from collections.abc import Callable
 from torch.distributed import Store
 
 from reknit.links.link import Link
-from reknit.worker.collective.group_transport import RendezvousStore
-from reknit.worker.collective.recovery_collectives import all_gather
+from reknit.worker.ring.collective.group_transport import RendezvousStore
+from reknit.worker.ring.collective.recovery_collectives import all_gather
 from support.ring.pairs import pair
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from reknit.events import RingBroken
-from reknit.worker.collective import group_transport
+from reknit.worker.ring.collective import group_transport
 from support.ring.rings import SHAPE, FakeWorker, Rings, wait_until
 from support.scripts.over_gloo import Backend
 

@@ -21,9 +21,9 @@ from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Member
 from reknit.links.listener import Listener
 from reknit.runtime.errors import UsageError
-from reknit.worker.data.file_cache.disk_cache import ANY_RUN, DiskCache, name_of
-from reknit.worker.data.file_cache.open_file import Files
-from reknit.worker.data.file_cache.peer_files import FileServer, rank_nodes
+from reknit.worker.leases.file_cache.disk_cache import ANY_RUN, DiskCache, name_of
+from reknit.worker.leases.file_cache.open_file import Files
+from reknit.worker.leases.file_cache.peer_files import FileServer, rank_nodes
 from support.buses import wait_until
 from support.servers.file_source import Source
 

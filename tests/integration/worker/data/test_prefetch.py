@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from reknit.worker.data.loader import LoaderBatches, batches_of_loader
+from reknit.worker.ring.data.loader import LoaderBatches, batches_of_loader
 from support.loader_datasets import START_METHODS, Noisy, raise_level
 
 

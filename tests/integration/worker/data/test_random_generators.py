@@ -17,9 +17,10 @@ import torch
 import reknit
 from reknit.sampling.dataset_content import find_differences
 from reknit.sampling.sample_order import SampleSchedule
-from reknit.worker.data import content_digest, dataset_fingerprint, random_generators
-from reknit.worker.data.batches import Batches
 from reknit.worker.process import script_misuse
+from reknit.worker.ring.data import dataset_fingerprint, random_generators
+from reknit.worker.ring.data.batches import Batches
+from reknit.worker.state import content_digest
 
 
 class Noisy:

@@ -7,7 +7,7 @@ import os
 import torch
 from torch.utils.data import DataLoader
 
-from reknit.worker.data.prefetch import ProcessInit
+from reknit.worker.ring.data.prefetch import ProcessInit
 
 
 def batch_of(_items: object) -> list[torch.Tensor]:

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from reknit.events import ChaosRequested
-from reknit.worker.collective.flat_layout import Section, Shape
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.fault_injection import FaultInjector, flip
+from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.ring.training.fault_injection import FaultInjector, flip
+from reknit.worker.ring.training.tracked import Tracked
 from support.ring.rings import wait_until
 
 

@@ -10,9 +10,9 @@ import pytest
 from reknit.events import WorkerRefused
 from reknit.runtime.errors import RefusedByJob
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.collective.step_agreement import Plan
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.verification import Diverged
+from reknit.worker.ring.collective.step_agreement import Plan
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.verification import Diverged
 from support.ring.rings import FakeWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 40

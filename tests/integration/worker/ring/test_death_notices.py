@@ -10,7 +10,7 @@ import pytest
 from reknit.events import RingRepaired
 from reknit.worker.agent import broker_outage
 from reknit.worker.process.liveness_lock import LivenessLock
-from reknit.worker.training.job_client import JobEventListener
+from reknit.worker.ring.training.job_client import JobEventListener
 from support.ring.breaks import SLOTS, baseline
 from support.ring.rings import FakeWorker, Rings, wait_until
 

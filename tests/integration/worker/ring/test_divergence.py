@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from reknit.events import RingBroken, WorkerDiverged
-from reknit.worker.collective.all_reduce import Reduction
-from reknit.worker.ring.verification import Diverged
+from reknit.worker.ring.collective.all_reduce import Reduction
+from reknit.worker.ring.protocol.verification import Diverged
 from support.ring.healing import LONG, MOMENTS, SLOTS, TOTAL, baseline_digest, corrupt, go_slowly
 from support.ring.rings import FakeWorker, wait_until
 

@@ -11,13 +11,13 @@ import torch
 from safetensors.torch import load_file
 
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten, Range
-from reknit.worker.collective.step_agreement import Committed, Settled
-from reknit.worker.ring import events as ev
-from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
-from reknit.worker.state.serialization import capture, write
-from reknit.worker.state.snapshot import Snapshotter
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.checkpointing import Checkpointer
+from reknit.worker.ring.collective.step_agreement import Committed, Settled
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.training.checkpointing import Checkpointer
+from reknit.worker.ring.training.digest import OptimizerDigest, WeightsDigest
+from reknit.worker.ring.training.serialization import capture, write
+from reknit.worker.ring.training.snapshotter import Snapshotter
+from reknit.worker.ring.training.tracked import Tracked
 from support.ring.exchange import exchange
 from support.ring.rings import Memory, wait_until
 

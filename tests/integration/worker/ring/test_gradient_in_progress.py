@@ -10,9 +10,9 @@ import pytest
 
 from reknit.events import RingBroken
 from reknit.links.frames import Kind
-from reknit.worker.collective.all_reduce import Reduction
-from reknit.worker.collective.flat_layout import Shape
-from reknit.worker.ring import events as ev
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.all_reduce import Reduction
+from reknit.worker.ring.protocol import events as ev
 from support.ring.rings import FLOATS, FakeWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 10

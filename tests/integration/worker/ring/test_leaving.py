@@ -7,9 +7,9 @@ import threading
 import pytest
 
 from reknit.events import Range
-from reknit.worker.collective.step_agreement import Plan
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.tasks import StateCopy
+from reknit.worker.ring.collective.step_agreement import Plan
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import StateCopy
 from support.ring.rings import FakeWorker, Rings, wait_until
 
 

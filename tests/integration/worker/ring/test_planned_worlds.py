@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.worker.ring import events as ev
+from reknit.worker.ring.protocol import events as ev
 from support.ring.rings import FakeWorker, Rings, wait_until
 
 SLOTS, TOTAL = 6, 300

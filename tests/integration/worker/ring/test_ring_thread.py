@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.worker.ring import events as ev
+from reknit.worker.ring.protocol import events as ev
 from support.ring.exchange import intercept
 from support.ring.rings import FakeWorker, Rings, wait_until
 

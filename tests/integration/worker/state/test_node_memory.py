@@ -12,7 +12,7 @@ import pytest
 
 from reknit.runtime.errors import StateError
 from reknit.worker.process.memory import NodeMemory
-from reknit.worker.state.memory_file import MemoryFile, latest, open_files, read_lock
+from reknit.worker.ring.training.memory_file import MemoryFile, latest, open_files, read_lock
 
 SIZE = 3_000_001
 WRITER = """
@@ -98,7 +98,7 @@ def test_write_lock_excludes_readers_and_other_writers() -> None:
 def test_insufficient_memory_raises_and_keeps_previous_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     one, two = open_files(NodeMemory().paths)
     put(one, 3)
-    monkeypatch.setattr("reknit.worker.state.memory_file.free_memory", lambda: 2 * SIZE)
+    monkeypatch.setattr("reknit.worker.ring.training.memory_file.free_memory", lambda: 2 * SIZE)
     with pytest.raises(StateError, match="MiB are free"):
         two.reserve(SIZE + 8192)
     assert latest((one, two)) is one

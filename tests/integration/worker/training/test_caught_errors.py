@@ -11,7 +11,7 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFailed
 from reknit.launcher.embedded_broker import Broker
-from reknit.worker.training.script_checks import ExceptionTracer
+from reknit.worker.ring.training.script_checks import ExceptionTracer
 from support.scripts.catching import train
 from support.worker_group import WorkerGroup, alone, until
 

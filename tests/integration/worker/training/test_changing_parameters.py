@@ -20,7 +20,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerRefused
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
-from reknit.worker.training.module_buffers import UndeclaredBufferError
+from reknit.worker.ring.training.module_buffers import UndeclaredBufferError
 from support.scripts.changing import CHANGES, train
 from support.worker_group import WorkerGroup, alone, until
 

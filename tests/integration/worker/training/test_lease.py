@@ -16,9 +16,10 @@ from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
 from reknit.events import JobSubmitted, LeaseGranted, ShardsReported, WorkerDying, WorkerLeasing
 from reknit.runtime.errors import ShardsFailed, StateError, UsageError
+from reknit.worker.leases import api as lease_api
+from reknit.worker.leases.api import Lease, Shard
+from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
-from reknit.worker.training import current_session, lease_api
-from reknit.worker.training.lease_api import Lease, Shard
 from support.buses import wait_until
 from support.services.service_process import ServiceProcess
 

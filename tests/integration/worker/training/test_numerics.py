@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from reknit.worker.training.registration import numeric_contract
+from reknit.worker.ring.training.registration import numeric_contract
 
 
 @pytest.fixture(autouse=True)

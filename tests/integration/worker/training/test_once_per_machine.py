@@ -11,7 +11,7 @@ import torch
 
 import reknit
 from reknit.runtime.errors import UsageError
-from reknit.worker.training.once_per_machine import once
+from reknit.worker.ring.training.once_per_machine import once
 from support.scripts.preparing import prepare
 from support.worker_group import server
 

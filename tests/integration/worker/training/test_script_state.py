@@ -11,8 +11,8 @@ import torch
 
 import reknit
 from reknit.config.child_process_env import Endpoint
-from reknit.worker.state.serialization import load
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.serialization import load
+from reknit.worker.ring.training.tracked import Tracked
 from support.cases import CASES, Case, hashes, make
 from support.worker.flat_state import copy_out, describe
 from support.worker.plain import plain

@@ -22,9 +22,9 @@ from reknit.launcher.embedded_broker import Broker
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.process import script_misuse
-from reknit.worker.state import serialization
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.untracked_state import ChangeDetector, check_optimizers, untracked_modules
+from reknit.worker.ring.training import serialization
+from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.training.untracked_state import ChangeDetector, check_optimizers, untracked_modules
 from support.scripts.own_state import STEPS, train
 from support.scripts.passes import ROWS, net
 from support.worker_group import WorkerGroup, alone, until

@@ -21,7 +21,7 @@ from torch.optim.swa_utils import AveragedModel
 import reknit
 from reknit.checkpoint.formats.export import Exported, export, infer_format, read
 from reknit.runtime.errors import CheckpointError, UsageError
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.tracked import Tracked
 from support.checkpoints import save
 
 

@@ -13,7 +13,7 @@ from torch import nn
 from typer.testing import CliRunner, Result
 
 from reknit.cli.app import application
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.tracked import Tracked
 from support.checkpoints import save
 
 

@@ -143,7 +143,7 @@ def test_repeated_divergence_fails_run_with_advice() -> None:
         assert cluster.end is None
         for name in ("a-0", "b-0"):
             cluster.failed(
-                name, "reknit.worker.ring.verification.Diverged: the workers hold different weights", attempt
+                name, "reknit.worker.ring.protocol.verification.Diverged: the workers hold different weights", attempt
             )
         cluster.run(0.5)
         if cluster.end is None:

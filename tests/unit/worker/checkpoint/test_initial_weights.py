@@ -17,8 +17,8 @@ from torch.optim.swa_utils import AveragedModel
 import reknit
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.runtime.errors import CheckpointError, ReknitError, UsageError
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.restore import load_initial_weights, reject_tracked_copies
+from reknit.worker.ring.training.restore import load_initial_weights, reject_tracked_copies
+from reknit.worker.ring.training.tracked import Tracked
 from support.checkpoints import save
 
 

@@ -9,8 +9,8 @@ import torch
 from reknit.checkpoint.manifest import MANIFEST, read_manifest
 from reknit.checkpoint.restore import read_checkpoint
 from reknit.runtime import msgpack_codec
-from reknit.worker.state.serialization import load
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.serialization import load
+from reknit.worker.ring.training.tracked import Tracked
 
 OLD = next(Path(__file__).with_name("of_transport_gloo").iterdir())
 WEIGHTS = "65f098bd9fceeebdbe4b813ecb85ab3e"

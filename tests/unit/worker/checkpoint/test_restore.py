@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from reknit.runtime.errors import CheckpointError, StoreUnreachable
-from reknit.worker.training import restore
+from reknit.worker.ring.training import restore
 
 
 def test_restore_waits_for_the_store_but_reports_damaged_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:

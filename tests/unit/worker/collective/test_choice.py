@@ -10,8 +10,8 @@ import torch.distributed as dist
 
 from reknit.config.resolve import resolve
 from reknit.runtime.errors import UsageError
-from reknit.worker.collective.flat_layout import Section, Shape
-from reknit.worker.collective.transport import TcpTransport, TransportChoice
+from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.ring.collective.transport import TcpTransport, TransportChoice
 
 CPU_TENSORS = [torch.zeros(1)]
 

@@ -15,11 +15,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reknit.reduction.block_sum import Blocks, SlotSum
-from reknit.worker.collective import group_transport
-from reknit.worker.collective.all_reduce import Reduction, Route
-from reknit.worker.collective.flat_layout import Section, Shape
-from reknit.worker.collective.group_transport import OrderedReduce, outgoing_buckets
-from reknit.worker.collective.step_agreement import Settled, StepRequests
+from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.ring.collective import group_transport
+from reknit.worker.ring.collective.all_reduce import Reduction, Route
+from reknit.worker.ring.collective.group_transport import OrderedReduce, outgoing_buckets
+from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
 
 SHAPE = Shape((Section("f4", 0, 400, gradients=True), Section("f8", 400, 448, gradients=True), Section("f8", 448, 472)))
 

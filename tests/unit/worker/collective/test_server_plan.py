@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from reknit.reduction.block_sum import Blocks
 from reknit.reduction.rounds import Round, Term
-from reknit.worker.collective.servers import plan
-from reknit.worker.collective.servers.plan import LINKS, Choice, Connected, Measurement, Offer, Workload
+from reknit.worker.reduction import plan
+from reknit.worker.reduction.plan import LINKS, Choice, Connected, Measurement, Offer, Workload
 
 SERVERS = {f"s{number}": Connected(number, f"server-{number}") for number in range(4)}
 GBIT = 125e6

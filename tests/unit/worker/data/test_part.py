@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from reknit.runtime.errors import UsageError
-from reknit.worker.data.inputs import batches_of
-from reknit.worker.data.stream import Opened, Partitioner, PartitionReader, ResumePoint
+from reknit.worker.ring.data.inputs import batches_of
+from reknit.worker.ring.data.stream import Opened, Partitioner, PartitionReader, ResumePoint
 from support.loader_datasets import START_METHODS, RangeDataset, share
 
 

@@ -21,7 +21,7 @@ from torch.utils.data import (
 )
 
 from reknit.runtime.errors import UsageError
-from reknit.worker.data.loader import LoaderBatches, batches_of_loader
+from reknit.worker.ring.data.loader import LoaderBatches, batches_of_loader
 
 ROWS = list(range(37))
 

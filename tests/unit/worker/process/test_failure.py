@@ -10,8 +10,8 @@ import pytest
 from reknit.events import WorkerFailed
 from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob
 from reknit.worker.process.failure import Interrupted, is_script_error, one_line
-from reknit.worker.training.ring_api import Ring
-from reknit.worker.training.session import Session
+from reknit.worker.ring.training.ring_api import Ring
+from reknit.worker.ring.training.session import Session
 
 
 class FakeLoop:

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from reknit.sampling.micro_batch_assignment import covers, split
-from reknit.worker.collective import step_agreement
-from reknit.worker.collective.step_agreement import NEVER, Settled, StepRequests
-from reknit.worker.ring import recovery
+from reknit.worker.ring.collective import step_agreement
+from reknit.worker.ring.collective.step_agreement import NEVER, Settled, StepRequests
+from reknit.worker.ring.protocol import recovery
 
 RING = ["a", "b", "c"]
 

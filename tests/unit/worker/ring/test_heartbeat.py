@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from reknit.events import Terms
 from reknit.sampling.sample_order import schedule_of
-from reknit.worker.ring.heartbeat import HeartbeatMeter
+from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from support.ring.exchange import exchange
 
 

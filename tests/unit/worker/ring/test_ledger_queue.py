@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from reknit.events import OrderDrawn, Range, StepsCommitted
-from reknit.worker.collective.step_agreement import Committed, Settled
-from reknit.worker.ring.ledger_queue import LedgerQueue, Record
+from reknit.worker.ring.collective.step_agreement import Committed, Settled
+from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, Record
 
 
 def test_joining_worker_publishes_unstored_orders() -> None:

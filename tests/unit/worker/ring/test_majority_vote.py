@@ -6,7 +6,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from reknit.worker.ring.verification import Ballot, Diverged, Mismatch, find_minority, majority_vote
+from reknit.worker.ring.protocol.verification import Ballot, Diverged, Mismatch, find_minority, majority_vote
 
 
 def ballots(text: str) -> list[Ballot]:

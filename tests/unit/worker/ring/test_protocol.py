@@ -24,16 +24,16 @@ from reknit.events import (
 )
 from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit
-from reknit.worker.collective.flat_layout import Shape
-from reknit.worker.collective.redundant_computation import NO_GRADIENT
-from reknit.worker.collective.step_agreement import Settled
-from reknit.worker.ring import events as ev
-from reknit.worker.ring import instructions as op
-from reknit.worker.ring import tasks
-from reknit.worker.ring.checkpoint_timing import CheckpointPolicy
-from reknit.worker.ring.protocol import Config, Observations, RingProtocol, Stage
-from reknit.worker.ring.recovery import Report
-from reknit.worker.ring.verification import DataQueries, Mismatch
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.redundant_computation import NO_GRADIENT
+from reknit.worker.ring.collective.step_agreement import Settled
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol import instructions as op
+from reknit.worker.ring.protocol import tasks
+from reknit.worker.ring.protocol.checkpoint_timing import CheckpointPolicy
+from reknit.worker.ring.protocol.recovery import Report
+from reknit.worker.ring.protocol.state_machine import Config, Observations, RingProtocol, Stage
+from reknit.worker.ring.protocol.verification import DataQueries, Mismatch
 from support.ring.protocol_cluster import STEPS, Cluster, Tamper
 
 # -------------------------------------------------------------------------------------------------- A single machine

@@ -11,9 +11,10 @@ from collections.abc import Callable
 import pytest
 
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.ring import events as ev
-from reknit.worker.ring import protocol, recovery
-from reknit.worker.ring.protocol import RingProtocol
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol import recovery
+from reknit.worker.ring.protocol import state_machine as protocol
+from reknit.worker.ring.protocol.state_machine import RingProtocol
 from support.ring.protocol_cluster import Cluster
 
 HISTORIES = int(os.environ.get("REKNIT_HISTORIES", "200"))

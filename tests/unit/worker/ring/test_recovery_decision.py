@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from reknit.events import Range
 from reknit.sampling import micro_batch_assignment
-from reknit.worker.collective import step_agreement
-from reknit.worker.collective.step_agreement import Plan
-from reknit.worker.ring import recovery
-from reknit.worker.ring.recovery import Report, plan_recovery, reassign_slots
-from reknit.worker.ring.verification import Diverged, Mismatch
+from reknit.worker.ring.collective import step_agreement
+from reknit.worker.ring.collective.step_agreement import Plan
+from reknit.worker.ring.protocol import recovery
+from reknit.worker.ring.protocol.recovery import Report, plan_recovery, reassign_slots
+from reknit.worker.ring.protocol.verification import Diverged, Mismatch
 
 
 def ranges(text: str) -> tuple[Range, ...]:

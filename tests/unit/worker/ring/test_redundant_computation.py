@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from reknit.events import Range
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.collective import redundant_computation, step_agreement
-from reknit.worker.collective.redundant_computation import (
+from reknit.worker.ring.collective import redundant_computation, step_agreement
+from reknit.worker.ring.collective.redundant_computation import (
     ATTEMPTS,
     INTERVAL,
     NO_GRADIENT,
@@ -21,7 +21,7 @@ from reknit.worker.collective.redundant_computation import (
     is_audit_due,
     select_checks,
 )
-from reknit.worker.collective.step_agreement import Committed, Settled, StepRequests
+from reknit.worker.ring.collective.step_agreement import Committed, Settled, StepRequests
 from support.ring.exchange import exchange
 
 ABC = ("a", "b", "c")

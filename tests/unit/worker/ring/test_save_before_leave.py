@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, Event
-from reknit.worker.ring.checkpoint_timing import FINAL_WRITE_TIMEOUT, CheckpointPolicy, LeaveCheckpoint
+from reknit.worker.ring.protocol.checkpoint_timing import FINAL_WRITE_TIMEOUT, CheckpointPolicy, LeaveCheckpoint
 
 
 def requested(checkpoint: str) -> Event:

@@ -11,9 +11,9 @@ import pytest
 from reknit.events import Range
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
-from reknit.worker.collective import step_agreement
-from reknit.worker.collective.means import ordered_means
-from reknit.worker.collective.step_agreement import Plan, Settled, SlotNote, StepRequests
+from reknit.worker.ring.collective import step_agreement
+from reknit.worker.ring.collective.means import ordered_means
+from reknit.worker.ring.collective.step_agreement import Plan, Settled, SlotNote, StepRequests
 
 RING = ("w0", "w1", "w2")
 OWNERS = (Range(worker="w0", first=0, end=3), Range(worker="w1", first=3, end=6), Range(worker="w2", first=6, end=8))

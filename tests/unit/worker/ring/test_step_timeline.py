@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import torch
 
-from reknit.worker.ring.step_timeline import StepTrace, Timeline, is_traced
+from reknit.worker.ring.runtime.step_timeline import StepTrace, Timeline, is_traced
 
 
 def test_traced_steps_become_sparser_with_bounded_gaps() -> None:

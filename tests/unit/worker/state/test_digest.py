@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reknit.runtime.errors import StateError
-from reknit.worker.ring.verification import Ballot, majority_vote
-from reknit.worker.state.digest import SPOTS, WeightsDigest
-from reknit.worker.state.serialization import as_copied, capture, views, write
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.protocol.verification import Ballot, majority_vote
+from reknit.worker.ring.training.digest import SPOTS, WeightsDigest
+from reknit.worker.ring.training.serialization import as_copied, capture, views, write
+from reknit.worker.ring.training.tracked import Tracked
 from support.worker import flat_state
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from reknit.worker.state.module_settings import ModuleSettings
+from reknit.worker.ring.training.module_settings import ModuleSettings
 
 
 class Custom(nn.Module):

@@ -10,8 +10,8 @@ import torch
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.swa_utils import SWALR
 
-from reknit.worker.state.serialization import load
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.serialization import load
+from reknit.worker.ring.training.tracked import Tracked
 from support.worker.flat_state import copy_out, describe
 
 OPTIMIZERS = [

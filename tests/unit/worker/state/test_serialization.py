@@ -11,8 +11,8 @@ from torch import nn
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.checkpoint.tensor_layout import ITEM_BYTES, Layout
 from reknit.runtime.errors import StateError, WireError
-from reknit.worker.state.serialization import capture, load
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.serialization import capture, load
+from reknit.worker.ring.training.tracked import Tracked
 from support.worker.flat_state import copy_out, describe
 from support.worker.sent_state import flat, send, small, train, two_groups
 

@@ -11,8 +11,8 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 from reknit.runtime.errors import StateError
-from reknit.worker.state.serialization import digest, load
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training.serialization import digest, load
+from reknit.worker.ring.training.tracked import Tracked
 from support.worker.sent_state import flat, send, small, train, two_groups
 
 OPTIMIZERS: dict[str, Callable[[nn.Module], torch.optim.Optimizer]] = {

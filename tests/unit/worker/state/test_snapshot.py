@@ -13,10 +13,10 @@ import torch
 
 from reknit.runtime.errors import StateError
 from reknit.worker.process.memory import largest_resident_state, total_memory
-from reknit.worker.state import snapshot as module
-from reknit.worker.state.serialization import load
-from reknit.worker.state.snapshot import Snapshot, SnapshotMemory, Snapshotter, free_memory
-from reknit.worker.state.tracked import Tracked
+from reknit.worker.ring.training import snapshotter as module
+from reknit.worker.ring.training.serialization import load
+from reknit.worker.ring.training.snapshotter import Snapshot, SnapshotMemory, Snapshotter, free_memory
+from reknit.worker.ring.training.tracked import Tracked
 from support.checkpoints import Model
 
 

@@ -7,7 +7,8 @@ import contextlib
 import pytest
 
 import reknit
-from reknit.worker.training import current_session, process_main
+from reknit.worker.process import current_session
+from reknit.worker.ring.training import process_main
 
 
 def test_drain_signal_is_not_lost_when_import_swallows_exception(monkeypatch: pytest.MonkeyPatch) -> None:

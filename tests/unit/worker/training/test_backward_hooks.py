@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.flat_buffer import FlatLayout
-from reknit.worker.training.overlap import STABLE_SLOTS
+from reknit.worker.ring.training.flat_buffer import FlatLayout
+from reknit.worker.ring.training.overlap import STABLE_SLOTS
+from reknit.worker.ring.training.tracked import Tracked
 from support.worker.hooked_model import WARMUP_SLOTS, WIDTH, OverlapHarness, collect, expected, plain, tower, twice
 
 

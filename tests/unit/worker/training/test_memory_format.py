@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.flat_buffer import FlatLayout
+from reknit.worker.ring.training.flat_buffer import FlatLayout
+from reknit.worker.ring.training.tracked import Tracked
 from support.worker.hooked_model import collect
 from support.worker.sent_state import send
 

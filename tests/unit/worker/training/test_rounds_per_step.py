@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.runtime.errors import UsageError
-from reknit.worker.training.accumulation_schedule import (
+from reknit.worker.ring.training.accumulation_schedule import (
     MIN_STEPS_BETWEEN_CHANGES,
     GradientNoise,
     NoiseEstimate,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import FailedShard, Taken
-from reknit.worker.training.shard_queue import Report, ShardQueue
+from reknit.worker.leases.shard_queue import Report, ShardQueue
 
 
 def warmed_up_queue(seconds: float, count: int = 1) -> tuple[ShardQueue, float]:

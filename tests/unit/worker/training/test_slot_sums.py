@@ -11,12 +11,12 @@ import pytest
 import torch
 
 from reknit.reduction.block_sum import Blocks
-from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.process.accelerator import Downloads
-from reknit.worker.ring.buffer_pool import BufferPool
-from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.flat_buffer import FlatLayout
-from reknit.worker.training.slot_sums import GradientBuffer, SlotSums
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.runtime.buffer_pool import BufferPool
+from reknit.worker.ring.training.flat_buffer import FlatLayout
+from reknit.worker.ring.training.slot_sums import GradientBuffer, SlotSums
+from reknit.worker.ring.training.tracked import Tracked
 
 
 @pytest.mark.parametrize("keep_on_device", [False, True])

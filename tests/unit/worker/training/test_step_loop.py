@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import reknit
-from reknit.worker.ring import events as ev
-from reknit.worker.training.hooks import StepHook
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.training.hooks import StepHook
 
 POINTS = [name for name in vars(StepHook) if not name.startswith("_")]
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.worker.training.evaluation_scores import (
+from reknit.worker.ring.training.evaluation_scores import (
     ScoreTable,
     WorkSplit,
     describe_difference,

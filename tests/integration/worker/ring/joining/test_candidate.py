@@ -12,8 +12,8 @@ import pytest
 
 from reknit.events import Member
 from reknit.links import peer_connection
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.joining.catch_up_server import BacklogLimit
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.runtime.joining.catch_up_server import BacklogLimit
 from support.ring.fault_proxy import FaultProxy
 from support.ring.feeds import FakeMember, FakeRun, ReferenceRun
 from support.ring.rings import wait_until

@@ -14,11 +14,11 @@ from reknit.events import Member
 from reknit.links import peer_connection
 from reknit.links.peer_authentication import Hello
 from reknit.runtime import msgpack_codec
-from reknit.worker.collective.step_agreement import Committed
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.joining import catch_up_server as feed_module
-from reknit.worker.ring.joining.catch_up_server import BacklogLimit
-from reknit.worker.ring.tasks import Result
+from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import Result
+from reknit.worker.ring.runtime.joining import catch_up_server as feed_module
+from reknit.worker.ring.runtime.joining.catch_up_server import BacklogLimit
 from support.ring.feeds import SECRET, FakeRun, ReferenceRun
 from support.ring.rings import wait_until
 

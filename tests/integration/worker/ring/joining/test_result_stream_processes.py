@@ -13,7 +13,7 @@ import pytest
 
 from reknit.events import Member
 from reknit.links import peer_connection
-from reknit.worker.ring.joining.catch_up_server import BacklogLimit
+from reknit.worker.ring.runtime.joining.catch_up_server import BacklogLimit
 from support.ring.feeds import FakeJoiningWorker, FakeRun, ReferenceRun
 from support.ring.rings import wait_until
 

@@ -11,10 +11,10 @@ import pytest
 
 from reknit.events import Member
 from reknit.links import peer_connection
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.joining import state_transfer
-from reknit.worker.ring.joining.state_transfer import StateFetcher
-from reknit.worker.ring.tasks import StateCopy
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import StateCopy
+from reknit.worker.ring.runtime.joining import state_transfer
+from reknit.worker.ring.runtime.joining.state_transfer import StateFetcher
 from support.ring.exchange import exchange
 from support.ring.fault_proxy import FaultProxy
 from support.ring.feeds import FakeRun, ReferenceRun, digest

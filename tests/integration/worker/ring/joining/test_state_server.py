@@ -9,8 +9,8 @@ import pytest
 
 from reknit.links import peer_connection
 from reknit.links.peer_authentication import Hello
-from reknit.worker.ring import events as ev
-from reknit.worker.ring.tasks import StateCopy
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import StateCopy
 from support.ring.exchange import exchange
 from support.ring.feeds import SECRET, FakeRun
 from support.ring.rings import wait_until

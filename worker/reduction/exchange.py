@@ -1,0 +1,310 @@
+"""Agrees with the other workers on the reduction servers to use, and transfers chunks through them.
+
+    exchange.agree(slots, workload)                     # On all workers together.
+    transfer = exchange.start(chunks, blocks, result)   # If `exchange.shares` is not empty.
+    transfer.upload(chunk, terms)                       # For each chunk, in order.
+    transfer.wait(chunk)
+    failed = exchange.agree(slots, workload, transfer.failed)
+
+The caller then adds `transfer.chunks_of(failed)` again, through the remaining servers or without any.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import ReductionSelected
+from reknit.reduction.block_sum import Blocks
+from reknit.reduction.rounds import Round, Term
+from reknit.runtime import telemetry
+from reknit.runtime.large_buffers import Buffer
+
+from . import plan
+from .flat_layout import Chunk, Section, Shape
+from .link_monitor import LinkMonitor
+from .plan import LINKS, Choice, Connected, Measurement, Offer, Role, Workload
+from .pool import ServerConnection, ServerPool
+
+_PROBE_BYTES = (1 << 20, 4 << 20, 16 << 20)
+_PROBE_SECONDS = 0.1  # A probe is repeated with the next size until it takes this long.
+
+
+class Peers(Protocol):
+    """The collectives among the workers themselves."""
+
+    @property
+    def rank(self) -> int:
+        """This worker's position, in the order of the slots."""
+
+    def all_gather(self, value: object, kind: Any) -> list[Any]:
+        """Return each worker's `value`, which must be of the type `kind`."""
+
+    def rotate(self, size: int) -> None:
+        """Send `size` bytes to the next worker while receiving as many from the previous one."""
+
+
+class _Place(NamedTuple):
+    """The position of a chunk on the connection to its server."""
+
+    connection: ServerConnection
+    piece: int  # The chunk's index in its round.
+    before: int  # The number of sums that precede it on the connection.
+    window: int
+
+
+class Transfer:
+    """The chunks of one buffer on their way through the reduction servers.
+
+    Attributes:
+        chunks: The chunks, in the order in which they must be uploaded.
+        role: This worker's part in the transfer.
+        failed: The servers for which `wait` has returned False.
+    """
+
+    def __init__(
+        self, chunks: Sequence[Chunk], servers: Sequence[str], role: Role, number: int, monitor: LinkMonitor
+    ) -> None:
+        self.chunks = chunks
+        self.role = role
+        self.failed: set[str] = set()
+        self._servers = dict(zip(chunks, servers, strict=True))
+        self._number = number
+        self._monitor = monitor
+        self._places: dict[Chunk, _Place] = {}
+
+    def chunks_of(self, servers: Collection[str]) -> list[Chunk]:
+        """Return the chunks that are assigned to the given servers."""
+        return [chunk for chunk, server in self._servers.items() if server in servers]
+
+    def begin(
+        self, connection: ServerConnection, described: Round, chunks: Sequence[Chunk], result: Buffer, window: int
+    ) -> None:
+        """Start the round of one server. See `plan.window` for the last argument."""
+        into = [result[chunk.start : chunk.end if self.role.downloads else chunk.start].data for chunk in chunks]
+        before = connection.begin(described, into)
+        self._places |= {chunk: _Place(connection, n, before + n, window) for n, chunk in enumerate(chunks)}
+
+    def upload(self, chunk: Chunk, terms: Sequence[Buffer]) -> None:
+        """Queue this worker's terms of a chunk, one for each of `role.uploads`. This does not block."""
+        for term in terms:
+            connection, piece, before, window = self._places[chunk]
+            connection.upload(self._number, piece, term.data, after=before + 1 - window)
+
+    def wait(self, chunk: Chunk, timeout: float | None = None) -> bool:
+        """Wait until a chunk's sum is in the result. Only a worker that downloads can call this.
+
+        Returns:
+            False if the chunk's server has failed, or has not sent the sum within `timeout` seconds.
+        """
+        assert self.role.downloads
+        connection, _, before, _ = self._places[chunk]
+        connection.awaited = before + 1
+        if not self._monitor.wait_until(lambda: connection.received > before or connection.closed.is_set(), timeout):
+            connection.close()
+        if connection.received <= before:
+            self.failed.add(self._servers[chunk])
+        return connection.received > before
+
+
+class ServerExchange:
+    """One worker's side of the all-reduces through reduction servers.
+
+    Args:
+        context: The worker's configuration.
+        pool: The connections to the servers.
+        report: Publishes a new choice. Only the first worker calls it.
+
+    Attributes:
+        shares: The fraction of the chunks that each server adds. Empty if the workers add all chunks themselves.
+        slots: This worker's slots at the latest agreement.
+    """
+
+    def __init__(self, context: WorkerContext, pool: ServerPool, report: Callable[[ReductionSelected], None]) -> None:
+        self.shares: Mapping[str, float] = {}
+        self.slots = range(0)
+        self._context = context
+        self._pool = pool
+        self._report = report
+        self._automatic = context.reduction == "auto"
+        self._group: tuple[Peers, LinkMonitor] | None = None
+        self._offers: Sequence[Offer] = ()
+        self._workload = Workload(0, 1, in_ring=False)
+        # This worker's connections to the servers that all workers could use at the latest agreement.
+        self._agreed: dict[str, ServerConnection] | None = {} if self._automatic else None
+        self._measured: dict[str, Measurement] = {}
+        self._reported: tuple[frozenset[str], frozenset[str]] | None = None
+        self._transfers = 0
+        self._in_flight = False
+
+    def use(self, peers: Peers, monitor: LinkMonitor) -> None:
+        """Start over with a new group of workers. `monitor` ends all waits for servers if that group breaks."""
+        if self._group is not None:
+            self._group[1].close()
+        self._group, self._pool.wake = (peers, monitor), monitor.wake
+        self.shares, self._transfers = {}, 0
+        if self._agreed:
+            self._agreed = None
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether this worker's connections have changed since the latest agreement."""
+        return self._pool.usable() != self._agreed or bool(self._pool.draining())
+
+    @property
+    def has_servers(self) -> bool:
+        """Whether any server was available at the latest agreement. The answer is the same on all workers."""
+        return bool(self._agreed)
+
+    def agree(self, slots: range, workload: Workload, failed: Collection[str] = ()) -> frozenset[str]:
+        """Update `shares` together with all other workers, and return the servers that have failed for any of them.
+
+        Args:
+            slots: The slots that this worker owns.
+            workload: The all-reduce to plan for.
+            failed: The servers that have failed for this worker. They are not used before the next agreement.
+        """
+        assert self._group is not None
+        context, draining, connections = self._context, self._pool.draining(), self._pool.usable()
+        servers = {name: Connected(one.id, one.host) for name, one in connections.items()}
+        offer = Offer(context.node, context.host, slots.start, slots.stop, servers, self._measured, frozenset(failed))
+        self._offers, self._workload, self.slots = self._group[0].all_gather(offer, Offer), workload, slots
+        # Closing a connection earlier could abort a round whose sums another worker is still receiving.
+        self._in_flight = False
+        failed_anywhere = frozenset[str]().union(*(offer.failed for offer in self._offers))
+        self._pool.disconnect(failed_anywhere)
+        for connection in draining:
+            connection.close()
+        self._agreed = {name: connections[name] for name in plan.common_servers(self._offers)}
+        self._measured = plan.merge_measurements(self._offers)
+        choice = self._choose(list(self._agreed))
+        self.shares = choice.shares
+        self._publish(choice, frozenset(self._agreed))
+        return failed_anywhere
+
+    def split(self, shape: Shape) -> list[Chunk]:
+        """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""
+        size = plan.chunk_size(shape.gradient_bytes, self.shares)
+        return [chunk for chunk in shape.chunks(size) if chunk.end <= shape.gradient_bytes]
+
+    def start(self, chunks: Sequence[Chunk], blocks: Blocks, result: Buffer) -> Transfer:
+        """Start to add chunks of a buffer through the agreed servers. All workers must pass the same chunks."""
+        roles = plan.roles(self._offers, blocks, in_ring=self._workload.in_ring)
+        return self._start(chunks, self.shares, roles, blocks.size, result)
+
+    def cancel(self) -> None:
+        """Abort all transfers. When this returns, none of them writes to its result any more."""
+        if self._in_flight:
+            self._in_flight = False
+            self._pool.disconnect()
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._pool.close()
+        if self._group is not None:
+            self._group[1].close()
+
+    def _start(
+        self,
+        chunks: Sequence[Chunk],
+        shares: Mapping[str, float],
+        roles: Sequence[Role],
+        block_size: int,
+        result: Buffer,
+        *,
+        probe: bool = False,
+    ) -> Transfer:
+        assert self._group is not None
+        assert self._agreed is not None
+        peers, monitor = self._group
+        self._transfers += 1
+        self._in_flight = True
+        role = roles[peers.rank]
+        transfer = Transfer(chunks, plan.assign(len(chunks), shares), role, self._transfers, monitor)
+        for server in shares if role.uploads or role.downloads else ():
+            if not (share := transfer.chunks_of({server})):
+                continue
+            workers = [(offer.servers[server].id, role) for offer, role in zip(self._offers, roles, strict=True)]
+            described = Round(
+                number=self._transfers,
+                block_size=block_size,
+                terms=tuple(Term(key, slots.start, slots.stop) for key, role in workers for slots in role.uploads),
+                receivers=tuple(key for key, role in workers if role.downloads),
+                chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in share),
+                probe=probe,
+            )
+            window = plan.window(max(chunk.nbytes for chunk in share), self._measured.get(server))
+            transfer.begin(self._agreed[server], described, share, result, window)
+        return transfer
+
+    # ------------------------------------------------------------------------------------------------------ The choice
+
+    def _choose(self, servers: Sequence[str]) -> Choice:
+        found = plan.candidates(self._offers, servers, automatic=self._automatic)
+        if isinstance(found, Choice):
+            return found
+        rates = {name: self._rate(name) for name in ([LINKS, *found] if self._automatic else found)}
+        return plan.choose(self._offers, self._workload, rates, automatic=self._automatic)
+
+    def _rate(self, name: str) -> float:
+        """Return the bandwidth of a server or of `LINKS`, and measure it if necessary. It is 0 if that fails."""
+        if name not in self._measured:
+            nodes = plan.count_nodes(self._offers)
+            if name == LINKS:
+                rate, host = self._measure(self._probe_links), ""
+            else:  # The server receives the data of all nodes.
+                rate = nodes * self._measure(functools.partial(self._probe_server, name))
+                host = self._offers[0].servers[name].host
+            if not rate:
+                return 0.0
+            self._measured[name] = Measurement(rate, nodes, host)
+        return self._measured[name].rate
+
+    def _measure(self, probe: Callable[[int], bool]) -> float:
+        """Return the bytes per second that the slowest worker achieves in a probe, or 0 if the probe fails."""
+        assert self._group is not None
+        peers = self._group[0]
+
+        def timed(size: int) -> float:
+            start = time.monotonic()
+            seconds = time.monotonic() - start if probe(size) else math.inf
+            return float(max(peers.all_gather(seconds, float)))
+
+        for size in _PROBE_BYTES:
+            if (seconds := timed(size)) >= _PROBE_SECONDS:
+                break
+        # The first attempt includes TCP's slow start, and a single one may be delayed by other work.
+        return size / min(seconds, timed(size)) if seconds < math.inf else 0.0
+
+    def _probe_links(self, size: int) -> bool:
+        assert self._group is not None
+        self._group[0].rotate(size)
+        return True
+
+    def _probe_server(self, server: str, size: int) -> bool:
+        zeros = np.zeros(size, np.uint8)  # They are both the terms and the sums.
+        chunks = Shape((Section("f4", 0, size),)).chunks(plan.chunk_size(size, [server]))
+        transfer = self._start(chunks, {server: 1.0}, plan.probe_roles(self._offers), 1, zeros, probe=True)
+        for chunk in chunks:
+            transfer.upload(chunk, [zeros[chunk.start : chunk.end] for _ in transfer.role.uploads])
+        return not transfer.role.downloads or all(transfer.wait(chunk) for chunk in chunks)
+
+    def _publish(self, choice: Choice, available: frozenset[str]) -> None:
+        assert self._group is not None
+        previous, self._reported = self._reported, (frozenset(choice.shares), available)
+        if previous == self._reported or self._group[0].rank != 0:
+            return
+        bandwidth = {name: self._measured[name].rate for name in sorted(available) if name in self._measured}
+        self._report(
+            ReductionSelected(
+                run=self._context.run, shares=dict(choice.shares), bandwidth=bandwidth, reason=choice.reason
+            )
+        )
+        attributes = {"servers": ",".join(choice.shares), "reason": choice.reason}
+        telemetry.Root("reduction.selected", attributes=attributes).end()

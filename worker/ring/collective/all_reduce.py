@@ -1,0 +1,520 @@
+"""One worker's side of the ring all-reduce, which sums gradients in the canonical order (see `block_sum`).
+
+Ring positions (``place`` in the code) are numbered from the worker that computes the first micro-batch. Let L be the
+position of the worker that computes the last micro-batch. The workers at positions 0 to L each add their gradients to a
+chunk's partial sum. The fully reduced chunk is then forwarded from position L until every worker has received it.
+Workers after position L have no micro-batches and only forward reduced chunks. Connections preserve order, so an
+out-of-order frame is a protocol error.
+
+A control message is sent after the last chunk, so it can include information about the computed micro-batches. No
+worker commits the step before receiving this message. If L is 0, the only active worker does not depend on the other
+workers and could get several steps ahead of them. To prevent this, it waits until the control message has passed
+through every worker, which confirms that all of them have the result.
+
+A worker can reduce the first chunks of its last micro-batch while the backward pass is still running (see
+`GradientChunkSource`). While waiting for its next local chunk, the worker continues to receive reduced chunks
+and partial sums.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import select
+import sys
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Protocol, TypeVar
+
+import numpy as np
+import xxhash
+from msgspec.structs import replace
+
+from reknit.events import Range
+from reknit.links.frames import Header, Kind
+from reknit.links.link import Link, LinkBroken
+from reknit.reduction import addition
+from reknit.reduction.block_sum import Blocks, SlotSum, Target
+from reknit.runtime.errors import WireError
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.reduction.flat_layout import Chunk, SchemaMismatch, Shape
+
+from . import step_agreement
+from .recovery_collectives import all_gather
+from .step_agreement import Settled, StepRequests
+
+if TYPE_CHECKING:
+    import torch
+
+C = TypeVar("C", StepRequests, Settled)
+
+WINDOW = 8
+"""If this many chunks are queued for sending, the first worker prefers receiving results to producing more chunks."""
+_TAIL = 16 << 10
+"""Small chunks within this many bytes of the end are sent in one system call with the control message."""
+_ALL = sys.maxsize
+"""A byte offset or a chunk index beyond the end of any buffer."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Route:
+    """This worker's position along the ring in the all-reduce of one step."""
+
+    place: int  # The distance from the owner of slot 0 along the ring.
+    last: int  # The place of the owner of the last slot.
+    size: int  # The number of workers in the ring.
+    before: int  # The number of slots in a partial sum that reaches this worker.
+    own: int  # The number of slots that this worker adds.
+
+    @property
+    def forwards_result(self) -> bool:
+        """Whether this worker must forward fully reduced chunks, because the next worker still needs them."""
+        return self.size > 1 and (self.place + 1) % self.size != self.last
+
+
+def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
+    """Compute a worker's position in the all-reduce from the micro-batch ranges that the workers own.
+
+    The ranges in `owners` must be nonempty and in micro-batch order, which is also the ring order of their workers.
+    """
+    start = ring.index(owners[0].worker)
+    rotated = [*ring[start:], *ring[:start]]
+    places = {worker: place for place, worker in enumerate(rotated)}
+    mine = places[me]
+    before = max((r.end for r in owners if places[r.worker] < mine), default=0)
+    own = sum(r.end - r.first for r in owners if r.worker == me)
+    return Route(place=mine, last=places[owners[-1].worker], size=len(ring), before=before, own=own)
+
+
+class GradientChunkSource(Protocol):
+    """Provides this worker's gradients to the all-reduce chunk by chunk, as the backward pass finishes them.
+
+    `end` is the number of leading bytes that the all-reduce needs. A value beyond the buffer requests all of them.
+    """
+
+    @property
+    def partial(self) -> bool:
+        """Whether the backward pass may finish some gradient chunks before the whole micro-batch is done."""
+
+    def ready(self, end: int) -> Sequence[SlotSum] | None:
+        """Return the sums of this worker's micro-batches, or None if these bytes are not ready yet.
+
+        Raises:
+            ReknitError: The membership has changed, or chunks that were returned earlier were wrong.
+        """
+
+    def wait(self, end: int) -> None:
+        """Block until these bytes are ready or `partial` changes. Raises the same errors as `ready`."""
+
+    def fileno(self) -> int:
+        """Return a file descriptor that becomes readable when more gradient chunks may be ready."""
+
+
+@dataclasses.dataclass(slots=True)
+class Reduction:
+    """The inputs and the progress of one step's all-reduce."""
+
+    step: int
+    slots: int  # The number of slots of the step.
+    shape: Shape  # The shape of the previous step, until place 0 announces another one.
+    route: Route
+    previous: Link | None  # Both links are None if this is the only worker.
+    following: Link | None
+    chain: int  # The rolling hash of all earlier results.
+    # Blocks until this worker's nonempty slots are computed, and returns their sums in order.
+    own: Callable[[], Sequence[SlotSum]]
+    requests: Callable[[], StepRequests]  # Blocks until this worker can contribute to the control message.
+    settle: Callable[[StepRequests], Settled]  # Called only on the owner of the last slot.
+    blocks: Blocks = dataclasses.field(default_factory=Blocks)
+    # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has no weights). This is
+    # only called if a single worker owns all slots, because no other worker would check its weights.
+    witness: Callable[[], int] = lambda: 0
+    arrivals: GradientChunkSource | None = None  # If None, only complete slots are used.
+    own_shape: Callable[[], Shape] | None = None  # Returns the shape of this worker's slots. By default it is `shape`.
+    take: Callable[[Shape], Buffer] = Shape.empty  # Allocates a buffer.
+    announce_shape: bool = False  # Place 0 sends the shape even if it has not changed.
+    on_device: torch.Tensor | None = None  # The gradients of the result, if the transport leaves them on the device.
+    open_block: Buffer | None = None  # A buffer from `take` for a block that is divided among workers.
+    chunks: tuple[Chunk, ...] = ()
+    _result: Buffer | None = dataclasses.field(default=None, init=False)
+    _in_shared_memory: bool = dataclasses.field(default=False, init=False)
+    _sent: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
+    _received: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
+    _frames: dict[Kind, int] = dataclasses.field(default_factory=dict, init=False)
+    _reduced: int = dataclasses.field(default=0, init=False)
+    _incoming_requests: bytes = dataclasses.field(default=b"", init=False)
+    _checked: bool = dataclasses.field(default=False, init=False)
+    _complete_slots: Sequence[SlotSum] | None = dataclasses.field(default=None, init=False)
+    _settled: Settled | None = dataclasses.field(default=None, init=False)
+
+    def __post_init__(self) -> None:
+        """Split the gradient buffer into the chunks that are sent around the ring."""
+        self.chunks = self.shape.ring_chunks(self.route.size)
+
+    @property
+    def result(self) -> Buffer:
+        """The buffer for the result. It is allocated on first use, so that it can reuse the buffer of a block."""
+        if self._result is None:
+            self._result = self.take(self.shape)
+        return self._result
+
+    @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
+    def run(self) -> tuple[Settled, int]:
+        """Run the all-reduce, and return the workers' decision for the step and the new rolling hash."""
+        if self.route.place == 0:
+            self.local_sums(1)
+            announced = self._shape_announcement()
+            if announced:
+                self._send(Kind.SHAPE, 0, 0, announced)
+        return self._exchange(xxhash.xxh3_64(self.chain.to_bytes(8, "little")), 0)
+
+    def _shape_announcement(self) -> bytes:
+        """Return the encoded buffer layout if the first worker must send it to the others, or else empty bytes."""
+        shape = self.shape if self.own_shape is None else self.own_shape()
+        self.announce_shape |= self._reshape(shape)
+        return shape.encode() if self.announce_shape else b""
+
+    def _reshape(self, shape: Shape) -> bool:
+        """Switch the all-reduce to a buffer layout, and return whether it differs from the current layout."""
+        if shape.matches(self.shape):
+            return False
+        self.shape, self.chunks, self._result = shape, shape.ring_chunks(self.route.size), None
+        return True
+
+    def _receive_shape(self, header: Header) -> None:
+        assert self.previous is not None
+        payload = self.previous.receive_payload(header)
+        if header.step != self.step or self.route.place == 0 or any(self._frames.values()) or self._reduced:
+            raise LinkBroken("previous", f"protocol error: unexpected {header} during step {self.step}")
+        if self.route.place + 1 < self.route.size:
+            self._send(Kind.SHAPE, 0, 0, payload)
+        self._take_shape(payload)
+
+    def _take_shape(self, payload: bytes) -> None:
+        try:
+            shape = Shape.decode(payload)
+        except WireError as error:
+            raise LinkBroken("previous", str(error)) from error
+        self._reshape(shape)
+
+    def _check_shape(self) -> None:
+        """Raise `SchemaMismatch` if this worker's gradient buffers have a different layout than the all-reduce."""
+        own = self.shape if self.own_shape is None else self.own_shape()
+        if not own.matches(self.shape):
+            raise SchemaMismatch(self.step, own.schema, self.shape.schema)
+        self._checked = True
+
+    def assemble(self) -> None:
+        """Wait until all workers have the first chunk of their gradients, and agree on the buffer layout.
+
+        Transports other than TCP call this before they reduce the gradients.
+
+        Raises:
+            SchemaMismatch: If this worker's buffers contain different tensors than those of the first worker.
+        """
+        own = self.local_sums(1)
+        announced = self._shape_announcement() if self.route.place == 0 else b""
+        announced, *_ = all_gather(self.route.place, self.route.size, self.previous, self.following, announced)
+        if announced and self.route.place > 0:
+            self._take_shape(announced)
+        if own:
+            self._check_shape()
+
+    def local_sums(self, end: int) -> Sequence[SlotSum]:
+        """Wait until the first `end` bytes of this worker's gradients are complete, and return their sums."""
+        own = self._local_buffers(end, blocking=True)
+        assert own is not None
+        return own
+
+    @np.errstate(invalid="ignore", over="ignore")
+    def conclude(self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes) -> tuple[Settled, int]:
+        """Reduce the trailer and exchange the control message, after another transport has reduced the gradients.
+
+        `sent` and `received` are checksums of the partial sums that have left and reached this worker.
+        """
+        self._sent.update(sent)
+        self._received.update(received)
+        return self._exchange(digest, sum(chunk.end <= self.shape.gradient_bytes for chunk in self.chunks))
+
+    @property
+    def receives_open_block(self) -> bool:
+        """Whether this worker continues a block whose first slots belong to another worker."""
+        return self.route.place <= self.route.last and self.blocks.is_open(self.route.before)
+
+    @property
+    def sends_open_block(self) -> bool:
+        """Whether the next worker continues a block whose first slots belong to this worker or an earlier one."""
+        return self.route.place < self.route.last and self.blocks.is_open(self.route.before + self.route.own)
+
+    def _exchange(self, digest: xxhash.xxh3_64, first: int) -> tuple[Settled, int]:
+        """Reduce and receive gradient chunks from index `first` on, and then exchange the control message."""
+        self._reduced = first
+        # Place 0 receives no partial sums, and place L no final chunks. Kinds that are missing here are rejected.
+        self._frames = {Kind.REDUCE: first} if self.route.place > 0 else {}
+        if self.receives_open_block:
+            self._frames[Kind.OPEN_BLOCK] = first
+        if self.route.place != self.route.last:
+            self._frames[Kind.FINAL] = first
+        while not self._done(len(self.chunks)):
+            own = self._next_local_buffers(len(self.chunks))
+            if own is None:
+                self._receive_frame(digest)
+            elif self._reduced < len(self.chunks):
+                self._add(None, own, digest)
+            else:
+                self._conclude(digest.intdigest())
+        assert self._settled is not None
+        return self._settled, digest.intdigest()
+
+    def _done(self, end: int) -> bool:
+        adds_last = self.route.place == self.route.last
+        return (self._reduced if adds_last else self._frames[Kind.FINAL]) > end
+
+    def _next_local_buffers(self, end: int) -> Sequence[SlotSum] | None:
+        """Return this worker's gradient buffers for the next chunk, or None if a frame must be received first."""
+        route, frames = self.route, self._frames
+        summed = frames.get(Kind.REDUCE, end + 1)
+        while self._reduced < summed:
+            results = route.place != route.last and frames[Kind.FINAL] < self._reduced
+            if results and route.place == 0 and self._is_congested():
+                return None
+            own = self._local_buffers(self._next_end, blocking=not results and summed > end)
+            if own is not None or self._link_is_readable():
+                return own
+        return None
+
+    @property
+    def _next_end(self) -> int:
+        """The end of the next chunk to reduce. The control message needs the complete gradients."""
+        return self.chunks[self._reduced].end if self._reduced < len(self.chunks) else _ALL
+
+    def _local_buffers(self, end: int, *, blocking: bool) -> Sequence[SlotSum] | None:
+        """Return this worker's sums once `end` bytes are ready. Without `blocking`, this may return None."""
+        arrivals = self.arrivals
+        if arrivals is None and self._complete_slots is None:
+            self._complete_slots = self.own()
+        while self._complete_slots is None:
+            assert arrivals is not None
+            self._complete_slots = arrivals.ready(_ALL)
+            if self._complete_slots is None and arrivals.partial:
+                own = arrivals.ready(end)
+                if own is not None or not blocking:
+                    return own
+            if self._complete_slots is None:
+                arrivals.wait(end)
+        return self._complete_slots
+
+    def _is_congested(self) -> bool:
+        """Return whether the send queue to the next worker is full while an incoming frame is waiting."""
+        assert self.previous is not None
+        assert self.following is not None
+        return self.following.issued - self.following.done >= WINDOW and bool(_readable(0, self.previous))
+
+    def _link_is_readable(self) -> bool:
+        """Wait for an incoming frame or a new local gradient chunk, and return whether a frame has arrived."""
+        assert self.previous is not None
+        assert self.arrivals is not None
+        return self.previous.fileno() in _readable(None, self.previous, self.arrivals)
+
+    def _receive_frame(self, digest: xxhash.xxh3_64) -> None:
+        """Receive and process the next all-reduce frame from the previous worker in the ring."""
+        assert self.previous is not None
+        header = self.previous.receive_header()
+        if header.kind is Kind.SHAPE:
+            self._receive_shape(header)
+            return
+        self._check(header)
+        self._frames[header.kind] += 1
+        is_control = header.piece == len(self.chunks)
+        if header.kind is Kind.OPEN_BLOCK:
+            self.previous.receive_into(self._open_block(self.chunks[header.piece]).data)
+        elif header.kind is Kind.FINAL:
+            if is_control:
+                self._settled = self._take_settled(self.previous.receive_payload(header), digest.intdigest())
+            else:
+                self._take_final(header.piece, digest)
+        elif is_control:
+            self._incoming_requests = self.previous.receive_payload(header)
+        else:
+            own = self._local_buffers(self._next_end, blocking=False) if header.piece == self._reduced else None
+            if own is None:
+                self._receive(self.chunks[header.piece])
+            else:
+                self._add(self.previous, own, digest)
+
+    def _add(self, link: Link | None, own: Sequence[SlotSum], digest: xxhash.xxh3_64) -> None:
+        """Add this worker's gradients to the next chunk's partial sum (read from `link`, if given) and send it."""
+        number, route = self._reduced, self.route
+        if own and not self._checked:  # A worker whose slots are all empty has nothing to compare.
+            self._check_shape()
+        chunk = self.chunks[number]
+        mine = self.result[chunk.start : chunk.end]
+        final = route.place == route.last
+        # A reservation must be followed by its own frame, and the only sum of the first worker is sent without a copy.
+        reserves = not (final or self.sends_open_block or (route.place == 0 and len(own) == 1))
+        out = self._reserve_buffer(mine) if reserves else mine
+        total = None if route.place == 0 else mine if link is None else link.payload(mine)
+        open_block = self._open_block(chunk) if self.receives_open_block else None
+        _hash_transfers(self._received, self.previous, open_block, total)
+
+        def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
+            return addition.add(chunk.dtype, left, right, out if target == "total" else self._open_block(chunk))
+
+        terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in own]
+        total, open_block = self.blocks.add(total, open_block, terms, add)
+        assert total is not None
+        if total is not out and (final or reserves or route.place > 0):
+            out[:] = total
+            total = out
+        if link is not None:
+            link.release()
+        coverage = self.slots if final else route.before + route.own
+        if final:
+            digest.update(total.data)
+        else:
+            _hash_transfers(self._sent, self.following, open_block, total)
+        if open_block is not None:
+            self._forward(Kind.OPEN_BLOCK, number, coverage, open_block)
+        self._forward(Kind.FINAL if final else Kind.REDUCE, number, coverage, total)
+        self._reduced += 1
+
+    def _open_block(self, chunk: Chunk) -> Buffer:
+        """Return the memory for a chunk of the sum of the open block."""
+        if not (self.receives_open_block or self.sends_open_block):
+            return np.empty(chunk.nbytes, np.uint8)  # The block is added to the total before the next chunk.
+        if self.open_block is None:
+            self.open_block = self.take(self.shape)
+        return self.open_block[chunk.start : chunk.end]
+
+    def _conclude(self, after: int) -> None:
+        """Add this worker's requests to the control message, which the last active worker turns into a decision."""
+        route, number = self.route, len(self.chunks)
+        requests = self.requests()
+        if route.place > 0:
+            incoming = _decode_control(self._incoming_requests, StepRequests)
+            _compare_digests(incoming, self.step, chain=self.chain, weights=requests.weights, state=requests.state)
+            if incoming.sent != self._received.intdigest():
+                reason = f"diverged: the partial sums of step {self.step} were corrupted in transit"
+                raise LinkBroken("previous", reason, diverged=True)
+            requests = step_agreement.merge(incoming, requests)
+        if route.place != route.last:
+            requests = replace(requests, sent=self._sent.intdigest())
+            self._send(Kind.REDUCE, number, route.before + route.own, step_agreement.encode(requests))
+        else:
+            self._settled = replace(self.settle(requests), after=after)
+            self._send(Kind.FINAL, number, self.slots, step_agreement.encode(self._settled))
+        if route.last == 0 and self.previous is not None:  # The only active worker waits for the message to return.
+            self._frames[Kind.FINAL] = number
+            header = self.previous.receive_header()
+            self._check(header)
+            self.previous.receive_payload(header)
+        self._reduced += 1
+
+    def _take_settled(self, payload: bytes, after: int) -> Settled:
+        settled = _decode_control(payload, Settled)
+        weights = self.witness() if self.route.last == 0 else 0
+        _compare_digests(settled, self.step, chain=self.chain, weights=weights)
+        if settled.after != after:
+            raise LinkBroken(
+                "previous",
+                f"diverged: the result of step {self.step} has rolling hash {after:016x} on this worker, but "
+                f"{settled.after:016x} on the last active worker",
+                diverged=True,
+            )
+        if self.route.forwards_result or self.route.last == 0:
+            self._send(Kind.FINAL, len(self.chunks), self.slots, payload)
+        return settled
+
+    def _take_final(self, number: int, digest: xxhash.xxh3_64) -> None:
+        view = self._receive(self.chunks[number])
+        if self.route.forwards_result:
+            self._forward(Kind.FINAL, number, self.slots, view)
+        digest.update(view.data)
+
+    def _receive(self, chunk: Chunk) -> Buffer:
+        assert self.previous is not None
+        view = self.result[chunk.start : chunk.end]
+        self.previous.receive_into(view.data)
+        return view
+
+    def _reserve_buffer(self, otherwise: Buffer) -> Buffer:
+        """Reserve shared memory for the next outgoing chunk, or return `otherwise`. Call `_forward` next."""
+        place = self.following.reserve(otherwise.nbytes) if self.following is not None else None
+        self._in_shared_memory = place is not None
+        return otherwise if place is None else place
+
+    def _forward(self, kind: Kind, chunk: int, coverage: int, values: Buffer) -> None:
+        if self.following is None:
+            return
+        if self._in_shared_memory:
+            self._in_shared_memory = False
+            self.following.send_reserved(kind, self.step, chunk, coverage, values.nbytes)
+        elif (
+            len(self.chunks) - chunk <= len(self.shape.sections)
+            and self.chunks[-1].end - self.chunks[chunk].start < _TAIL
+        ):
+            self.following.send_with_next(kind, self.step, chunk, coverage, values.data)
+        else:
+            self.following.send(kind, self.step, chunk, coverage, values.data)
+
+    def _send(self, kind: Kind, chunk: int, coverage: int, payload: bytes) -> None:
+        if self.following is not None:
+            self.following.send(kind, self.step, chunk, coverage, payload)
+
+    def _check(self, header: Header) -> None:
+        want = self._frames.get(header.kind)
+        covered = self.slots if header.kind is Kind.FINAL else self.route.before
+        size = None if want is None or header.piece >= len(self.chunks) else self.chunks[header.piece].nbytes
+        if (
+            want is None
+            or header.step != self.step
+            or header.piece != want
+            or header.coverage != covered
+            or (size is not None and header.length != size)
+            or (size is None and header.kind is Kind.OPEN_BLOCK)
+            or (size is not None and header.kind is Kind.REDUCE and self._frames.get(Kind.OPEN_BLOCK, _ALL) <= want)
+        ):
+            raise LinkBroken(
+                "previous",
+                f"protocol error: received {header}, expected step {self.step}, chunk {want}, coverage {covered}, "
+                f"{size} bytes",
+            )
+
+
+def _hash_transfers(digest: xxhash.xxh3_64, link: Link | None, *partial_sums: Buffer | None) -> None:
+    """Add the partial sums that cross a link's socket to a digest. Shared memory involves no transfer to verify."""
+    for values in partial_sums:
+        if link is not None and values is not None and not link.uses_shared_memory(values.nbytes):
+            digest.update(values.data)
+
+
+def _readable(milliseconds: int | None, *sources: Link | GradientChunkSource) -> list[int]:
+    poll = select.poll()
+    for source in sources:
+        poll.register(source.fileno(), select.POLLIN)
+    buffered = [source.fileno() for source in sources if isinstance(source, Link) and source.has_buffered_input]
+    return buffered + [fd for fd, _ in poll.poll(0 if buffered else milliseconds)]
+
+
+def _decode_control(payload: bytes, kind: type[C]) -> C:
+    """Decode a control message from the previous worker."""
+    try:
+        value = step_agreement.decode(payload)
+    except WireError as error:
+        raise LinkBroken("previous", str(error)) from error
+    if not isinstance(value, kind):
+        raise LinkBroken("previous", f"the control message contains {type(value).__name__}, expected {kind.__name__}")
+    return value
+
+
+def _compare_digests(other: StepRequests | Settled, step: int, *, chain: int, weights: int, state: int = 0) -> None:
+    """Raise `LinkBroken` if a peer's state digests differ from this worker's. A digest of 0 is not compared."""
+    if other.chain != chain:
+        why = f"the rolling hash before step {step} is {other.chain:016x} on the peer, but {chain:016x} on this worker"
+    elif other.weights and weights and other.weights != weights:
+        why = (
+            f"the weight digest for step {step} is {other.weights:016x} on the peer, but {weights:016x} on this worker"
+        )
+    elif other.state and state and other.state != state:
+        why = f"the optimizer digest for step {step} is {other.state:016x} on the peer, but {state:016x} on this worker"
+    else:
+        return
+    raise LinkBroken("previous", f"diverged: {why}", diverged=True)

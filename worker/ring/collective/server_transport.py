@@ -1,0 +1,178 @@
+"""The transport of ring mode that adds the gradients on reduction servers if the workers agree to use them.
+
+The trailer, the control message and the agreement on the servers use the ring's own links. A failed server therefore
+never breaks the ring: the workers add its chunks again in the same all-reduce.
+
+Without servers, this transport sends exactly what the TCP transport sends. A worker whose connections to servers have
+changed sets a flag in the control message, and all workers then agree on a new plan in the next step.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import xxhash
+from msgspec.structs import replace
+
+from reknit.events import Range
+from reknit.links.frames import PIECE, Kind
+from reknit.links.link import Link, LinkBroken
+from reknit.reduction.addition import add
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.reduction.exchange import ServerExchange, Transfer
+from reknit.worker.reduction.flat_layout import Chunk
+from reknit.worker.reduction.link_monitor import LinkMonitor
+from reknit.worker.reduction.plan import Workload
+
+from .all_reduce import Reduction
+from .recovery_collectives import all_gather
+from .step_agreement import Settled
+
+
+@dataclasses.dataclass(slots=True)
+class _RingPeers:
+    """The collectives of `exchange.Peers`, over the links of one ring."""
+
+    previous: Link | None
+    following: Link | None
+    size: int
+    rank: int = 0
+
+    def all_gather(self, value: object, kind: Any) -> list[Any]:
+        items = all_gather(self.rank, self.size, self.previous, self.following, msgpack_codec.encode(value))
+        try:
+            return [msgpack_codec.decode(item, kind) for item in items]
+        except WireError as error:
+            raise LinkBroken("previous", str(error)) from error
+
+    def rotate(self, size: int) -> None:
+        assert self.previous is not None
+        assert self.following is not None
+        zeros, sink = bytes(PIECE), np.empty(PIECE, np.uint8)
+        for number in range(size // PIECE):
+            self.following.send(Kind.REDUCE, 0, number, 0, zeros)
+        for number in range(size // PIECE):
+            _receive(self.previous, (Kind.REDUCE, 0, number), sink)
+
+
+class ServerTransport:
+    """Runs the all-reduce through reduction servers when they are selected, and over the ring otherwise.
+
+    Args:
+        exchange: The connections to the servers and the agreement on them.
+        interrupted: Returns whether the membership has changed.
+    """
+
+    def __init__(self, exchange: ServerExchange, interrupted: Callable[[], bool]) -> None:
+        self._exchange = exchange
+        self._interrupted = interrupted
+        self._peers: _RingPeers | None = None
+        # Both follow from the control messages on the current links, so they are the same on all workers.
+        self._owners: tuple[Range, ...] = ()
+        self._must_agree = False
+
+    def reduce(self, work: Reduction) -> tuple[Settled, int]:
+        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
+        exchange, requests = self._exchange, work.requests
+        if self._peers is None or self._peers.previous is not work.previous:
+            self._peers = _RingPeers(work.previous, work.following, work.route.size)
+            self._owners, self._must_agree = (), False
+            exchange.use(self._peers, LinkMonitor(work.previous, work.following, self._interrupted))
+        self._peers.rank = work.route.place
+        work.requests = lambda: replace(requests(), servers=True) if exchange.is_outdated else requests()
+        try:
+            is_complete = (self._must_agree or bool(exchange.shares)) and self._reduce_gradients(work)
+        except BaseException:
+            exchange.cancel()
+            raise
+        if is_complete:
+            digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
+            digest.update(work.result[: work.shape.gradient_bytes].data)
+            settled, chain = work.conclude(digest, sent=b"", received=b"")
+        else:
+            settled, chain = work.run()
+        # A step that is not committed may be repeated with other owners than those in the control message.
+        keeps_owners = settled.commits and settled.owners == self._owners
+        self._must_agree = settled.servers or (exchange.has_servers and not keeps_owners)
+        self._owners = settled.owners if settled.commits else ()
+        return settled, chain
+
+    def close(self) -> None:
+        """Close the connections to the servers."""
+        self._exchange.close()
+
+    @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
+    def _reduce_gradients(self, work: Reduction) -> bool:
+        """Write the sum of the gradients to the result, or return False if no servers are left to compute it."""
+        exchange = self._exchange
+        work.assemble()
+        slots = range(work.route.before, work.route.before + work.route.own)
+        workload = Workload(work.shape.gradient_bytes, work.blocks.size, in_ring=True)
+        if self._must_agree:
+            exchange.agree(slots, workload)
+        if not exchange.shares:
+            return False
+        assert exchange.slots == slots
+        missing, failed = exchange.split(work.shape), frozenset[str]()
+        while missing and exchange.shares:
+            transfer = exchange.start(missing, work.blocks, work.result)
+            _upload(work, transfer)
+            _download(work, transfer)
+            failed = exchange.agree(slots, workload, failed | transfer.failed)
+            missing = transfer.chunks_of(failed)
+        return not missing
+
+
+def _upload(work: Reduction, transfer: Transfer) -> None:
+    """Combine this worker's gradients with the terms of its node, and pass them to the servers or the next worker."""
+    role = transfer.role
+    for number, chunk in enumerate(transfer.chunks):
+        terms = [(slots, np.empty(chunk.nbytes, np.uint8)) for slots in role.incoming]
+        for _, values in terms:
+            assert work.previous is not None
+            _receive(work.previous, (Kind.REDUCE, work.step, number), values)
+        terms += [(item.slots, item.buffer[chunk.start : chunk.end]) for item in work.local_sums(chunk.end)]
+        transfer.upload(chunk, [_sum(work, chunk, terms, slots) for slots in role.uploads])
+        for slots in role.outgoing:
+            assert work.following is not None
+            work.following.send(Kind.REDUCE, work.step, number, slots.stop, _sum(work, chunk, terms, slots).data)
+
+
+def _sum(work: Reduction, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], slots: range) -> Buffer:
+    """Add those terms that lie within `slots`. A single term is returned without a copy."""
+    within = [(term, values) for term, values in terms if term.start in slots]
+    return work.blocks.sum(within, lambda left, right, _target: add(chunk.dtype, left, right, np.empty_like(left)))
+
+
+def _download(work: Reduction, transfer: Transfer) -> None:
+    """Receive the sums from the servers or the previous worker. An empty frame stands for a sum that is missing."""
+    if transfer.role.downloads and not transfer.role.forwards:
+        for chunk in reversed(transfer.chunks):  # In this order, the thread wakes up only once for each server.
+            transfer.wait(chunk)
+        return
+    for number, chunk in enumerate(transfer.chunks):
+        values = work.result[chunk.start : chunk.end]
+        if transfer.role.downloads:
+            has_arrived = transfer.wait(chunk)
+        else:
+            assert work.previous is not None
+            has_arrived = _receive(work.previous, (Kind.FINAL, work.step, number), values)
+        if transfer.role.forwards:
+            assert work.following is not None
+            work.following.send(Kind.FINAL, work.step, number, work.slots, values.data if has_arrived else b"")
+
+
+def _receive(link: Link, expected: tuple[Kind, int, int], into: Buffer) -> bool:
+    """Receive the frame with the expected kind, step and chunk, and return whether it has a payload."""
+    header = link.receive_header()
+    sizes = (0, into.nbytes) if expected[0] is Kind.FINAL else (into.nbytes,)
+    if (header.kind, header.step, header.piece) != expected or header.length not in sizes:
+        raise LinkBroken("previous", f"protocol error: received {header}, expected {expected} with {into.nbytes} bytes")
+    if header.length:
+        link.receive_into(into.data)
+    return bool(header.length)

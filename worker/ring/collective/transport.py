@@ -1,0 +1,147 @@
+"""The transports that can perform the all-reduce, and their requirements.
+
+To add a transport, implement `Transport`, add an entry to `TRANSPORTS`, and add its name to the ``transport`` setting.
+The handshake, the control message and state transfers always use the ring's own links.
+
+``python -m reknit.worker.ring.collective.transport NAME`` exits with status 0 if that transport can work on this machine.
+Otherwise it prints one line of JSON with the fields ``error`` and ``hint``, and exits with status 2.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import json
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
+
+import torch
+
+from reknit.runtime.errors import UsageError
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.process.accelerator import HOST, common_device
+from reknit.worker.reduction import flat_layout
+from reknit.worker.reduction.flat_layout import Shape
+
+from . import group_transport
+from .all_reduce import Reduction
+from .group_transport import GroupFactory, GroupTransport
+from .step_agreement import Settled
+
+
+class Transport(Protocol):
+    """An implementation of the ordered all-reduce. Only the ring thread calls it."""
+
+    def reduce(self, work: Reduction) -> tuple[Settled, int]:
+        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
+
+    def close(self) -> None:
+        """Abort any operation in progress and release all resources. This method is idempotent."""
+
+
+class TcpTransport:
+    """Runs the all-reduce over the connections between ring neighbors, without a process group."""
+
+    def reduce(self, work: Reduction) -> tuple[Settled, int]:
+        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
+        return work.run()
+
+    def close(self) -> None:
+        """Do nothing, because the ring thread owns and closes the connections that this transport uses."""
+
+
+@dataclasses.dataclass(frozen=True)
+class TransportSpec:
+    """An all-reduce transport's factory and its requirement checks, which raise `UsageError` on failure."""
+
+    # Receives the device, and a function that returns whether the membership has changed.
+    create: Callable[[torch.device, Callable[[], bool]], Transport]
+    check_machine: Callable[[], None] = lambda: None
+    check_parameters: Callable[[Sequence[torch.Tensor]], None] = lambda _parameters: None
+    on_device: bool = False  # It reduces the gradients on the model's device, so they are not copied to the host.
+    # Extends the rolling hash with a result in host memory, in the same way as the transport does.
+    rolling_hash: Callable[[int, Shape, Buffer], int] = flat_layout.rolling_hash
+    usage: str = ""  # Follows the name in the list of available transports.
+
+
+def process_group_transport(
+    name: str, device_type: str, make: GroupFactory, check_machine: Callable[[], None] = lambda: None
+) -> TransportSpec:
+    """Return the specification of a transport that reduces gradients over a process group."""
+    return TransportSpec(
+        lambda device, interrupted: GroupTransport(device, make, interrupted),
+        check_machine,
+        functools.partial(group_transport.check_device, name, device_type),
+        on_device=True,
+        rolling_hash=group_transport.rolling_hash,
+        usage=f" for {device_type} tensors",
+    )
+
+
+TRANSPORTS = {
+    "tcp": TransportSpec(lambda _device, _interrupted: TcpTransport()),
+    "nccl": process_group_transport("nccl", "cuda", group_transport.NcclGroup, group_transport.check_nccl),
+    "gloo": process_group_transport("gloo", "cpu", group_transport.GlooGroup),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class PinnedShape(Shape):
+    """A gradient buffer layout that allocates pinned (page-locked) memory, for asynchronous copies from a device."""
+
+    def empty(self) -> Buffer:
+        """Allocate an uninitialized gradient buffer, in pinned memory if the accelerator supports that."""
+        try:
+            buffer: Buffer = torch.empty(self.nbytes, dtype=torch.uint8, device=HOST, pin_memory=True).numpy()
+        except NotImplementedError:
+            return super().empty()
+        return buffer
+
+
+class TransportChoice:
+    """The all-reduce transport selected for a run, validated against this machine and the trained parameters.
+
+    Attributes:
+        on_device, rolling_hash: See `TransportSpec`.
+        supports_overlap: Whether the transport can read gradients where the backward pass produces them.
+    """
+
+    def __init__(self, name: str, parameters: Iterable[torch.Tensor]) -> None:
+        tensors = list(parameters)
+        self._spec = get_transport_spec(name)
+        self._spec.check_parameters(tensors)
+        self._device = common_device(tensors)
+        self.on_device, self.rolling_hash = self._spec.on_device, self._spec.rolling_hash
+        self.supports_overlap = self.on_device or all(tensor.device == HOST for tensor in tensors)
+
+    def buffer_shape(self, shape: Shape) -> Shape:
+        """Return the layout to allocate gradient buffers with. They are pinned if gradients are downloaded."""
+        return shape if self.on_device or self._device == HOST else PinnedShape(shape.sections, shape.schema)
+
+    def create(self, interrupted: Callable[[], bool]) -> Transport:
+        """Create the transport. It must stop waiting for other workers once `interrupted` returns True."""
+        return self._spec.create(self._device, interrupted)
+
+
+def get_transport_spec(name: str) -> TransportSpec:
+    """Look up a transport. Raises `UsageError` if it does not exist or cannot work on this machine."""
+    if name not in TRANSPORTS:
+        choices = ", or ".join(known + spec.usage for known, spec in TRANSPORTS.items())
+        raise UsageError(f"unknown transport {name!r}", hint=f"use {choices}")
+    TRANSPORTS[name].check_machine()
+    return TRANSPORTS[name]
+
+
+def main() -> int:
+    """Check the transport that is named on the command line, and return the exit status."""
+    try:
+        get_transport_spec(sys.argv[1])
+    except UsageError as error:
+        print(json.dumps({"error": str(error), "hint": error.hint}))  # noqa: T201 - This is the command's output.
+        return UsageError.exit_code
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

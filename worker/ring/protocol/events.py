@@ -1,0 +1,346 @@
+"""The inputs of the ring protocol, grouped by sender.
+
+These events never leave the process. The events of the job's event log are defined in ``reknit.events``.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+
+from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, CheckpointRestored, WorldChanged
+from reknit.reduction.block_sum import SlotSum
+from reknit.run.ring_repair_without_broker import ConfirmedExit
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.step_agreement import Plan, Settled, SlotNote
+
+from .recovery import Report
+from .tasks import CopyRequest, Result, Sender, StateCopy
+
+if TYPE_CHECKING:
+    import torch
+
+Phase = Literal["starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"]
+"""The activity that a worker reports in its heartbeats."""
+
+
+class Event(msgspec.Struct, frozen=True):
+    """The base class of the inputs to the ring protocol's state machine."""
+
+
+# ------------------------------------------------------------------------------------------ From the control plane
+
+
+class MembershipChanged(Event, frozen=True):
+    """Signals that the membership service has published a new set of workers (a new generation)."""
+
+    world: WorldChanged
+    trace: str = ""
+
+
+class DeathsReported(Event, frozen=True):
+    """An agent has reported failed workers directly, because it cannot reach the broker."""
+
+    deaths: tuple[ConfirmedExit, ...]
+
+
+class PlanReceived(Event, frozen=True):
+    """Signals that the shards service has published a new assignment of micro-batch slots to workers."""
+
+    plan: Plan
+
+
+class CheckpointEventReceived(Event, frozen=True):
+    """A checkpoint was requested, was committed or has failed."""
+
+    event: CheckpointRequested | CheckpointCommitted | CheckpointFailed
+
+
+class LeaveRequested(Event, frozen=True):
+    """Signals that this worker was asked to leave the job gracefully."""
+
+    reason: str
+
+
+class StopRequested(Event, frozen=True):
+    """Signals that the run should stop. If `awaits_checkpoint` is set, a final checkpoint request follows."""
+
+    awaits_checkpoint: bool
+
+
+class RunEnded(Event, frozen=True):
+    """The run has ended without completing."""
+
+    reason: str
+
+
+class Failed(Event, frozen=True):
+    """Signals a fatal error, which the training thread raises when it requests its next task."""
+
+    error: BaseException
+
+
+class Closed(Event, frozen=True):
+    """Signals that this worker's training session is closing, so the ring protocol must stop."""
+
+
+# ---------------------------------------------------------------------------------------- From the training thread
+
+
+class Initialized(Event, frozen=True):
+    """Signals that the script has built its initial state. Workers with equal digests need no state transfer."""
+
+    digest: int  # 0 if the initial state must not be compared.
+    restorable: int = -1  # The number of steps in the latest state that this worker can restore, or -1.
+
+
+class ResumeStepDeclared(Event, frozen=True):
+    """Signals that the script has loaded its own checkpoint, which was saved after `step` steps."""
+
+    step: int
+
+
+class LoopEntered(Event, frozen=True):
+    """Signals that the script's training loop starts or continues at `step`, skipping all earlier steps."""
+
+    step: int
+
+
+class LoopLeft(Event, frozen=True):
+    """The script has left the training loop before the last step."""
+
+
+class StepStarted(Event, frozen=True):
+    """Signals that the training thread has started `step`: its weights include all earlier steps."""
+
+    step: int
+
+
+class PhaseEntered(Event, frozen=True):
+    """Signals that the training thread has started a new activity, which the worker's heartbeats report."""
+
+    phase: Phase
+
+
+class SlotShapeChanged(Event, frozen=True):
+    """Signals that the set of trained parameters, and thus the layout of the gradient buffer, has changed."""
+
+    shape: Shape
+
+
+class SlotsComputed(Event, frozen=True):
+    """Passes the sum of the gradients of consecutive micro-batches to the ring protocol, which then owns its buffer."""
+
+    step: int
+    sum: SlotSum
+    notes: tuple[SlotNote, ...] = ()
+    urgent: bool = True  # If False, the ring thread may sleep until the digest of the weights is ready too.
+
+
+class SlotAbandoned(Event, frozen=True):
+    """Signals that the script did not finish a micro-batch, which must therefore be computed again."""
+
+    slot: int
+
+
+class SlotAudited(Event, frozen=True):
+    """Reports the digests of a redundantly computed micro-batch, for comparison with other workers."""
+
+    step: int
+    slot: int
+    batch: int  # The digest of the micro-batch, or 0 if it has none.
+    gradient: int  # The digest of the gradient, or `NO_GRADIENT`.
+    caught: str = ""  # The error that the script caught instead of producing a gradient.
+
+
+class DigestComputed(Event, frozen=True):
+    """Reports the digests of this worker's weights and optimizer state, in reply to a `Verify` task."""
+
+    step: int
+    digest: int
+    state: int = 0
+    sketch: int = 0
+
+
+class StateLoaded(Event, frozen=True):
+    """Signals that the training state received from a peer has been loaded, in reply to a `Load` task."""
+
+    step: int
+
+
+class StateRestored(Event, frozen=True):
+    """Signals that a `Restore` task has finished, and that the run continues from this worker's state."""
+
+    step: int
+    chain: int
+    saved: bool = True  # The state is also on disk.
+    announcement: CheckpointRestored | None = None  # Published only if the protocol still needs this state.
+
+
+class DataExhausted(Event, frozen=True):
+    """The data stream has ended, so the run ends with the state before `step`."""
+
+    step: int
+
+
+class CopyStarted(Event, frozen=True):
+    """Signals that the training thread has started to copy its state for joining workers, before `step`."""
+
+    step: int
+
+
+class CopyFinished(Event, frozen=True):
+    """A copy of the state is ready for the syncing workers."""
+
+    copy: StateCopy
+
+
+class CopyFailed(Event, frozen=True):
+    """Signals that the training state could not be copied. If `permanent` is set, no worker can copy it."""
+
+    error: str
+    permanent: bool = False
+
+
+class FinalCheckpointTaken(Event, frozen=True):
+    """Signals that the run is complete, and that this worker has copied the final state for `checkpoint`."""
+
+    checkpoint: str
+
+
+class OfflineCheckpointStarted(Event, frozen=True):
+    """This worker has started to write a checkpoint without the checkpoint service."""
+
+    checkpoint: str
+
+
+class OfflineCheckpointCommitted(Event, frozen=True):
+    """Signals that a checkpoint was saved without the broker, at a cost of `cost` seconds of training time."""
+
+    step: int
+    cost: float
+
+
+class OfflineCheckpointEnded(Event, frozen=True):
+    """Signals that a checkpoint written without the broker has either been committed or failed."""
+
+    checkpoint: str
+
+
+# -------------------------------------------------------------------------------- From the state transfer threads
+
+
+class CopyRequested(Event, frozen=True):
+    """A syncing worker has requested a copy of the state."""
+
+    request: CopyRequest
+
+
+class CopyRequestWithdrawn(Event, frozen=True):
+    """Signals that a syncing worker has withdrawn its request for a copy of the training state."""
+
+    request: CopyRequest
+
+
+class StateReceived(Event, frozen=True):
+    """A copy of the state has arrived from another worker."""
+
+    copy: StateCopy
+
+
+class CatchUpRestarted(Event, frozen=True):
+    """Signals that this joining worker receives results from `step` on, and needs a new copy of the state."""
+
+    step: int
+    chain: int
+
+
+class CatchUpResultReceived(Event, frozen=True):
+    """Delivers the next verified all-reduce result to this worker while it catches up with the run."""
+
+    result: Result
+
+
+# -------------------------------------------------------------------------------------------- From the ring thread
+
+
+class CatchUpFinished(Event, frozen=True):
+    """Signals that this joining worker has stopped receiving results from a peer, in reply to `FinishCatchUp`."""
+
+    complete: bool  # All results of the earlier generations have arrived.
+
+
+class Connected(Event, frozen=True):
+    """Signals that this worker has connected to both of its ring neighbors, in reply to `Connect`."""
+
+
+class ReportsReceived(Event, frozen=True):
+    """Delivers the progress reports of all workers, in ring order, from the recovery handshake."""
+
+    reports: tuple[Report, ...]
+
+
+class RestorePrepared(Event, frozen=True):
+    """Signals that this worker is ready to restore the training state, in reply to `PrepareRestore`."""
+
+    restorable: int  # The number of steps in the latest checkpoint, or -1 if none was found.
+
+
+class ResultSent(Event, frozen=True):
+    """Signals that an all-reduce result was resent for the workers that missed it, in reply to `SendResult`."""
+
+
+class ResultCorrupted(Event, frozen=True):
+    """Signals that a stored all-reduce result was not resent, because it no longer matches its hash."""
+
+    chain: int  # The rolling hash that the stored bytes produce.
+
+
+class ResultReceived(Event, frozen=True):
+    """Delivers an all-reduce result that another worker has resent, in reply to `ReceiveResult`."""
+
+    result: Result
+
+
+class AllReduceFinished(Event, frozen=True):
+    """Delivers the result of an all-reduce. The protocol takes ownership of the buffer only if the step commits."""
+
+    settled: Settled
+    chain: int
+    buffer: Buffer
+    shape: Shape
+    link: Sender | None = None
+    ticket: int = 0
+    on_device: torch.Tensor | None = None  # See `Result`.
+
+
+class LedgerStored(Event, frozen=True):
+    """Signals that the wait for the broker to store the last sample ledger records has ended."""
+
+
+class FinalDigestsReceived(Event, frozen=True):
+    """Delivers each worker's digests of the weights and of the optimizer state at the end of the run."""
+
+    digests: tuple[tuple[int, int], ...]
+
+
+class GoodbyeSent(Event, frozen=True):
+    """Signals that the next worker in the ring was notified that the run is complete."""
+
+
+class OperationCancelled(Event, frozen=True):
+    """Signals that a network operation was canceled by a membership change or a shutdown."""
+
+
+class LinkFailed(Event, frozen=True):
+    """Signals that a network operation failed because a connection to a ring neighbor broke."""
+
+    side: str
+    reason: str
+    orderly: bool = False
+    unmade: bool = False
+    diverged: bool = False
+    invalidated: str = ""  # The reason if this worker broke the link to retract chunks of a partial slot.
+    send_error: str = ""  # The error of the outgoing link, which also interrupts the incoming link.

@@ -1,0 +1,142 @@
+"""The tasks that the ring protocol assigns to the training thread, and their payloads."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, Protocol
+
+import msgspec
+
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.step_agreement import Committed
+
+if TYPE_CHECKING:
+    import torch
+
+
+class Sender(Protocol):
+    """The interface for querying how much of its queued data a ring connection has sent."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether the connection to the ring neighbor is closed."""
+
+    @property
+    def done(self) -> int:
+        """The sequence number of the latest frame that this connection has sent completely."""
+
+
+@dataclasses.dataclass(slots=True)
+class Result:
+    """The all-reduce result of one committed step."""
+
+    buffer: Buffer  # The sum over all slots, not yet divided.
+    of: Committed
+    shape: Shape
+    link: Sender | None = None  # This link reads the buffer until `link.done >= ticket`.
+    ticket: int = 0
+    # The bytes of the gradient sections, if the transport has left them on the device. They are only copied into
+    # `buffer` when a peer needs the result.
+    on_device: torch.Tensor | None = None
+    downloaded: bool = False
+    holds: int = 0  # The number of catch-up streams that still have to send the buffer.
+    released: bool = False  # The protocol no longer needs the buffer.
+
+    @property
+    def sending(self) -> bool:
+        """Whether the result's buffer may still be in use for sending to a ring neighbor or a joining worker."""
+        return self.holds > 0 or (self.link is not None and not self.link.closed and self.link.done < self.ticket)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
+class StateCopy:
+    """A copy of the tracked state at the start of `step`."""
+
+    step: int
+    chain: int  # The rolling hash of all results before that step.
+    layout: bytes  # The encoded tensor layout.
+    memory: memoryview  # The tensor data.
+    ledger: bytes  # The ledger records that may not be stored yet (`LedgerQueue.export`).
+    script: bytes = b""  # The serialized position in a stream.
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class CopyRequest:
+    """A syncing worker's request for a copy of the state. The protocol fills in the reply."""
+
+    min_step: int
+    started: bool = False  # The training thread is making the copy.
+    copy: StateCopy | None = None
+    error: str = ""  # The reason why this worker cannot provide a copy.
+    permanent: bool = False  # The state cannot be serialized, so no other worker can provide a copy either.
+
+
+class Begin(msgspec.Struct, frozen=True):
+    """Instructs the training thread to start training at `step` and to reply with `StepStarted`."""
+
+    step: int
+
+
+class Compute(msgspec.Struct, frozen=True):
+    """Instructs the training thread to compute a micro-batch. `orphan` means that its owner has failed."""
+
+    step: int
+    slot: int
+    orphan: bool = False
+
+
+class Audit(msgspec.Struct, frozen=True):
+    """Instructs the training thread to compute a micro-batch redundantly. The gradient is only compared."""
+
+    step: int
+    slot: int
+
+
+class Verify(msgspec.Struct, frozen=True):
+    """Instructs the training thread to compute the digest of its weights and to reply with `DigestComputed`."""
+
+    step: int
+
+
+class Apply(msgspec.Struct, frozen=True):
+    """Instructs the training thread to apply the all-reduce result of a committed step."""
+
+    step: int
+    result: Result
+
+
+class Copy(msgspec.Struct, frozen=True):
+    """Instructs the training thread to copy its training state for the workers that are syncing from it."""
+
+    step: int
+
+
+class Load(msgspec.Struct, frozen=True):
+    """Instructs the training thread to load the training state that was received from another worker."""
+
+    state: StateCopy
+
+
+class Restore(msgspec.Struct, frozen=True):
+    """Instructs the training thread to restore a saved or initial state, because no worker has the current one."""
+
+
+class Rejoin(msgspec.Struct, frozen=True):
+    """Instructs the training thread to register this worker with the job again after an eviction."""
+
+    last_step: int  # The latest step whose result this worker has, or -1.
+    has_state: bool  # The worker may be able to catch up from its own state.
+
+
+class Leave(msgspec.Struct, frozen=True):
+    """Instructs the training thread to exit its loop, because this worker was drained or the run was stopped."""
+
+    reason: str
+
+
+class Done(msgspec.Struct, frozen=True):
+    """The run is complete, and all workers have the same final state."""
+
+
+Task = Begin | Compute | Audit | Verify | Apply | Copy | Load | Restore | Rejoin | Leave | Done

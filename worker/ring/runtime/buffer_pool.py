@@ -1,0 +1,72 @@
+"""A pool of the flat buffers that hold micro-batch gradients and all-reduce results."""
+
+from __future__ import annotations
+
+import threading
+
+import torch
+
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.protocol.tasks import Result
+
+_RESERVE = 2
+"""The number of free buffers to keep while results are being streamed to joining workers."""
+
+
+class BufferPool:
+    """A pool of reusable gradient buffers, all of which have the size of the most recently requested layout."""
+
+    def __init__(self, shape: Shape, lock: threading.Condition) -> None:
+        self._shape = shape
+        self._lock = lock
+        self._free: list[Buffer] = []
+
+    def take(self, shape: Shape | None = None) -> Buffer:
+        """Return an uninitialized gradient buffer with the given layout, or with the last requested layout."""
+        with self._lock:
+            if shape is not None and shape is not self._shape:
+                self._shape = shape
+                self._free = [buffer for buffer in self._free if buffer.nbytes == shape.nbytes]
+            return self._free.pop() if self._free else self._shape.empty()
+
+    def give(self, *buffers: Buffer) -> None:
+        """Return buffers to the pool."""
+        with self._lock:
+            self._free += (buffer for buffer in buffers if buffer.nbytes == self._shape.nbytes)
+
+    def preallocate(self) -> None:
+        """Allocate and touch spare buffers in advance, so that the training thread incurs no page faults."""
+        for _ in range(_RESERVE):
+            with self._lock:
+                if len(self._free) >= _RESERVE:
+                    return
+            buffer = self._shape.empty()
+            torch.from_numpy(buffer).zero_()  # This releases the GIL.
+            self.give(buffer)
+
+    def release(self, result: Result) -> None:
+        """Return the buffer of an all-reduce result to the pool, or defer that if it is still being sent."""
+        with self._lock:
+            if result.downloaded or not result.holds:
+                result.on_device = None
+            if result.sending:
+                result.released = True
+            else:
+                self.give(result.buffer)
+
+    def sent(self, result: Result) -> None:
+        """Recycle a result buffer after it was sent to a joining worker, if the pool has few free buffers."""
+        with self._lock:
+            if result.released and not result.sending:
+                result.released = False
+                if len(self._free) < _RESERVE:
+                    self.give(result.buffer)
+
+
+def host_buffer(result: Result) -> Buffer:
+    """Return the complete flat buffer of a result, after copying its gradients from the device if necessary."""
+    if (gradients := result.on_device) is not None and not result.downloaded:
+        torch.from_numpy(result.buffer[: len(gradients)]).copy_(gradients)
+        result.downloaded = True
+    return result.buffer

@@ -1,0 +1,249 @@
+"""Runs the ring protocol for several threads. This is the training thread's interface to the ring.
+
+    task = driver.next_task()                               # Blocks. See `tasks`.
+    driver.send(events.SlotsComputed(step, slot_sum))       # See `events`.
+    driver.state.step                                       # Read-only. Hold `driver.lock` to read several values.
+
+The driver makes no decisions. It adds the lock and the clock, and it performs the protocol's effects.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import time
+from collections.abc import Callable
+from typing import TypeVar, assert_never
+
+from reknit.checkpoint.storage import is_address
+from reknit.config.child_process_env import RunContext, WorkerContext
+from reknit.events import Terms, WorkerRefused
+from reknit.links.connect_neighbors import MembershipChangedError
+from reknit.runtime.errors import RefusedByJob
+from reknit.runtime.large_buffers import Buffer
+from reknit.sampling.sample_order import SampleSchedule
+from reknit.worker.process.liveness_lock import note_generation
+from reknit.worker.reduction import flat_layout
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol import instructions as op
+from reknit.worker.ring.protocol.checkpoint_timing import CheckpointPolicy
+from reknit.worker.ring.protocol.state_machine import Config, RingProtocol
+from reknit.worker.ring.protocol.tasks import Result, StateCopy, Task
+from reknit.worker.ring.protocol.verification import DataQueries
+
+from .buffer_pool import BufferPool
+from .event_sink import EventSink
+from .ledger_queue import LedgerQueue, Record
+from .partial_slot import PartialSlot
+
+_T = TypeVar("_T")
+
+
+class Network:
+    """The interface through which the ring protocol controls connections. Its methods must not block."""
+
+    def abort_links(self, before: int | None) -> None:
+        """Abort the ring connections of the generations earlier than `before`, or all of them if it is None."""
+
+    def restart_catch_up(self) -> None:
+        """Make a worker that is catching up with the run start over with a new copy of the training state."""
+
+    def stream_result(self, result: Result) -> None:
+        """Queue a committed all-reduce result for the joining workers that catch up from this worker."""
+
+
+class RingDriver:
+    """The thread-safe wrapper of one worker's `RingProtocol`.
+
+    Args:
+        shape: The shape of the flat buffer for the parameters that the script trains at the start.
+        data: Answers the protocol's questions about the training data. By default, only `schedule` is used.
+        evaluate_loss: Reads the global mean loss from a result, for the ledger.
+        block_size: The number of slots per block of the canonical sum.
+        deterministic_kernels: Whether this worker's kernels always compute the same gradient from the same inputs.
+        rolling_hash: The transport's function that extends the rolling hash with a result.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        sink: EventSink,
+        schedule: SampleSchedule,
+        shape: Shape,
+        *,
+        data: DataQueries | None = None,
+        evaluate_loss: Callable[[Result], float | None] = lambda _result: None,
+        block_size: int = 1,
+        deterministic_kernels: bool = True,
+        rolling_hash: Callable[[int, Shape, Buffer], int] = flat_layout.rolling_hash,
+    ) -> None:
+        data = data or DataQueries(schedule.used)
+        # Both threads ask for the same step many times.
+        data = data._replace(used_slots=functools.lru_cache(maxsize=8)(data.used_slots))
+        config = _config(context, schedule.slots, block_size, deterministic_kernels=deterministic_kernels)
+        self.rolling_hash = rolling_hash
+        self.context = context
+        self.worker = context.worker
+        self.sink = sink
+        self.terms: Terms | None = None  # The run configuration that this worker has registered with.
+        self.lock = threading.Condition()  # Reentrant. It also guards the pool and the partial slot.
+        self.state = RingProtocol(
+            config, data, shape, incarnation=context.incarnation, total=schedule.steps, now=time.monotonic()
+        )
+        self.network = Network()
+        self.pool = BufferPool(shape, self.lock)
+        self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
+        self.partial_slot = PartialSlot(self.state, self.lock, self._abort_links)
+        self._loss_of = evaluate_loss
+
+    def send(self, event: ev.Event) -> None:
+        """Pass an event to the ring protocol, and perform the resulting side effects. This is thread-safe."""
+        with self.lock:
+            self.state.handle(event, time.monotonic())
+            self._perform_effects()
+
+    def poll_task(self) -> Task | None:
+        """Return the training thread's next task, or None if there is none yet."""
+        with self.lock:
+            task = self.state.next_task(time.monotonic())
+            self._perform_effects()
+            return task
+
+    def next_task(self) -> Task:
+        """Wait for the training thread's next task, and return it. Raises the protocol's fatal error, if any."""
+        with self.lock:
+            while (task := self.poll_task()) is None:
+                if self.state.error is not None:
+                    raise self.state.error
+                self.lock.wait()
+            return task
+
+    def next_operation(self) -> op.Operation:
+        """Wait for the next network operation that the ring thread must perform, and return it."""
+        with self.lock:
+            while True:
+                operation = self.state.next_operation(time.monotonic())
+                self._perform_effects()
+                if operation is not None:
+                    return operation
+                self.lock.wait(self.state.poll_interval)
+
+    def enter(self, phase: ev.Phase) -> None:
+        """Set the activity that this worker's heartbeats report."""
+        self.send(ev.PhaseEntered(phase))
+
+    def is_audited(self, step: int, slot: int) -> bool:
+        """Return whether a micro-batch is computed redundantly in this step, so its digests must be reported."""
+        with self.lock:
+            return self.state.audit.covers(step, slot)
+
+    def has_free_slot(self) -> bool:
+        """Return whether this worker has a micro-batch in the current step that it has not started."""
+        with self.lock:
+            return self.state.has_free_slot
+
+    def offer_state(self, copy: StateCopy) -> bool:
+        """Pass training state that a peer has sent to the ring protocol, and return whether it was accepted."""
+        with self.lock:
+            self.send(ev.StateReceived(copy))
+            return self.state.pending_load is copy
+
+    def publish_refusal(self, reason: str) -> None:
+        """Publish a `WorkerRefused` event with the reason why this worker cannot take part in the job."""
+        self.sink.post(WorkerRefused(worker=self.worker, incarnation=self.state.incarnation, reason=reason))
+
+    def refuse(self, reason: str) -> None:
+        """Notify the job that this worker cannot take part, and make the training thread raise `RefusedByJob`."""
+        self.publish_refusal(reason)
+        self.send(ev.Failed(RefusedByJob(reason)))
+
+    def interrupted(self) -> bool:
+        """Return whether a membership change or a shutdown has interrupted the current ring. Takes no lock."""
+        return self.state.interrupted
+
+    def wait_until(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
+        """Wait until a condition on the protocol state holds. Returns False after the timeout."""
+        with self.lock:
+            return bool(self.lock.wait_for(condition, timeout))
+
+    def wait_in_ring(self, query: Callable[[], _T | None]) -> _T:
+        """Wait until `query` returns a value. Raises `MembershipChangedError` on a membership change or a shutdown."""
+        with self.lock:
+            while not self.state.interrupted:
+                if (value := query()) is not None:
+                    return value
+                self.lock.wait()
+        raise MembershipChangedError("the membership changed while the ring was waiting for the training thread")
+
+    def wait(self, timeout: float | None = None) -> None:
+        """Block until the ring protocol's state changes, `notify` is called, or the timeout expires."""
+        with self.lock:
+            self.lock.wait(timeout)
+
+    def notify(self) -> None:
+        """Wake all threads that wait on this driver, so that they check their conditions again."""
+        with self.lock:
+            self.lock.notify_all()
+
+    def _abort_links(self, before: int | None) -> None:
+        self.network.abort_links(before)
+
+    def _perform_effects(self) -> None:  # noqa: C901, PLR0912 - There is one case for each effect.
+        for effect in self.state.take_effects():
+            match effect:
+                case op.Wake():
+                    self.lock.notify_all()
+                case op.ReleaseBuffers(buffers):
+                    self.pool.give(*buffers)
+                case op.ReleaseResult(result):
+                    self.pool.release(result)
+                case op.Commit(result, publish):
+                    self.network.stream_result(result)
+                    self.ledger.mark_stored(result.of.settled.ledger)
+                    self.ledger.add(Record(result.of, self._loss_of(result)), publish=publish)
+                case op.Publish(event, trace):
+                    self.sink.post(event, trace=trace)
+                case op.RecordSpan(name, start, end, trace, attributes, error):
+                    self.sink.span(name, start, end, trace, error=error, **attributes)
+                case op.FlushLedger():
+                    self.ledger.flush()
+                case op.RewindLedger(step):
+                    self.ledger.rewind(step)
+                case op.ResendLedger():
+                    self.ledger.resend()
+                case op.EnterGeneration(generation):
+                    note_generation(generation)
+                case op.AbortLinks(before):
+                    self.network.abort_links(before)
+                case op.RestartCatchUp():
+                    self.network.restart_catch_up()
+                case _:
+                    assert_never(effect)
+
+
+def _config(context: WorkerContext, slots: int, block_size: int, *, deterministic_kernels: bool) -> Config:
+    return Config(
+        run=context.run,
+        worker=context.worker,
+        node=context.node,
+        slots=slots,
+        block_size=block_size,
+        min_nodes=context.min_nodes,
+        verify_weights=context.verify_weights,
+        exact_gradients=deterministic_kernels and context.numerics == "strict",
+        alone=context.alone,
+        checkpoints=checkpoint_policy(context),
+    )
+
+
+def checkpoint_policy(context: RunContext) -> CheckpointPolicy:
+    """Return the checkpoint settings of a run that the ring protocol needs."""
+    return CheckpointPolicy(
+        enabled=bool(context.checkpoint_dir),
+        uploads=is_address(context.checkpoint_dir),
+        grace=context.grace,
+        every_steps=context.checkpoint_every_steps,
+        every_seconds=context.checkpoint_every_seconds,
+        overhead=context.checkpoint_overhead,
+    )

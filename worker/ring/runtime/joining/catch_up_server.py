@@ -1,0 +1,330 @@
+"""Streams every committed result to the workers that are catching up outside the ring.
+
+    client -> {after}              Continue after this step, or from the next step if it is null.
+    server -> {from, chain}        The first step of the stream, and the rolling hash before it.
+    server -> {result, bytes}      A `Committed`, followed by the bytes. It includes `shape` if that has changed.
+           or {alive}              The latest step, sent while no step commits.
+           or {end, generation}    The client is a member of that generation, and `end` was the last result.
+           or {cut}                The reason why the server terminates the stream.
+    client -> {bye}                The client leaves or has become a member, and will not reconnect.
+
+A stream never delays the ring. The ring thread only queues the results, and a thread of the stream sends them. A client
+that falls too far behind is disconnected. Result buffers are not copied, but are held until they are sent.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+import socket
+import threading
+import time
+from typing import Any
+
+from reknit.events import WorldChanged
+from reknit.links import peer_connection
+from reknit.links.listener import Listener
+from reknit.links.peer_authentication import Hello
+from reknit.runtime import msgpack_codec
+from reknit.worker.process.cpu_priority import lower_thread_priority
+from reknit.worker.process.memory import free_memory
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.protocol.tasks import Result
+from reknit.worker.ring.runtime.buffer_pool import host_buffer
+from reknit.worker.ring.runtime.driver import RingDriver
+
+_MEMORY_DIVISOR = 4
+_MAX_RESULTS = 4096
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class BacklogLimit:
+    """Limits the number and total size of the all-reduce results that may be queued for a joining worker."""
+
+    bytes: int  # The total size of the results.
+    max_results: int = _MAX_RESULTS  # The number of results, however small they are.
+    min_results: int = 2  # This many results are always allowed, however large they are.
+
+    def exceeded(self, results: int, each: int) -> bool:
+        """Return whether a queue of `results` all-reduce results of `each` bytes exceeds the limit."""
+        return results > self.min_results and (results > self.max_results or results * each > self.bytes)
+
+
+def server_backlog_limit() -> BacklogLimit:
+    """Return the limit on results queued for one joining worker: a quarter of free memory."""
+    return BacklogLimit(free_memory() // _MEMORY_DIVISOR)
+
+
+def client_backlog_limit() -> BacklogLimit:
+    """Return the limit on results that a joining worker queues before applying them: a quarter of free memory."""
+    return BacklogLimit(free_memory() // _MEMORY_DIVISOR)
+
+
+_CLOSE_TIMEOUT = 5.0
+"""Seconds that a joining worker has to finish reading the current result after its stream was terminated."""
+_PREALLOCATE_INTERVAL = 0.02
+"""Seconds between refills of the buffer pool."""
+_OVER = "over"
+_MAX_STREAMS = 64
+_MAX_KEPT = 64
+"""The greatest number of earlier results to look for when a stream resumes. A worker normally keeps two."""
+
+
+class CatchUpServer:
+    """Streams this worker's committed all-reduce results to the joining workers that catch up from it.
+
+    Args:
+        limit: Limits each stream's backlog. By default it depends on the free memory when the stream starts.
+    """
+
+    def __init__(self, driver: RingDriver, *, limit: BacklogLimit | None = None) -> None:
+        self._driver = driver
+        self._limit = limit
+        self._interrupted = 0
+        self._streams: list[_Stream] = []
+        self._world: WorldChanged | None = None
+        self._closed = False
+        self._preallocator: threading.Thread | None = None
+
+    def arrived(self, listener: Listener) -> None:
+        """Accept the pending connections of joining workers, and start streaming results to each. Thread-safe."""
+        while (taken := listener.take_any("feed")) is not None:
+            claim, sock = taken
+            stream = _Stream(self._driver, claim, sock, self._limit or server_backlog_limit())
+            with self._driver.lock:
+                if self._closed or len(self._streams) >= _MAX_STREAMS:
+                    sock.close()
+                    continue
+                self._streams.append(stream)
+                if self._preallocator is None:
+                    self._preallocator = threading.Thread(target=self._preallocate, name="feed-memory", daemon=True)
+                    self._preallocator.start()
+                # The current generation may already include this client.
+                stream.start(self._world, self._remove)
+
+    def committed(self, result: Result) -> None:
+        """Queue a committed all-reduce result for all connected joining workers. This does not block."""
+        if not self._streams:
+            return
+        with self._driver.lock:
+            for stream in self._streams:
+                stream.offer(result)
+
+    def serving(self, world: WorldChanged) -> None:
+        """Switch to a new membership, and end the result streams of the joining workers that it admits."""
+        with self._driver.lock:
+            self._world = world
+            for stream in self._streams:
+                stream.end_if_member(world)
+
+    def close(self) -> None:
+        """Disconnect all joining workers and stop their threads. The caller must not hold the driver's lock."""
+        with self._driver.lock:
+            self._closed = True
+            streams, preallocator = list(self._streams), self._preallocator
+            for stream in streams:
+                stream.terminate("this worker is leaving", at_once=True)
+        for stream in streams:
+            stream.join()
+        if preallocator is not None:
+            preallocator.join()
+
+    @property
+    def interrupted(self) -> int:
+        """The total number of result streams that ended prematurely, so that a joining worker may reconnect."""
+        with self._driver.lock:
+            return self._interrupted + sum(stream.will_reconnect for stream in self._streams)
+
+    @property
+    def clients(self) -> tuple[str, ...]:
+        """The IDs of the joining workers to which this worker is currently streaming results."""
+        with self._driver.lock:
+            return tuple(stream.worker for stream in self._streams)
+
+    def _preallocate(self) -> None:
+        """Keep spare buffers allocated while joining workers are served, so that new results cause no page faults."""
+        lower_thread_priority()
+        while True:
+            with self._driver.lock:
+                if self._closed or not self._streams:
+                    self._preallocator = None
+                    return
+            try:
+                self._driver.pool.preallocate()
+            except MemoryError:
+                return  # The backlog is bounded. The training thread gets its own error if it needs a buffer.
+            time.sleep(_PREALLOCATE_INTERVAL)
+
+    def _remove(self, stream: _Stream) -> None:
+        with self._driver.lock:
+            self._interrupted += stream.will_reconnect
+            self._streams.remove(stream)
+
+
+class _Stream:
+    """The stream of all-reduce results to one joining worker. The driver's lock guards all attributes."""
+
+    def __init__(self, driver: RingDriver, claim: Hello, sock: socket.socket, limit: BacklogLimit) -> None:
+        self.worker = claim.worker
+        self._incarnation = claim.incarnation
+        self._driver = driver
+        self._sock = sock
+        self._limit = limit
+        self._queue: collections.deque[Result] = collections.deque()
+        self._changed = threading.Event()
+        self._next = -1
+        self._latest: Result | None = None
+        self._shape: Shape | None = None
+        self._end: tuple[int, int] | None = None
+        self._termination = ""
+        self._ended_cleanly = False
+        self._deadline = float("inf")
+        self._world: WorldChanged | None = None
+        self._thread: threading.Thread | None = None
+
+    def start(self, world: WorldChanged | None, on_end: Any) -> None:
+        """Start the thread that sends results to the joining worker. It calls `on_end(self)` when it exits."""
+        self._world = world
+        self._thread = threading.Thread(target=self._run, args=(on_end,), name=f"feed-{self.worker}", daemon=True)
+        self._thread.start()
+
+    @property
+    def will_reconnect(self) -> bool:
+        """Whether the joining worker is expected to reconnect, because its stream of results ended prematurely."""
+        return bool(self._termination) and not self._ended_cleanly
+
+    def join(self) -> None:
+        """Wait until the thread that sends results to the joining worker has exited."""
+        if self._thread is not None:
+            self._thread.join()
+
+    # ----------------------------------------------------------------------------- Called with the driver's lock held
+
+    def offer(self, result: Result) -> None:
+        """Queue an all-reduce result for the joining worker, or disconnect that worker if it is too far behind."""
+        step = result.of.step
+        if self._termination or self._end is not None or self._next < 0 or result is self._latest:
+            return
+        if step != self._next:
+            self.terminate(f"the results are not consecutive: step {step} follows step {self._next - 1}")
+        elif self._hold(result) and self._limit.exceeded(len(self._queue), result.buffer.nbytes):
+            waiting = len(self._queue) * result.buffer.nbytes
+            self.terminate(
+                f"the joining worker is too far behind: {len(self._queue)} results are queued ({waiting / 1e6:.1f} MB)"
+            )
+
+    def end_if_member(self, world: WorldChanged) -> None:
+        """End the stream after the queued results if the joining worker is a member of the given membership."""
+        self._world = world
+        # The same process may have registered a later incarnation while the stream was open.
+        here = any(m.worker == self.worker and m.incarnation >= self._incarnation for m in world.members)
+        if here and not self._termination and self._end is None and self._next >= 0:
+            self._end = (self._next - 1, world.generation)
+            self._changed.set()
+
+    def terminate(self, reason: str, *, at_once: bool = False) -> None:
+        """Stop sending results to the joining worker, and release the results that are still queued."""
+        if not self._termination:
+            self._termination = reason
+            self._deadline = time.monotonic() + _CLOSE_TIMEOUT
+            while self._queue:
+                self._release(self._queue.pop())
+            self._changed.set()
+        if at_once:
+            peer_connection.shutdown(self._sock)
+
+    def _hold(self, result: Result) -> bool:
+        if self._driver.state.results.get(result.of.step) is not result:
+            self.terminate(f"the result of step {result.of.step} is no longer available")
+            return False
+        result.holds += 1
+        self._queue.append(result)
+        self._latest = result
+        self._next = result.of.step + 1
+        self._changed.set()
+        return True
+
+    def _release(self, result: Result) -> None:
+        result.holds -= 1
+        self._driver.pool.sent(result)
+
+    # ------------------------------------------------------------------------------------------------- Stream thread
+
+    def _run(self, on_end: Any) -> None:
+        lower_thread_priority()
+        try:
+            with self._sock:
+                with contextlib.suppress(OSError, peer_connection.Broken, KeyError, TypeError, ValueError):
+                    self._sock.settimeout(peer_connection.SILENCE)
+                    request = peer_connection.receive(self._sock, 4096)
+                    peer_connection.send(self._sock, self._begin(request["after"]))
+                    while self._send_next():
+                        pass
+                self._ended_cleanly = self._ended_cleanly or self._received_goodbye()
+        finally:
+            with self._driver.lock:
+                self.terminate(_OVER)
+                on_end(self)
+
+    def _received_goodbye(self) -> bool:
+        """Return whether the joining worker has announced that it will not reconnect."""
+        with contextlib.suppress(OSError, peer_connection.Broken):
+            return peer_connection.pending(self._sock) and "bye" in peer_connection.receive(self._sock, 4096)
+        return False
+
+    def _begin(self, after: int | None) -> dict[str, Any]:
+        """Choose the first step to send to the joining worker, and queue the stored results from that step on."""
+        driver = self._driver
+        with driver.lock:
+            if not driver.state.can_serve_catch_up or self._termination:
+                raise peer_connection.Broken("this worker has no state")
+            latest = driver.state.step - 1
+            self._next, chain = latest + 1, driver.state.chain
+            lacking = 0 if after is None else latest - int(after)
+            kept = (
+                [driver.state.results.get(latest + 1 - n) for n in range(lacking, 0, -1)] if lacking < _MAX_KEPT else []
+            )
+            held = [result for result in kept if result is not None]
+            if held and len(held) == len(kept):
+                self._next, chain = held[0].of.step, held[0].of.settled.chain
+            reply = {"from": self._next, "chain": chain}
+            for result in held if len(held) == len(kept) else ():
+                self._hold(result)
+            if self._world is not None:
+                self.end_if_member(self._world)
+            return reply
+
+    def _send_next(self) -> bool:
+        """Send the next result or a keepalive to the joining worker. Return False when the stream has ended."""
+        sock, driver = self._sock, self._driver
+        changed = self._changed.wait(peer_connection.ALIVE)
+        with driver.lock:
+            result = self._queue.popleft() if self._queue else None
+            termination, end, latest = self._termination, self._end, self._next - 1
+            if result is None:
+                self._changed.clear()
+        if result is not None:
+            try:
+                head = {"result": msgpack_codec.encode(result.of), "bytes": result.buffer.nbytes}
+                if self._shape is None or not result.shape.matches(self._shape):
+                    self._shape = result.shape
+                    head["shape"] = result.shape.encode()
+                peer_connection.send(sock, head)
+                peer_connection.send_bytes(sock, host_buffer(result).data, lambda: time.monotonic() > self._deadline)
+            finally:
+                with driver.lock:
+                    self._release(result)
+            return True
+        if termination:
+            peer_connection.send(sock, {"cut": termination})
+            return False
+        if end is not None:
+            peer_connection.send(sock, {"end": end[0], "generation": end[1]})
+            self._ended_cleanly = True
+            return False
+        if not changed:
+            if peer_connection.pending(sock):  # The client sends nothing else, so it has closed the connection.
+                return False
+            peer_connection.send(sock, {"alive": latest})
+        return True

@@ -1,0 +1,284 @@
+"""Transfers a copy of the state from a member to a syncing worker while the run continues.
+
+    client -> {at_least}    Send the state at the start of this step or of a later one.
+    server -> {at}          The server's current step, sent twice a second until the copy is ready.
+    server -> {cannot}      The reason why this member cannot provide a copy.
+           or {never}       The reason why no member can, because the state cannot be serialized.
+           or {step, chain, layout, ledger, script, size}, the bytes, {hash}
+
+`hash` is the xxh3-128 of the encoded layout and the bytes. Clients that ask at the same time share one copy.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+
+import xxhash
+
+from reknit.events import Member
+from reknit.links import peer_connection
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_authentication import Hello, Refused
+from reknit.links.peer_connection import Broken, SideServer
+from reknit.runtime import log
+from reknit.runtime.errors import WireError
+from reknit.runtime.large_buffers import anonymous
+from reknit.worker.process.cpu_priority import lower_thread_priority
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import CopyRequest, StateCopy
+from reknit.worker.ring.runtime.driver import RingDriver
+
+
+class _Unavailable(Exception):
+    """Raised when this worker cannot provide its training state. The argument is the reply to the requester."""
+
+
+class StateServer(SideServer):
+    """Sends copies of the training state to syncing workers, with one thread for each connection.
+
+    Args:
+        prepare: Called on the serving thread to map the memory for a copy. Its result is kept until the copy is made.
+    """
+
+    def __init__(self, driver: RingDriver, prepare: Callable[[], object] = lambda: None) -> None:
+        super().__init__("state", self._serve_copy)
+        self._driver = driver
+        self._prepare = prepare
+        self._copies: weakref.WeakSet[StateCopy] = weakref.WeakSet()
+
+    def _serve_copy(self, sock: socket.socket) -> None:
+        lower_thread_priority()
+        min_step = int(peer_connection.receive(sock, 4096)["at_least"])
+        try:
+            copy = self._find(min_step) or self._wait_for_copy(sock, min_step)
+        except _Unavailable as error:
+            peer_connection.send(sock, error.args[0])
+        else:
+            _send(sock, copy)
+
+    def _find(self, min_step: int) -> StateCopy | None:
+        with self._lock:
+            return next((copy for copy in self._copies if copy.step >= min_step), None)
+
+    def _wait_for_copy(self, sock: socket.socket, min_step: int) -> StateCopy:
+        """Request a copy of the state from the training thread, and send keepalives until the copy is ready."""
+        driver, request = self._driver, CopyRequest(min_step)
+        memory = self._prepare()  # noqa: F841 - The reference keeps the memory mapped.
+        last_sent = time.monotonic()
+        driver.send(ev.CopyRequested(request))
+        try:
+            while True:
+                with driver.lock:
+                    if request.copy is not None:
+                        break
+                    self._check(request)
+                    driver.wait(max(0.0, last_sent + peer_connection.ALIVE - time.monotonic()))
+                if time.monotonic() >= last_sent + peer_connection.ALIVE:
+                    if peer_connection.pending(sock):
+                        raise peer_connection.Broken("the joining worker no longer needs the state")
+                    peer_connection.send(sock, {"at": driver.state.training_step or 0})
+                    last_sent = time.monotonic()
+        finally:
+            driver.send(ev.CopyRequestWithdrawn(request))
+        with self._lock:
+            self._copies.add(request.copy)
+        return request.copy
+
+    def _check(self, request: CopyRequest) -> None:
+        """Raise `_Unavailable` if this worker cannot fulfill a request for a copy of its training state."""
+        driver = self._driver
+        if driver.state.closed:
+            raise _Unavailable({"cannot": "this worker is shutting down"})
+        if request.error:
+            raise _Unavailable({"never" if request.permanent else "cannot": request.error})
+        if request.started:
+            return
+        if driver.state.training_step is None or driver.state.syncing:
+            raise _Unavailable({"cannot": "this worker has no training state to send"})
+        if driver.state.training_step >= driver.state.total and driver.state.training_step < request.min_step:
+            raise _Unavailable({"cannot": f"stopped training at step {driver.state.training_step}"})
+
+
+def _send(sock: socket.socket, copy: StateCopy) -> None:
+    head = {"step": copy.step, "chain": copy.chain, "layout": copy.layout, "ledger": copy.ledger, "script": copy.script}
+    peer_connection.send(sock, head | {"size": len(copy.memory)})
+    digest = xxhash.xxh3_128(copy.layout)
+    for at in range(0, len(copy.memory), peer_connection.SLICE):
+        part = copy.memory[at : at + peer_connection.SLICE]
+        peer_connection.send_bytes(sock, part)
+        digest.update(part)
+    peer_connection.send(sock, {"hash": digest.digest()})
+
+
+_RETRY_DELAY = 0.1
+_MAX_HEADER_BYTES = 1 << 31  # The header includes serialized values, which may be as large as the model.
+_SOURCE_TIMEOUT = 20.0
+"""Seconds that a peer has to reach the requested step, before the state is requested from another peer."""
+_log = log.get("learning")
+
+
+class StateNotSerializable(Broken):
+    """Raised when the training state cannot be serialized, so that no worker can send it to a joining worker."""
+
+
+class StateFetcher:
+    """Fetches the training state in the background, trying one peer after another until a copy is accepted.
+
+    Args:
+        on_mismatch: Called if a copy does not match the rolling hash. Locks are held, so it must not block.
+    """
+
+    def __init__(self, driver: RingDriver, *, on_mismatch: Callable[[], object] = lambda: None) -> None:
+        self._driver = driver
+        self._on_mismatch = on_mismatch
+        self._condition = threading.Condition()
+        self._sources: tuple[Member, ...] = ()
+        self._generation = 0
+        self._min_step: int | None = None
+        self._chains: dict[int, int] = {}
+        self._early_copy: StateCopy | None = None
+        self._sock: socket.socket | None = None
+        self._thread: threading.Thread | None = None
+        self._closed = False
+        self.failures: list[str] = []  # The latest errors, for diagnostics.
+
+    def set_sources(self, members: Sequence[Member], generation: int) -> None:
+        """Set the workers from which the training state can be fetched. A transfer in progress continues."""
+        with self._condition:
+            self._sources, self._generation = tuple(members), generation
+            self._condition.notify_all()
+
+    def fetch(self, min_step: int, chain: int | None = None) -> None:
+        """Start fetching the state of `min_step` or later. `chain` is the rolling hash before that step, if known."""
+        with self._condition:
+            self._closed = False
+            self._min_step = min_step
+            self._chains = {} if chain is None else {min_step: chain}
+            self._early_copy = None
+            if self._thread is None:
+                self._thread = threading.Thread(target=self._run, name="ring-learn", daemon=True)
+                self._thread.start()
+            self._condition.notify_all()
+
+    def cancel(self) -> None:
+        """Cancel the transfer of the training state that is in progress, if any."""
+        with self._condition:
+            self._min_step = self._early_copy = None
+            self._chains = {}
+            peer_connection.shutdown(self._sock)
+            self._condition.notify_all()
+
+    def chain_after(self, step: int, chain: int) -> None:
+        """Record the rolling hash of the results up to `step`, against which a fetched state is verified."""
+        with self._condition:
+            if self._min_step is None:
+                return
+            self._chains[step + 1] = chain
+            if self._early_copy is not None and self._early_copy.step <= step + 1:
+                copy, self._early_copy = self._early_copy, None
+                self._accept(copy)
+
+    def stop(self) -> None:
+        """Stop the thread that fetches the training state. `fetch` can be called again afterwards."""
+        with self._condition:
+            self._closed = True
+            thread, self._thread = self._thread, None
+            self.cancel()
+        if thread is not None and thread is not threading.current_thread():
+            thread.join()
+
+    # ------------------------------------------------------------------------------------------------ Fetcher thread
+
+    def _run(self) -> None:
+        lower_thread_priority()
+        turn = 1  # Start with another member than the one that serves the catch-up stream.
+        while True:
+            with self._condition:
+                while not self._closed and (
+                    self._min_step is None or self._early_copy is not None or not self._sources
+                ):
+                    self._condition.wait()
+                if self._closed or self._min_step is None:
+                    return
+                source = peer_connection.spread(self._sources, self._driver.worker, turn)[0]
+                min_step, generation = self._min_step, self._generation
+            try:
+                self._receive(source, generation, min_step)
+            except StateNotSerializable as error:
+                self._driver.refuse(f"failed to fetch the training state: {error}")
+                return
+            except (Refused, OSError, Broken, WireError, KeyError, TypeError, ValueError, OverflowError) as error:
+                turn += 1
+                self._record_failure(f"{source.worker}: {type(error).__name__}: {error}")
+                with self._condition:
+                    if not self._cancelled():
+                        self._condition.wait(_RETRY_DELAY)
+
+    def _receive(self, source: Member, generation: int, min_step: int) -> None:
+        copy = self._request_copy(source, generation, min_step)
+        with self._condition:
+            self._accept(copy)
+
+    def _request_copy(self, source: Member, generation: int, min_step: int) -> StateCopy:
+        """Download a copy of the training state from one peer, verify its hash, and return it."""
+        driver, context = self._driver, self._driver.context
+        greeting = Hello(context.job, "state", generation, driver.worker, driver.state.incarnation, source.worker)
+        with peer_connection.connect(
+            source,
+            greeting,
+            context.secret,
+            cancelled=self._cancelled,
+            made=self._on_connected,
+            tls=MutualTls.of(context),
+        ) as sock:
+            peer_connection.send(sock, {"at_least": min_step})
+            requested_at = time.monotonic()
+            while "at" in (answer := peer_connection.receive(sock, _MAX_HEADER_BYTES)):
+                # In a paused run, other members may be further ahead.
+                if time.monotonic() > requested_at + _SOURCE_TIMEOUT:
+                    raise Broken(f"is at step {answer['at']}, but step {min_step} was requested")
+            if "never" in answer:
+                raise StateNotSerializable(str(answer["never"]))
+            if "cannot" in answer:
+                raise Broken(str(answer["cannot"]))
+            layout, size = b"" + answer["layout"], int(answer["size"])
+            memory = memoryview(anonymous(size))[:size]
+            digest = xxhash.xxh3_128(layout)
+            peer_connection.receive_into(sock, memory, digest.update)
+            if peer_connection.receive(sock)["hash"] != digest.digest():
+                raise Broken("the received state does not match its hash")
+            ledger, script = b"" + answer["ledger"], b"" + answer["script"]
+            return StateCopy(int(answer["step"]), int(answer["chain"]), layout, memory, ledger, script)
+
+    def _cancelled(self) -> bool:
+        return self._closed or self._min_step is None
+
+    def _on_connected(self, sock: socket.socket) -> None:
+        with self._condition:
+            self._sock = sock
+            if self._cancelled():
+                peer_connection.shutdown(sock)
+
+    def _accept(self, copy: StateCopy) -> None:
+        """Pass a fetched training state to the protocol if it is recent and valid. The lock must be held."""
+        if self._min_step is None or copy.step < self._min_step:
+            return
+        chain = self._chains.get(copy.step)
+        if self._chains and chain is None:
+            self._early_copy = copy  # The catch-up stream has not reached that step yet.
+        elif chain is not None and chain != copy.chain:
+            self._record_failure(
+                f"the rolling hash before step {copy.step} is {copy.chain:016x}, expected {chain:016x}"
+            )
+            self._on_mismatch()
+        elif self._driver.offer_state(copy):
+            self._min_step, self._chains = None, {}
+            _log.debug("state received", step=copy.step, mb=len(copy.memory) // 10**6)
+
+    def _record_failure(self, why: str) -> None:
+        self.failures = [*self.failures[-15:], why]
+        _log.debug("failed to receive the training state", why=why)

@@ -1,0 +1,153 @@
+"""Lets the all-reduce start on the first gradient chunks of a micro-batch slot during its backward pass.
+
+    training thread:  begin(step, slot_sum), advance(end) repeatedly, send `SlotsComputed`, end()
+    ring thread:      start_all_reduce(generation), then the methods of `all_reduce.GradientChunkSource`
+
+Only a worker's last slot can be partial, because a chunk is needed from all of its slots at once. A chunk that was
+handed out can still turn out to be wrong as long as one chunk is held back. The training thread then calls
+`invalidate`, which aborts the links, and the step is reduced again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import threading
+from collections.abc import Callable, Sequence
+
+from reknit.links.connect_neighbors import MembershipChangedError
+from reknit.links.link import LinkBroken
+from reknit.reduction.block_sum import SlotSum
+from reknit.worker.ring.protocol.state_machine import RingProtocol
+
+
+class PartialSlot:
+    """Passes this worker's gradients to the all-reduce chunk by chunk, while the backward pass is running.
+
+    Args:
+        lock: The driver's lock.
+        abort_links: Aborts the links of the generations before the given one.
+    """
+
+    def __init__(self, state: RingProtocol, lock: threading.Condition, abort_links: Callable[[int], None]) -> None:
+        self.invalidated = ""  # If not empty, the reason why the all-reduce in progress is wrong.
+        self._state = state
+        self._lock = lock
+        self._abort_links = abort_links
+        self._step = self._slot = -1
+        self._sum: SlotSum | None = None
+        self._ready_bytes = 0
+        self._generation = 0
+        self._handed_out = False
+        self._eventfd: io.FileIO | None = None
+        self._signaled = False
+
+    # --------------------------------------------------------------------------------------------- Training thread
+
+    def begin(self, step: int, partial: SlotSum) -> bool:
+        """Start overlapping a micro-batch with the all-reduce. Return False unless it is this worker's last one."""
+        state, slot = self._state, partial.first
+        with self._lock:
+            own = state.own_slots()
+            if step != state.step or slot not in own or any(s not in state.computed for s in own if s != slot):
+                return False
+            if self._eventfd is None:
+                self._eventfd = io.FileIO(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b")
+            self._step, self._slot, self._sum, self._ready_bytes = step, slot, partial, 0
+            self._signal()
+            return True
+
+    def advance(self, end: int) -> None:
+        """Mark the first `end` bytes of the current micro-batch's gradients as ready for the all-reduce."""
+        with self._lock:
+            self._ready_bytes = end
+            self._signal()
+
+    def invalidate(self, reason: str) -> bool:
+        """Retract the ready gradient chunks. If the all-reduce has used any, abort it and return True.
+
+        In that case the caller must not reuse the buffer, because a link may still read it.
+        """
+        with self._lock:
+            self._slot = -1
+            handed_out, generation = self._handed_out, self._generation
+            if handed_out:
+                self.invalidated = reason
+            self._signal()
+        if handed_out:
+            self._abort_links(generation + 1)
+        return handed_out
+
+    def end(self) -> None:
+        """Stop tracking the current micro-batch, after it was submitted to the ring protocol or abandoned."""
+        if self._slot < 0 and self._sum is None:
+            return  # Most slots are not partial, and the ring thread does not need to wake up for them.
+        with self._lock:
+            self._slot = -1
+            self._sum = None
+            self._signal()
+
+    def close(self) -> None:
+        """Close the eventfd that notifies the ring thread of ready gradient chunks."""
+        with self._lock:
+            if self._eventfd is not None:
+                self._eventfd.close()
+
+    def _signal(self) -> None:
+        self._lock.notify_all()
+        if self._eventfd is not None and not self._eventfd.closed and not self._signaled:
+            os.eventfd_write(self._eventfd.fileno(), 1)
+            self._signaled = True
+
+    # ------------------------------------------------------------------------------------------------- Ring thread
+
+    def start_all_reduce(self, generation: int) -> None:
+        """Prepare for a new all-reduce, to which no gradient chunks have been passed yet."""
+        with self._lock:
+            self.invalidated = ""
+            self._handed_out = False
+            self._generation = generation
+
+    @property
+    def partial(self) -> bool:
+        """Whether a micro-batch is in progress whose gradient chunks may become ready before it is done."""
+        with self._lock:
+            return self._slot >= 0 and self._step == self._state.step
+
+    def ready(self, end: int) -> Sequence[SlotSum] | None:
+        """Return the gradient sums of this worker's micro-batches, or None until `end` bytes are ready."""
+        with self._lock:
+            if self._signaled and self._eventfd is not None:
+                with contextlib.suppress(BlockingIOError):
+                    os.eventfd_read(self._eventfd.fileno())
+                self._signaled = False
+            return self._ready(end)
+
+    def wait(self, end: int) -> None:
+        """Block until `end` bytes of the gradients are ready for the all-reduce, or until `partial` changes."""
+        with self._lock:
+            before = self.partial
+            while self._ready(end) is None and self.partial == before:
+                self._lock.wait()
+
+    def fileno(self) -> int:
+        """Return a file descriptor that becomes readable when more gradient chunks may be ready."""
+        assert self._eventfd is not None
+        return self._eventfd.fileno()
+
+    def _ready(self, end: int) -> Sequence[SlotSum] | None:
+        state = self._state
+        if state.interrupted:
+            raise MembershipChangedError("the membership changed while slots were being computed")
+        if self.invalidated:
+            raise LinkBroken("next", self.invalidated)
+        if (buffers := state.computed_slots()) is not None:
+            return buffers
+        slots = state.own_slots()
+        usable = self._step == state.step and end <= self._ready_bytes and state.training_at_step
+        if not usable or any(slot not in state.computed and slot != self._slot for slot in slots):
+            return None
+        assert self._sum is not None
+        self._handed_out = True
+        return list(dict.fromkeys(state.computed.get(slot, self._sum) for slot in slots))

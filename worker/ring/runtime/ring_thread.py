@@ -1,0 +1,341 @@
+"""The thread that performs the ring protocol's network operations, and the servers that peers connect to."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, assert_never
+
+from reknit.events import WorldChanged
+from reknit.links import peer_connection
+from reknit.links.connect_neighbors import MembershipChangedError, Neighbors
+from reknit.links.link import LinkBroken
+from reknit.links.listener import Listener
+from reknit.links.mutual_tls import MutualTls
+from reknit.links.peer_connection import SideServer
+from reknit.reduction.block_sum import Blocks
+from reknit.run.ring_repair_without_broker import PURPOSE, ConfirmedExit
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import ReknitError, WireError
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.leases.file_cache.peer_files import FileServer
+from reknit.worker.process import cpu_priority
+from reknit.worker.ring.collective import all_reduce, recovery_collectives
+from reknit.worker.ring.collective.step_agreement import StepRequests
+from reknit.worker.ring.collective.transport import TcpTransport, Transport
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol import instructions as op
+from reknit.worker.ring.protocol.recovery import Report
+from reknit.worker.ring.protocol.state_machine import Observations
+from reknit.worker.ring.protocol.tasks import Result
+
+from .buffer_pool import host_buffer
+from .driver import Network, RingDriver
+from .joining.catch_up_client import CatchUpClient
+from .joining.catch_up_server import CatchUpServer
+from .joining.state_transfer import StateFetcher, StateServer
+
+LEDGER_TIMEOUT = 120.0
+"""Seconds to wait at the end of a run for the broker to store the last sample ledger records."""
+_OFFLINE_SHARE = 0.1
+"""The fraction of its grace period that a leaving worker waits for an unreachable broker before it saves."""
+_MAX_NOTICE_BYTES = 1 << 16
+
+_route = functools.lru_cache(maxsize=16)(all_reduce.route)
+
+
+class RingThread(Network):
+    """The thread that performs the ring protocol's network operations and owns the connections to peers.
+
+    Args:
+        transport: Performs the all-reduce. By default it uses the ring's own links.
+        prepare_copy: See `StateServer`.
+        find_checkpoint: Returns the number of steps in the latest checkpoint that this worker can restore, or -1.
+    """
+
+    def __init__(
+        self,
+        driver: RingDriver,
+        *,
+        transport: Transport | None = None,
+        prepare_copy: Callable[[], object] = lambda: None,
+        find_checkpoint: Callable[[], int] = lambda: -1,
+    ) -> None:
+        context = driver.context
+        self._driver = driver
+        self._transport = transport or TcpTransport()
+        self._find_checkpoint = find_checkpoint
+        self.catch_up_server = CatchUpServer(driver)
+        self.catch_up_client = CatchUpClient(driver)
+        self._state_server = StateServer(driver, prepare_copy)
+        self._state_fetcher = StateFetcher(driver)
+        self._notice_server = SideServer(PURPOSE, self._receive_death_notice)
+        self._file_server = FileServer(context) if context.data_dir and not context.alone else None
+        self.listener: Listener | None = None
+        if not context.alone:
+            self.listener = Listener(
+                context.job,
+                context.worker,
+                context.secret,
+                context.host,
+                self._on_connection,
+                share_memory=context.shared_memory,
+                tls=MutualTls.of(context),
+            )
+        self.links = Neighbors(context, listener=self.listener, wait=driver.wait, moved=driver.interrupted)
+        self._uncommitted: list[Buffer] = []  # A link may still read these buffers until it is closed.
+        self._thread = threading.Thread(target=self._run, name="ring", daemon=True)
+        driver.network = self
+
+    # ---------------------------------------------------------------------------------- Called from other threads
+
+    def start(self) -> None:
+        """Start the thread that performs the ring protocol's network operations."""
+        self._thread.start()
+
+    def on_world(self, world: WorldChanged, trace: str = "") -> None:
+        """Pass a membership change to the protocol and to the file server."""
+        if self._file_server is not None and world.run == self._driver.context.run and world.status == "running":
+            self._file_server.serving(world.members)
+        self._driver.send(ev.MembershipChanged(world, trace))
+
+    def hand_over(self, timeout: float) -> None:
+        """Before this worker exits, wait up to `timeout` seconds to send pending data and sample ledger records."""
+        deadline, ledger = time.monotonic() + timeout, self._driver.ledger
+        if (following := self.links.following) is not None:
+            following.drain(timeout)
+        ledger.flush()
+        self._driver.wait_until(lambda: ledger.empty, deadline - time.monotonic())
+
+    def close(self) -> None:
+        """Stop all threads and release all resources. This method is idempotent."""
+        self._driver.send(ev.Closed())
+        if self._thread.is_alive() and self._thread is not threading.current_thread():
+            self._thread.join()
+        self.catch_up_client.stop()
+        self.catch_up_server.close()
+        self._state_fetcher.stop()
+        self._transport.close()
+        self._close_links()
+        self._driver.partial_slot.close()
+        self._state_server.close()
+        self._notice_server.close()
+        if self._file_server is not None:
+            self._file_server.close()
+        if self.listener is not None:
+            self.listener.close()
+
+    def abort_links(self, before: int | None) -> None:
+        """Abort the ring connections of the generations earlier than `before`, or all of them if it is None."""
+        self.links.abort(before)
+
+    def restart_catch_up(self) -> None:
+        """Make this joining worker restart its catch-up with a new copy of the training state."""
+        self.catch_up_client.invalidate_state()
+
+    def stream_result(self, result: Result) -> None:
+        """Queue a committed all-reduce result for the joining workers that catch up from this worker."""
+        self.catch_up_server.committed(result)
+
+    def _on_connection(self) -> None:
+        if self.listener is not None:
+            self._state_server.arrived(self.listener)
+            self.catch_up_server.arrived(self.listener)
+            self._notice_server.arrived(self.listener)
+            if self._file_server is not None:
+                self._file_server.arrived(self.listener)
+        self._driver.notify()
+
+    def _receive_death_notice(self, sock: socket.socket) -> None:
+        payload = peer_connection.receive(sock, _MAX_NOTICE_BYTES)["deaths"]
+        try:
+            deaths: tuple[ConfirmedExit, ...] = msgpack_codec.decode(payload, tuple[ConfirmedExit, ...])
+        except WireError:
+            return
+        self._driver.send(ev.DeathsReported(deaths))
+        peer_connection.send(sock, {"ok": True})
+
+    # ------------------------------------------------------------------------------------------------- Operations
+
+    def _run(self) -> None:
+        driver = self._driver
+        try:
+            while not isinstance(operation := driver.next_operation(), op.Stop):
+                try:
+                    reply = self._perform(operation)
+                except MembershipChangedError:
+                    reply = ev.OperationCancelled()
+                except LinkBroken as error:
+                    reply = self._link_failed(error)
+                if reply is not None:
+                    driver.send(reply)
+                self._download_for_joining_workers()
+        except Exception as error:  # noqa: BLE001 - The training thread must raise any error instead of waiting forever.
+            driver.send(ev.Failed(error))
+        finally:
+            self.links.abort()
+
+    def _download_for_joining_workers(self) -> None:
+        """Copy the results that are queued for joining workers to the host, so that they use no device memory."""
+        with self._driver.lock:
+            queued = [result for result in self._driver.state.results.values() if result.holds]
+            for result in queued:
+                result.holds += 1
+        for result in queued:
+            host_buffer(result)
+            with self._driver.lock:
+                result.holds -= 1
+                self._driver.pool.sent(result)
+
+    def _perform(self, operation: op.Operation) -> ev.Event | None:  # noqa: C901, PLR0911, PLR0912 - One case each.
+        match operation:
+            case op.AllReduce():
+                return self._all_reduce(operation)
+            case op.StartCatchUp(members, generation, last_step):
+                self.catch_up_client.follow(members, generation, last_step)
+            case op.FinishCatchUp(members, generation, wait):
+                cpu_priority.restore()  # The other members now wait for this worker.
+                complete = wait and self.catch_up_client.wait_for_end(members, generation, self._driver.interrupted)
+                self.catch_up_client.stop()
+                return ev.CatchUpFinished(complete)
+            case op.Connect(world, incarnation, bypassed):
+                cpu_priority.restore()
+                self.catch_up_server.serving(world)
+                self._close_links()
+                self.links.link(world.members, incarnation, world.generation, bypassed)
+                return ev.Connected()
+            case op.Handshake(rank, size, report):
+                items = self._all_gather(rank, size, msgpack_codec.encode(report))
+                return ev.ReportsReceived(tuple(msgpack_codec.decode(item, Report) for item in items))
+            case op.PrepareRestore():
+                return self._prepare_restore(operation)
+            case op.FetchState(sources, generation, min_step):
+                self._state_fetcher.set_sources(sources, generation)
+                self._state_fetcher.fetch(min_step)
+            case op.SendResult(result):
+                return self._send_result(result)
+            case op.ReceiveResult():
+                return self._receive_result(operation)
+            case op.DrainLinks():
+                self.links.drain()
+            case op.StoreLedger():
+                self._store_ledger()
+                return ev.LedgerStored()
+            case op.GatherFinalDigests(rank, size, weights, state):
+                items = self._all_gather(rank, size, [weights, state])
+                return ev.FinalDigestsReceived(tuple((int(first), int(second)) for first, second in items))
+            case op.SendGoodbye(steps):
+                self.links.bye(steps)
+                return ev.GoodbyeSent()
+            case op.Stop():
+                pass
+            case _:
+                assert_never(operation)
+        return None
+
+    def _all_reduce(self, operation: op.AllReduce) -> ev.AllReduceFinished:
+        driver, state, following = self._driver, self._driver.state, self.links.following
+        driver.partial_slot.start_all_reduce(operation.generation)
+        work = all_reduce.Reduction(
+            step=operation.step,
+            slots=state.config.slots,
+            shape=operation.shape,
+            route=_route(operation.ring, operation.owners, driver.worker),
+            previous=self.links.previous,
+            following=following,
+            chain=operation.chain,
+            own=lambda: driver.wait_in_ring(state.computed_slots),
+            arrivals=driver.partial_slot,
+            blocks=Blocks(state.config.block_size, state.data.used_slots(operation.step)),
+            requests=self._step_requests,
+            settle=state.settle,
+            witness=lambda: driver.wait_in_ring(state.weights_digest) if state.up_to_date else 0,
+            own_shape=lambda: state.slot_shape,
+            take=driver.pool.take,
+            announce_shape=operation.announce_shape,
+        )
+        try:
+            settled, chain = self._transport.reduce(work)
+        except ReknitError:
+            self._uncommitted += [buffer for buffer in (work.result, work.open_block) if buffer is not None]
+            raise
+        if work.open_block is not None:  # The next worker has received it, because the result exists.
+            driver.pool.give(work.open_block)
+        if not settled.commits:
+            self._uncommitted.append(work.result)
+        ticket = following.issued if following is not None else 0
+        return ev.AllReduceFinished(settled, chain, work.result, work.shape, following, ticket, work.on_device)
+
+    def _step_requests(self) -> StepRequests:
+        driver, server = self._driver, self.catch_up_server
+
+        def requests() -> StepRequests | None:
+            if not driver.state.requests_ready():
+                return None
+            observed = Observations(driver.ledger.stored, driver.sink.offline, len(server.clients), server.interrupted)
+            return driver.state.step_requests(observed, time.monotonic())
+
+        return driver.wait_in_ring(requests)
+
+    def _all_gather(self, rank: int, size: int, item: object) -> list[Any]:
+        return recovery_collectives.all_gather(rank, size, self.links.previous, self.links.following, item)
+
+    def _prepare_restore(self, operation: op.PrepareRestore) -> ev.RestorePrepared:
+        self._state_fetcher.cancel()
+        if operation.list_checkpoints:
+            with contextlib.suppress(ReknitError):  # Unreachable storage is no reason to lose the state in memory.
+                return ev.RestorePrepared(self._find_checkpoint())
+        return ev.RestorePrepared(-1)
+
+    def _send_result(self, result: Result) -> ev.ResultSent | ev.ResultCorrupted:
+        chain = self._driver.rolling_hash(result.of.settled.chain, result.shape, host_buffer(result))
+        if chain != result.of.chain:
+            return ev.ResultCorrupted(chain)
+        following = self.links.following
+        assert following is not None
+        result.ticket = recovery_collectives.send_result(following, result.of, result.buffer, result.shape)
+        result.link = following
+        return ev.ResultSent()
+
+    def _receive_result(self, operation: op.ReceiveResult) -> ev.ResultReceived:
+        previous, following = self.links.previous, self.links.following if operation.forward else None
+        assert previous is not None
+        committed, ticket, buffer, shape = recovery_collectives.receive_result(
+            previous, following, operation.step, self._driver.pool.take
+        )
+        if self._driver.rolling_hash(committed.settled.chain, shape, buffer) != committed.chain:
+            reason = f"diverged: the result of step {operation.step} was corrupted in transit"
+            raise LinkBroken("previous", reason, diverged=True)
+        return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))
+
+    def _store_ledger(self) -> None:
+        driver, start = self._driver, time.monotonic()
+        driver.ledger.flush()
+        with driver.lock:
+            while not driver.ledger.empty and (waited := time.monotonic() - start) < LEDGER_TIMEOUT:
+                if driver.state.leave_reason and driver.sink.offline and waited > _OFFLINE_SHARE * driver.context.grace:
+                    return
+                if driver.interrupted():
+                    raise MembershipChangedError("the membership changed while the ledger was being stored")
+                driver.wait(0.25)
+
+    def _link_failed(self, error: LinkBroken) -> ev.LinkFailed:
+        following = self.links.following
+        return ev.LinkFailed(
+            error.side,
+            error.reason,
+            orderly=error.orderly,
+            unmade=error.unmade,
+            diverged=error.diverged,
+            invalidated=self._driver.partial_slot.invalidated,
+            send_error=following.failure if following is not None else "",
+        )
+
+    def _close_links(self) -> None:
+        self.links.close()
+        self._driver.pool.give(*self._uncommitted)
+        self._uncommitted.clear()

@@ -1,0 +1,65 @@
+"""Implements ``Ring.once``, which runs a block of code in one process per machine.
+
+The process holds a file lock while it runs the block, and writes a completion marker to the file afterward. The kernel
+releases the lock when the process exits, so another process can run the block even after a SIGKILL.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import tempfile
+from collections.abc import Iterator
+from io import BufferedRandom
+from pathlib import Path
+
+from reknit.runtime.atomic_file import own_directory
+from reknit.runtime.errors import UsageError
+
+from .module_buffers import preserve_buffers_and_rng
+from .tracked import Tracked
+
+_DONE = b"done"
+
+
+@contextlib.contextmanager
+def once(name: str, run: str) -> Iterator[bool]:
+    """Yield True in the process that must run the block, and False in the others once the block has completed."""
+    # Unlike a `flock` lock, this lock is not inherited by forked processes.
+    with _open(name, run) as file:
+        fcntl.lockf(file, fcntl.LOCK_EX)
+        file.seek(0)
+        if file.read() == _DONE:
+            fcntl.lockf(file, fcntl.LOCK_UN)
+            yield False
+            return
+        # Random draws in this block must not make this worker differ from its peers.
+        with preserve_buffers_and_rng(Tracked()):
+            yield True
+        file.write(_DONE)
+        file.flush()
+
+
+def is_done(name: str, run: str) -> bool:
+    """Return whether a ``ring.once`` block has completed. Calling this inside the block would release its lock."""
+    with _open(name, run) as file:
+        file.seek(0)
+        return file.read() == _DONE
+
+
+@contextlib.contextmanager
+def _open(name: str, run: str) -> Iterator[BufferedRandom]:
+    try:
+        directory = Path(tempfile.gettempdir(), f"reknit-once-{os.getuid()}")
+        own_directory(directory)
+        file = (directory / hashlib.sha256(f"{run}/{name}".encode(errors="surrogateescape")).hexdigest()[:24]).open(
+            "a+b"
+        )
+    except OSError as error:
+        raise UsageError(
+            f"ring.once needs a directory for temporary files: {error}", hint="set TMPDIR to a writable directory"
+        ) from error
+    with file:
+        yield file

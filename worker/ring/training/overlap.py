@@ -1,0 +1,239 @@
+"""Overlaps the all-reduce with the backward pass by copying each gradient as soon as autograd has finished it.
+
+A gradient can still change after its hook has run: through a second backward pass, clipping or unscaling in place, a
+hook of the script, or ``p.grad.data.mul_``, which no version counter detects. Three rules keep the result exact:
+
+* Nothing is copied until each parameter's hook has run equally often in ``STABLE_SLOTS`` consecutive slots.
+* Nothing is sent until the copies were bitwise identical to the final gradients in ``DRY_RUNS`` slots.
+* The copies of every slot are compared in the same way before its last chunks are sent, so no worker commits a step in
+  which they differ. That step is reduced again, and this worker stops overlapping.
+"""
+
+from __future__ import annotations
+
+import bisect
+import weakref
+from collections.abc import Callable
+
+import torch
+
+from reknit.worker.reduction.flat_layout import Chunk
+from reknit.worker.ring.runtime.driver import RingDriver
+
+from .flat_buffer import FlatLayout
+from .module_buffers import as_real
+from .slot_sums import GradientBuffer, SlotSums
+
+DRY_RUNS = 3
+STABLE_SLOTS = 3
+
+
+class BackwardOverlap:
+    """Overlaps the all-reduce with the backward pass, by copying each gradient to the flat buffer when it is ready.
+
+    Args:
+        flat: The layout of the flat buffer.
+        sums: Provides the buffers.
+        driver: The interface to the ring protocol.
+        warn: Called with the reason when overlap is turned off during the run.
+        enabled: Whether to overlap at all.
+    """
+
+    def __init__(
+        self, flat: FlatLayout, sums: SlotSums, driver: RingDriver, warn: Callable[[str], None], *, enabled: bool
+    ) -> None:
+        self._flat = flat
+        self._sums = sums
+        self._driver = driver
+        self._early = driver.partial_slot
+        self._warn = warn
+        self.overlapped_slots = 0  # The number of slots that released chunks before their backward pass ended.
+        self._enabled = enabled
+        self._prefix = 0
+        self._released = 0  # The number of bytes that the all-reduce may read.
+        self._views: list[torch.Tensor] = []
+        self._buffer: GradientBuffer | None = None
+        self._sending = self._full = False
+        self._hooks: list[torch.utils.hooks.RemovableHandle] = []
+        self._reset()
+
+    def _reset(self) -> None:
+        """Restart the warm-up that checks whether overlap is safe, for the current flat buffer layout."""
+        flat = self._flat
+        self._releasable = _round_down_to_chunks(flat.gradient_offsets(), flat.shape.chunks())
+        self._dry_runs = 0
+        self._stable_slots = 0
+        self._expected_calls: list[int] = []
+        self._calls = [0] * len(flat.layout)
+        self._copied = [False] * len(flat.layout)
+
+    @property
+    def enabled(self) -> bool:
+        """False if overlap is disabled, or is known to be incompatible with this model or script."""
+        return self._enabled
+
+    def begin(self, step: int, slot: int, *, full: bool, last: bool) -> None:
+        """Prepare to overlap the all-reduce with a micro-batch.
+
+        Args:
+            full: Whether the micro-batch has the full batch size.
+            last: Whether it is this worker's last one in the step. The all-reduce cannot start before that one.
+        """
+        if not self._enabled:
+            self._remove_hooks()
+            return
+        if not self._hooks:
+            self._register_hooks()
+        self._full = full
+        self._calls = [0] * len(self._calls)
+        if not last or self._stable_slots < STABLE_SLOTS or not self._flat.is_current:
+            return
+        verified = self._dry_runs >= DRY_RUNS
+        if verified and not full:
+            return
+        self._buffer = self._sums.allocate(self._driver.state.slot_shape)
+        self._sending = verified and self._early.begin(
+            step, self._sums.as_slot_sum(range(slot, slot + 1), self._buffer)
+        )
+        if verified and not self._sending:
+            self._sums.release(self._buffer)  # A recovery has changed this worker's slots.
+            self._buffer = None
+            return
+        self._views = self._buffer.views
+        self._copied = [False] * len(self._copied)
+        self._prefix = self._released = 0
+        for position, times in enumerate(self._expected_calls):
+            if not times:  # This parameter received no gradient in the previous slots.
+                self._views[position].zero_()
+                self._copied[position] = True
+        self._advance()
+
+    def end(self, *, scaled: bool = False) -> tuple[GradientBuffer | None, list[bool]]:
+        """Check that the gradients copied during the backward pass of a micro-batch have not changed since.
+
+        Args:
+            scaled: Whether the gradients still have to be multiplied by a weight, which invalidates the copies.
+
+        Returns:
+            The slot's flat buffer, or None if the caller must allocate one, and whether each gradient is in it already.
+        """
+        if not self._hooks:
+            return None, []
+        if self._calls == self._expected_calls:
+            self._stable_slots += 1
+        else:
+            self._expected_calls, self._stable_slots = list(self._calls), 1
+        buffer, self._buffer = self._buffer, None
+        if buffer is None:
+            return None, []
+        sending, self._sending = self._sending, False
+        self.overlapped_slots += bool(sending and self._released)
+        if scaled and self._full:
+            reason = "the script passes a weight to step.backward"
+        else:
+            mismatch = self._first_mismatch()
+            if mismatch is None:
+                self._dry_runs += 1
+                return buffer, self._copied
+            reason = f"the gradient of {self._flat.name_of(mismatch)} changes after backward has finished it"
+        self._enabled = False
+        self._remove_hooks()
+        self._warn(f"{reason}, so --overlap is disabled for the rest of this run")
+        if sending and self._early.invalidate(f"overlap: {reason}; repeating the all-reduce without overlap"):
+            return None, []  # The ring thread may still be sending the buffer.
+        return buffer, []
+
+    def cancel(self) -> None:
+        """Stop overlapping the current micro-batch, because the script has abandoned it."""
+        self._buffer, self._sending = None, False
+        self._early.end()
+
+    def layout_changed(self) -> None:
+        """Restart the overlap warm-up after a layout change, and retract any gradient chunks that were already sent."""
+        buffer, sending = self._buffer, self._sending
+        self._sending = False
+        self._remove_hooks()
+        self._reset()
+        if buffer is not None and not (
+            sending and self._early.invalidate("overlap: the set of trained parameters has changed")
+        ):
+            self._sums.release(buffer)
+
+    def submitted(self) -> None:
+        """Record that the complete gradient of the micro-batch was passed to the ring thread."""
+        self._early.end()
+
+    def close(self) -> None:
+        """Disable overlap permanently, and remove the gradient hooks from the parameters."""
+        self._enabled = False
+        self._remove_hooks()
+
+    def _remove_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+        self._buffer = None
+        self._stable_slots = 0
+
+    def _register_hooks(self) -> None:
+        if not all(parameter.requires_grad for parameter in self._flat.layout):
+            return  # A parameter is temporarily frozen.
+        weak_callback = weakref.WeakMethod(self._on_gradient)  # The model can outlive this object.
+
+        def hook(position: int) -> Callable[[torch.Tensor], None]:
+            def on_gradient(parameter: torch.Tensor) -> None:
+                call = weak_callback()
+                if call is not None:
+                    call(position, parameter)
+
+            return on_gradient
+
+        self._hooks = [p.register_post_accumulate_grad_hook(hook(n)) for n, p in enumerate(self._flat.layout)]
+
+    def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
+        self._calls[position] += 1
+        if self._buffer is None or self._calls[position] != self._expected_calls[position] or self._copied[position]:
+            return
+        grad = parameter.grad
+        if grad is None or grad.layout is not torch.strided:
+            return
+        self._views[position].copy_(as_real(grad.detach()))
+        self._copied[position] = True
+        if position == self._prefix:
+            self._advance()
+
+    def _advance(self) -> None:
+        while self._prefix < len(self._copied) and self._copied[self._prefix]:
+            self._prefix += 1
+        released = self._releasable[self._prefix]
+        if self._sending and released > self._released:
+            self._released = released
+            self._early.advance(released)
+
+    def _first_mismatch(self) -> int | None:
+        """Return the position of the first parameter whose gradient differs bitwise from its copy."""
+        positions = [position for position, copied in enumerate(self._copied) if copied]
+        differs = [_differs(self._flat.layout[position].grad, self._views[position]) for position in positions]
+        flags = torch.stack(differs).cpu().tolist() if differs else []  # This waits for the device only once.
+        return next((position for position, flag in zip(positions, flags, strict=True) if flag), None)
+
+
+def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
+    """Return whether a gradient differs bitwise from its copy, as a boolean tensor on the copy's device."""
+    bits = copy.view(_BITS[copy.dtype])
+    if grad is None:
+        return bits.any()
+    value = as_real(grad.detach()).to(copy.dtype) if grad.layout is torch.strided else None
+    if value is None or value.shape != copy.shape:
+        return torch.ones((), dtype=torch.bool, device=copy.device)
+    if copy.is_cpu:
+        return torch.tensor(not torch.equal(value.view(bits.dtype), bits), device=copy.device)  # This needs no memory.
+    return (value.view(bits.dtype) != bits).any()
+
+
+_BITS = {torch.bfloat16: torch.int16, torch.float32: torch.int32, torch.float64: torch.int64}
+
+
+def _round_down_to_chunks(offsets: list[int], chunks: tuple[Chunk, ...]) -> list[int]:
+    """Round byte offsets down to chunk boundaries, so that the ring thread is not woken for every small gradient."""
+    boundaries = [0, *(chunk.end for chunk in chunks)]
+    return [boundaries[bisect.bisect(boundaries, offset) - 1] for offset in offsets]

@@ -1,0 +1,271 @@
+"""The lifecycle of a ring mode worker process, from fork to exit.
+
+If the job is known to use ring mode, for example because of ``--ring``, the agent's forkserver calls ``main``.
+Otherwise, the process starts as an ordinary ``torch.distributed`` worker, and receives ``become_ring_worker`` and
+``finish`` in a ``RingMode`` object so that it can switch to ring mode later.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import gc
+import importlib
+import io
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import NoReturn
+
+from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, from_env
+from reknit.runtime import _stdlib_compat, process_title
+from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, UsageError
+from reknit.runtime.prctl import die_with_parent
+from reknit.worker.process import (
+    cpu_priority,
+    current_session,
+    device_lease,
+    mode,
+    packages_to_preload,
+    script_runner,
+    script_snapshot,
+    sigterm,
+)
+from reknit.worker.process.environment import foreign_variables
+from reknit.worker.process.failure import Interrupted, Left, failure, is_script_error, one_line
+from reknit.worker.process.initial_seed import seed_generators
+from reknit.worker.process.liveness_lock import hold_as_worker
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.process.script_runner import WorkerSpec
+
+_REPORT_SECONDS = 3.0
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # Parameters of mallopt(3).
+_USE_RESTART_MODE = (
+    "restart mode runs any torchrun script: start it without --ring, and without importing reknit.transformers or "
+    "reknit.lightning"
+)
+_TERMINATED = 128 + signal.SIGTERM
+
+
+def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
+    """Run the user's script in this newly forked process, and exit with the script's status."""
+    os.setsid()
+    die_with_parent(os.getppid())
+    if order.low_priority:
+        cpu_priority.lower()
+    script_runner.become_main_process()
+    script_runner.reseed()
+    become_ring_worker(order, stdout, stderr)
+    context = from_env(WORKER, WorkerContext)
+    process_title.set_title(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
+    if context.ring:
+        device_lease.hide_other_gpus(context.device)
+        device_lease.make_current(context.device)  # This covers the accelerators that cannot be hidden.
+    else:
+        mode.on_select_ring(_use_leased_device)
+    seed_generators(context)
+    _use_source_snapshot()
+    packages_to_preload.record_baseline()
+    if context.ring:
+        importlib.import_module("reknit.worker.integrations.substitution").install()
+    finish(script_runner.run(order.script, order.args, module=order.module), must_join=context.ring)
+
+
+def become_ring_worker(order: WorkerSpec, stdout: Connection, stderr: Connection) -> None:
+    """Set up the streams, signals, environment and threads of a ring worker. Must be called in the main thread."""
+    if order.lifeline is not None:
+        with suppress(OSError):  # The agent then notices the death of this process a little later.
+            hold_as_worker(order.lifeline)
+    _redirect_streams(stdout, stderr)
+    _install_signal_handlers()
+    _set_environment(order)
+    _set_threads(order.threads)
+    _keep_freed_memory()
+
+
+def finish(error: BaseException | None, *, must_join: bool = False) -> NoReturn:
+    """Report how the script of a ring worker ended, and exit.
+
+    Args:
+        error: The exception that ended the script, if any.
+        must_join: Whether it is an error if the script never used the ring.
+    """
+    unused = must_join and not current_session.has_joined() and not current_session.was_asked_to_leave()
+    if unused and (error is None or (isinstance(error, SystemExit) and not error.code)):
+        error = UsageError("ring mode was selected, but the script never joined the ring", hint=_USE_RESTART_MODE)
+    elif unused and isinstance(error, Exception) and not isinstance(error, ReknitError):
+        error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
+    code = _report_exit(error)
+    sys.stderr.flush()
+    if error is not None and is_script_error(error):
+        _try_to_report(error)
+    _exit_like_interpreter(code)
+
+
+def _report_exit(error: BaseException | None) -> int:
+    """Print the exception that ended the script as the interpreter would, and return the worker's exit code."""
+    if isinstance(error, Interrupted):
+        return 0  # The run was stopped, and the script has nothing left to do.
+    if isinstance(error, Left) and not current_session.has_trained():
+        return _TERMINATED  # For a worker that never registered, code 0 means that its script ran to the end.
+    code = script_runner.report(error)
+    # The worker cannot publish this error, so only the exit code can show that the script is not at fault.
+    return error.exit_code if isinstance(error, ControlPlaneUnreachable) else code
+
+
+def report_failure(error: BaseException) -> None:
+    """Publish ``worker.failed`` through the session's connection, or a new one. This times out after 3 s."""
+    context = from_env(WORKER, WorkerContext)
+    session = current_session.current()
+    if session is not None:
+        session.report_failure(error)  # This does nothing if the session has already reported the error.
+        _flush(session)
+        return
+    event = failure(error, worker=context.worker, incarnation=context.incarnation)
+    bus_thread = importlib.import_module("reknit.bus.bus_thread")
+    bus = bus_thread.BusThread(context.endpoint, context.worker)
+    bus.start()
+    try:
+        bus.post(context.job, event, id=f"failed/{event.worker}/{event.incarnation}")
+    finally:
+        bus.close(_REPORT_SECONDS)
+
+
+def _flush(session: current_session.ActiveSession) -> None:
+    """Send the session's pending events, because this process exits without the interpreter's finalization."""
+    if session.bus is not None:
+        session.bus.close(_REPORT_SECONDS)
+
+
+def _use_leased_device(reason: str) -> None:
+    """Take the leased device at the point of the script at which the job's first workers took theirs."""
+    mode.check_devices_are_unused(reason)
+    device_lease.make_current(from_env(WORKER, WorkerContext).device)
+
+
+def _use_source_snapshot() -> None:
+    """Run the same source files as the other workers, even if they were edited after the run started."""
+    file = from_env(WORKER, WorkerContext).sources
+    for name in script_snapshot.activate(Path(file)) if file else ():
+        text = f"{name} has changed since the run started; this worker runs the original version"
+        print_notice(text)
+
+
+def _try_to_report(error: BaseException) -> None:
+    """Report a failure if possible. The agent publishes the exit status and the last output in any case."""
+    try:
+        report_failure(error)
+    except Exception as second:  # noqa: BLE001 - It must not hide the script's own error.
+        print_notice(f"the failure could not be reported: {one_line(second)}")
+
+
+def _exit_like_interpreter(code: int) -> NoReturn:
+    """Run the interpreter's shutdown steps, which a forked process otherwise skips, and then exit."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The handler would only raise inside an exit function.
+    # This shuts down thread pools before it joins non-daemon threads. Joining alone would wait forever for a pool that
+    # the script has not shut down.
+    _run_at_exit(_stdlib_compat.shut_down_threads)
+    session = current_session.current()
+    if session is not None:
+        # The script called `join` without a `with` statement.
+        with suppress(ReknitError):
+            _flush(session)
+    _run_at_exit(_stdlib_compat.run_exit_functions)
+    _run_at_exit(_flush_open_files)
+    _run_at_exit(gc.collect)  # This runs the remaining finalizers.
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError):
+            stream.flush()
+    os._exit(code)
+
+
+def _flush_open_files() -> None:
+    """Flush the files that the script has not closed: first text layers, then compression, then buffers.
+
+    The garbage collector finalizes these layers in any order, and loses the data of an outer layer if it closes an
+    inner layer first.
+    """
+    buffers = (io.BufferedWriter, io.BufferedRandom)
+    layers: tuple[list[io.IOBase], ...] = ([], [], [])
+    for instance in gc.get_objects():
+        kind = type(instance)  # `isinstance` would query a proxy, which could start to load its target.
+        if issubclass(kind, io.TextIOBase):
+            layers[0].append(instance)
+        elif issubclass(kind, io.BufferedIOBase) and not issubclass(kind, io.BytesIO):
+            layers[2 if issubclass(kind, buffers) else 1].append(instance)
+    for number, layer in enumerate(layers):
+        for file in layer:
+            with suppress(ValueError):  # The file is detached.
+                if not file.closed:
+                    # Only `close` writes the trailer of a compressed file.
+                    _run_at_exit(file.close if number == 1 and file.writable() else file.flush)
+
+
+def _run_at_exit(call: Callable[[], object]) -> None:
+    """Call a cleanup function at exit. An exception is printed and otherwise ignored, as ``atexit`` does."""
+    try:
+        call()
+    except BaseException as error:  # noqa: BLE001
+        sys.excepthook(type(error), error, error.__traceback__)
+
+
+def _redirect_streams(stdout: Connection, stderr: Connection) -> None:
+    os.dup2(stdout.fileno(), 1)
+    os.dup2(stderr.fileno(), 2)
+    stdout.close()
+    stderr.close()
+    # On a pipe, Python buffers 8 KiB, so the last lines before a SIGKILL would be lost.
+    for stream in (sys.stdout, sys.stderr):
+        stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    # This logs a Python traceback after a crash in native code.
+    faulthandler.enable()
+
+
+def _install_signal_handlers() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The launcher handles Ctrl-C.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    sigterm.install_handler(_drain)
+
+
+def _drain() -> None:
+    """Handle SIGTERM: leave gracefully if a session is open, and otherwise exit unless the worker has already left."""
+    session = current_session.current()
+    if session is not None:
+        session.drain("SIGTERM")
+        return
+    if current_session.has_left() or sigterm.has_script_handler():
+        return
+    current_session.mark_asked_to_leave()
+    raise SystemExit(_TERMINATED)
+
+
+def _set_environment(order: WorkerSpec) -> None:
+    os.environ.pop(AGENT, None)
+    os.environ.pop(ENDPOINT, None)
+    for name in foreign_variables(os.environ):
+        del os.environ[name]
+    os.environ[WORKER] = order.context
+
+
+def _set_threads(number: int) -> None:
+    """Set torch's intra-op threads: results are only bitwise identical if all workers use the same number."""
+    os.environ["OMP_NUM_THREADS"] = str(number)
+    torch = sys.modules.get("torch")
+    # Setting the number starts a thread pool, so skip it if OMP_NUM_THREADS has already set it.
+    if torch is not None and torch.get_num_threads() != number:
+        torch.set_num_threads(number)
+
+
+def _keep_freed_memory() -> None:
+    """Stop glibc from returning freed activation memory to the kernel, which causes page faults in every step."""
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    for variable, parameter, value in (
+        ("MALLOC_MMAP_THRESHOLD_", _M_MMAP_THRESHOLD, 32 << 20),
+        ("MALLOC_TRIM_THRESHOLD_", _M_TRIM_THRESHOLD, -1),
+    ):
+        if mallopt is not None and variable not in os.environ:
+            mallopt(parameter, value)

@@ -1,0 +1,320 @@
+"""Updates, loads, restores and hashes this worker's replica of the training state.
+
+Only the training thread uses these objects, and never while the script is computing a micro-batch.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import NoReturn
+
+import torch
+
+from reknit.checkpoint.tensor_layout import Layout
+from reknit.events import WorkerCaughtUp
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import RefusedByJob, StateError
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import Result, StateCopy
+from reknit.worker.ring.protocol.verification import UPDATE_HINT
+from reknit.worker.ring.runtime.driver import RingDriver
+from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
+
+from . import serialization
+from .accumulation import GradientSum
+from .checkpointing import Checkpointer
+from .digest import OptimizerDigest, WeightsDigest
+from .flat_buffer import FlatLayout, StepSummary
+from .restore import Restorer
+from .serializability_check import SerializabilityCheck
+from .serialization import differences
+from .tracked import Tracked
+from .untracked_state import UntrackedVariables
+
+_MAX_DIVERGENCES = 2
+"""A worker is evicted when its script has updated the weights differently from its peers this many times."""
+_DIVERGENCE_HINT = (
+    "code after the loop over the micro-batches may depend only on values that all workers share (step.loss, "
+    f"step.metrics and tracked state), not on the time, a file, ring.id or a local loss; {UPDATE_HINT}"
+)
+
+
+class ScriptState:
+    """The extra state in a checkpoint: the position in an iterable dataset, and the names of untracked variables.
+
+    The names are the keys of a map. That map is stored alone for a map-style dataset, and otherwise as the second item
+    of a pair. Earlier versions stored the variables' values in it.
+    """
+
+    def __init__(self, batches: Batches, untracked: UntrackedVariables) -> None:
+        self.untracked = untracked
+        self._batches = batches
+
+    def export(self) -> bytes:
+        """Serialize the position in an iterable dataset and the names of the untracked variables that have changed."""
+        position, changed = self._batches.export(), self.untracked.check()
+        names = msgpack_codec.pack(dict.fromkeys(changed)) if changed else b""
+        return names if position is None else msgpack_codec.pack([position, names])
+
+    def load(self, data: bytes, step: int) -> None:
+        """Restore the dataset position at ``step``, and warn about untracked variables that were not restored."""
+        names = data
+        if self._batches.export() is not None:
+            position, names = msgpack_codec.unpack(data) if data else (None, b"")
+            self._batches.restore(position, step)
+        self.untracked.resumed(step, list(msgpack_codec.unpack(names)) if names else [])
+
+
+class StateDigests:
+    """Computes the digests of the weights and of the optimizer state, which workers compare to detect divergence."""
+
+    def __init__(self, tracked: Tracked, flat: FlatLayout) -> None:
+        self._tracked, self._flat = tracked, flat
+        self._version = (0, 0)
+        self.weights = WeightsDigest((), (), self._buffers, self._changed_tensors)
+        self.weights.renew()
+        self.optimizers = OptimizerDigest(tracked)
+
+    def _buffers(self) -> list[torch.Tensor]:
+        return [tensor for _, tensor in self._flat.buffers.committed]
+
+    def _changed_tensors(self) -> tuple[list[tuple[str, torch.nn.Parameter]], list[str]] | None:
+        """Return the parameters and buffer names to digest, or None if that set is unchanged since the last call."""
+        version = self._tracked.structure(), self._flat.buffers.version
+        if version == self._version:
+            return None
+        self._version = version
+        return self._tracked.parameters(), [name for name, _ in self._flat.buffers.committed]
+
+
+class Replica:
+    """This worker's copy of the training state, with methods to update, save, restore and sync it.
+
+    Attributes:
+        position: The number of committed steps in the weights.
+        chain: The rolling hash of the results of those steps.
+    """
+
+    def __init__(
+        self,
+        *,
+        driver: RingDriver,
+        tracked: Tracked,
+        batches: Batches,
+        flat: FlatLayout,
+        ledger: LedgerQueue,
+        digests: StateDigests,
+        script_state: ScriptState,
+        inspection: SerializabilityCheck,
+        checkpointer: Checkpointer,
+        restorer: Restorer,
+    ) -> None:
+        self.tracked = tracked
+        self.script_state = script_state
+        self.checkpointer = checkpointer
+        self.restorer = restorer
+        self._driver = driver
+        self._batches = batches
+        self._flat = flat
+        self._ledger = ledger
+        self._digests = digests
+        self._inspection = inspection
+
+        self.position = self.chain = 0
+        self._last_applied: Committed | None = None
+        self._entered_step = -1
+        self._catching_up_since: float | None = None
+        self._divergences = 0
+        self._differences: list[str] = []
+
+    def begin_step(self, step: int) -> None:
+        """Start any checkpoint or snapshot that is due before ``step``, and notify the ring that the step begins."""
+        driver = self._driver
+        self._inspection.look()
+        is_live = step == self.position and self._catching_up_since is None
+        self.checkpointer.begin_step(step, self._last_committed() if is_live else None)
+        driver.send(ev.StepStarted(step))
+        if self._catching_up_since is not None and step >= driver.state.step:
+            seconds, self._catching_up_since = time.monotonic() - self._catching_up_since, None
+            driver.sink.post(
+                WorkerCaughtUp(
+                    worker=driver.worker,
+                    incarnation=driver.state.incarnation,
+                    generation=max(driver.state.generation, driver.state.world.generation if driver.state.world else 0),
+                    step=step,
+                    seconds=seconds,
+                )
+            )
+
+    def before_micro_batches(self, step: int) -> None:
+        """Detect changes that the script made since the previous step, such as modified buffers or replaced layers."""
+        if step == self._entered_step:
+            return  # The script iterates over the step again, and an abandoned slot may have changed the buffers.
+        self._entered_step = step
+        self._flat.commit_buffers()
+        self.tracked.settings.before_micro_batches()
+        self.checkpointer.before_micro_batches(step)
+
+    def apply(self, step: int, result: Result, rounds: GradientSum | None) -> StepSummary:
+        """Write an all-reduce result to the gradients and the module buffers. See :meth:`FlatLayout.apply`."""
+        self.tracked.settings.after_micro_batches()
+        self.checkpointer.wait()
+        try:
+            # The layout differs if this worker computed no slot since the script changed what is trained.
+            self._flat.adopt_layout(result.shape)
+        except StateError as error:
+            self._refuse(f"result of step {step}: {error}", error)
+        schedule = self._batches.schedule
+        summary = self._flat.apply(
+            result.buffer,
+            result.on_device,
+            samples=self._batches.count(step),
+            micro_batch=schedule.micro_batch,
+            used=schedule.used(step),
+            rounds=rounds,
+        )
+        self.checkpointer.confirm(step, result.of.settled.weights, result.of.settled.state)
+        self.checkpointer.schedule(result.of)
+        self.position, self.chain = step + 1, result.of.chain
+        self._last_applied = result.of
+        return summary
+
+    def save_evaluated(self, *, next_step_started: bool) -> None:
+        """Take a checkpoint of the state that was just evaluated for ``--keep-best``."""
+        last = self._last_committed()
+        if last is not None and self.position < self._driver.state.total:  # The final state is saved in any case.
+            self.checkpointer.save_evaluated(last, next_step_started=next_step_started)
+
+    def finish(self, timeout: float) -> None:
+        """Save the final checkpoint of the run, and wait up to ``timeout`` seconds for its files to be written."""
+        self._flat.restore_buffers()  # A slot of a step that was never committed may have changed them.
+        last = self._last_applied
+        is_final = last is not None and last.step + 1 == self.position == self._driver.state.total
+        self.checkpointer.save_final(last if is_final else None, timeout)
+
+    def close(self) -> None:
+        """Remove the optimizer hook and stop writing checkpoints."""
+        self._inspection.close()
+        self.checkpointer.close(0.0)
+
+    def _last_committed(self) -> Committed | None:
+        """Return the step that produced the current state, or None if this worker loaded the state instead."""
+        last = self._last_applied
+        return last if last is not None and (last.step + 1, last.chain) == (self.position, self.chain) else None
+
+    def restore(self) -> None:
+        """Restore the latest checkpoint or snapshot when no running worker has the current training state."""
+        self.position, self.chain = self.restorer.restore(self.position, self._ledger)
+        self._load_script_state(self.restorer.script)
+
+    def load(self, copy: StateCopy) -> None:
+        """Load the training state that a peer has sent, and the records of which samples recent steps used.
+
+        Raises:
+            RefusedByJob: If the state does not match the tracked objects, or if this worker's weights have
+                repeatedly differed from those of the other workers.
+        """
+        self.script_state.untracked.check()
+        self.checkpointer.wait()
+        layout = Layout.decode(copy.layout)
+        if self._driver.state.weights.script_mismatches > self._divergences:
+            self._report_divergence(copy.step, layout)
+        try:
+            serialization.load(self.tracked, layout, copy.memory)
+        except StateError as error:
+            self._refuse(
+                f"the run's state before step {copy.step} does not match this worker's objects: {error}", error
+            )
+        self._flat.commit_buffers()
+        self.checkpointer.discard()
+        self._ledger.merge(copy.ledger)
+        self.start_catching_up()
+        self.position, self.chain = copy.step, copy.chain
+        self._driver.send(ev.StateLoaded(copy.step))
+        self._load_script_state(copy.script)
+
+    def reload(self, copy: StateCopy) -> None:
+        """Load a peer's state again, to undo the script's changes since :meth:`load`."""
+        self.checkpointer.wait()
+        serialization.load(self.tracked, Layout.decode(copy.layout), copy.memory)
+        self._flat.commit_buffers()
+
+    def start_catching_up(self) -> None:
+        """Record that this worker starts replaying missed steps. It publishes ``worker.caught_up`` when done."""
+        self._catching_up_since = time.monotonic()
+
+    def _load_script_state(self, data: bytes) -> None:
+        self.script_state.load(data, self.position)
+        if self._batches.over():
+            self._driver.send(ev.DataExhausted(self.position))
+
+    def _report_divergence(self, step: int, layout: Layout) -> None:
+        """Explain how this worker's state differs from the peer's. Warn the first time, and then raise an error."""
+        self._divergences = self._driver.state.weights.script_mismatches
+        found = differences(self.tracked, layout)
+        if step != self.position:  # Counters and schedulers have advanced in the meantime, so they always differ.
+            later = f", {step - self.position} step{'s' * (step - self.position > 1)} later"
+            found = [f"{difference}{later}" for difference in found if ".param_groups." in difference]
+        self._differences = found[:3] or self._differences
+        details = [*self._differences]
+        if changed := self.script_state.untracked.names():
+            details.append(f"these untracked variables change between steps: {changed}")
+        reason = (
+            f"the script on {self._driver.worker} updated the weights differently than the other workers in step "
+            f"{self.position - 1}" + "".join(f"; {detail}" for detail in details)
+        )
+        if self._divergences < _MAX_DIVERGENCES:
+            print_notice(f"{reason}. If this happens again, the worker is evicted; {_DIVERGENCE_HINT}")
+            return
+        reason = f"{reason}, and this has happened before"
+        self._driver.publish_refusal(f"{reason} ({_DIVERGENCE_HINT})")
+        raise RefusedByJob(reason, hint=_DIVERGENCE_HINT)
+
+    def _refuse(self, reason: str, error: StateError) -> NoReturn:
+        self._driver.publish_refusal(f"{reason} ({error.hint})" if error.hint else reason)
+        raise RefusedByJob(reason, hint=error.hint) from error
+
+    def copy_for_joining_workers(self, step: int) -> None:
+        """Copy the training state before ``step`` for the joining workers that have requested it."""
+        self._flat.restore_buffers()
+        self.checkpointer.copy_for_joining_workers(step, self.chain)
+
+    def start_digest(self, downloads: Downloads) -> None:
+        """Start to hash the weights on their device. Call :meth:`report_digests` after the downloads."""
+        self._digests.weights.renew()
+        self._digests.weights.start(downloads)
+
+    def report_digests(self, step: int) -> None:
+        """Complete the digest of the weights, and at a checkpoint also of the optimizers, and pass it to the ring."""
+        weights = self._digests.weights
+        digest = weights.take()
+        is_saved = step in (self._driver.state.total, self.checkpointer.checkpoint_step)
+        state = self._optimizer_digest() if is_saved else 0
+        self._driver.send(ev.DigestComputed(step, digest, state=state, sketch=weights.sketch()))
+
+    def _optimizer_digest(self) -> int:
+        cpu_start = time.thread_time()
+        try:
+            return self._digests.optimizers.take()
+        except StateError:  # The state is not serializable on any worker, which `SerializabilityCheck` has reported.
+            return 0
+        finally:
+            self.checkpointer.stall_seconds += time.thread_time() - cpu_start
+
+    def find_nan_parameter(self) -> str:
+        """Return the name of the first trained parameter that contains NaN, or an empty string.
+
+        Inf, buffers and frozen parameters are not checked, because masks legitimately contain non-finite values.
+        """
+        return next((name for name, parameter in self.tracked.trained() if parameter.detach().isnan().any()), "")
+
+    def final_digest(self) -> int:
+        """Return the digest of all tracked objects, without the optimizers if they are not serializable."""
+        try:
+            return serialization.digest(self.tracked)
+        except StateError:
+            return serialization.digest(self.tracked, optimizers=False)

@@ -1,0 +1,457 @@
+"""The entry point of ring mode: ``reknit.join()`` returns a ``Ring``."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+from types import TracebackType
+from typing import IO, Any, Self, cast
+
+import torch
+
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.runtime import _stdlib_compat
+from reknit.runtime.atomic_file import DurableFile
+from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
+from reknit.worker.process import current_session, mode, sigterm
+from reknit.worker.process.failure import Interrupted, is_script_error
+from reknit.worker.ring.data.batches import Collate
+from reknit.worker.ring.data.inputs import batches_of, resolve_eval_inputs
+
+from .accumulation import Accumulation, LrRule
+from .accumulation_schedule import GradientNoise
+from .once_per_machine import once
+from .session import ONE_TRAINING_PER_RUN, Session
+from .step_api import Step
+
+
+class Ring:
+    """A worker's handle on an elastic training run. Create it with :func:`join`, and use it as a context manager."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._pid = os.getpid()
+
+    def __enter__(self) -> Self:
+        """Enter the ``with`` block and return this ``Ring``."""
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Leave the ring: gracefully after a normal exit, and immediately after an exception, which propagates."""
+        if os.getpid() != self._pid:
+            return  # This is a fork of the worker. It has none of the session's threads.
+        graceful = error is None or isinstance(error, Interrupted)
+        graceful = graceful or (isinstance(error, SystemExit) and error.code in {None, 0})
+        if error is not None and is_script_error(error):
+            # Report the error before the connections close, so that the other workers learn the cause.
+            self._session.report_failure(error)
+        try:
+            if graceful:
+                self._session.leave_loop()
+        except BaseException:
+            graceful = False
+            raise
+        finally:
+            self._session.close(failed=not graceful)
+
+    def track(self, **objects: Any) -> None:
+        """Declare the training state, which is sent to joining workers and saved in checkpoints.
+
+        Args:
+            **objects: Modules, and other objects with ``state_dict`` and ``load_state_dict``, such as optimizers and
+                schedulers. The gradients of all module parameters that require one are reduced. Wrap counters and other
+                plain values in :class:`reknit.Values`. A random generator of torch, NumPy or ``random`` is not saved.
+                Instead, it is reseeded for each micro-batch, like the global generators.
+
+        Raises:
+            StateError: If an object has no ``state_dict``, or if its name is already in use.
+            UsageError: If :meth:`steps` was already called.
+
+        Example::
+
+            ring.track(model=model, optimizer=optimizer, scheduler=scheduler, rng=numpy.random.default_rng())
+        """
+        self._session.track(**objects)
+
+    def merge(self, name: str, how: str | Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]) -> None:
+        """Declare how to combine the values that a step's micro-batches leave in a module buffer.
+
+        Each micro-batch starts from the value that the buffer had before the step. A buffer of a custom module that has
+        several elements and changes in the forward pass must be declared. See docs/how-to/ring-recipes.md.
+
+        Args:
+            name: The buffer's name, starting with the tracked name of its module, such as ``model.bank.seen``. Shell
+                patterns such as ``*.seen`` are allowed.
+            how: ``"mean"`` (for each element, over the micro-batches that wrote it), ``"sum"`` (of the increments),
+                ``"min"``, ``"max"``, ``"first"``, ``"last"``, or a function. The function receives the value before the
+                step and the list of the micro-batches' values in slot order, and returns a tensor of the buffer's
+                shape.
+
+        Raises:
+            UsageError: If no buffer matches, if ``how`` is unknown, or if :meth:`steps` was already called.
+
+        Example::
+
+            ring.track(model=model, optimizer=optimizer)
+            ring.merge("model.router.tokens_per_expert", "sum")
+        """
+        self._session.merge(name, how)
+
+    def steps(
+        self,
+        dataset: Any,
+        *,
+        micro_batch: int | None = None,
+        slots: int = 8,
+        block_size: int = 1,
+        epochs: int = 1,
+        seed: int = 0,
+        collate: Collate | None = None,
+        steps: int | None = None,
+        done: int = 0,
+        accumulate: int | Mapping[int, int] | GradientNoise = 1,
+        lr_rule: LrRule | None = None,
+    ) -> Iterator[Step]:
+        """Start training, and return an iterator over the steps of the run.
+
+        The global batch of a step consists of ``slots`` micro-batches, for any number of workers. A worker that joins
+        or resumes a run receives the tracked state, and its iterator starts at the run's current step.
+
+        Args:
+            dataset: A map-style dataset, an iterable dataset, or a ``DataLoader``, whose sampler, batch size and worker
+                processes are used. It must be equal on all workers. With None, each slot yields a seed and generators,
+                from which the script creates its own batch.
+            micro_batch: The number of samples per slot. Omit it for a ``DataLoader``.
+            slots: The number of micro-batches per step. ``reknit run --slots`` overrides it.
+            block_size: The number of consecutive micro-batches whose gradients are added first. A worker needs one
+                gradient buffer per block, so ``slots`` divided by the usual number of workers uses the least memory.
+                The value affects rounding. ``reknit run --block-size`` overrides it.
+            epochs: The number of passes over the dataset. The last step of an epoch can be smaller than the others.
+            seed: The seed of the sample order and of each slot's random numbers.
+            collate: Converts a list of samples to a batch. It defaults to torch's ``default_collate``.
+            steps: The length of the whole run in steps, instead of ``epochs``.
+            done: The number of completed steps in a state that the script has loaded itself. A later checkpoint or the
+                state of a running job takes precedence.
+            accumulate: The number of rounds of ``slots`` micro-batches per optimizer step. Pass a number, a schedule
+                such as ``{0: 1, 1000: 4}`` (four rounds from round 1000 on), or a :class:`GradientNoise`.
+            lr_rule: Multiplies the learning rate by the number of rounds (``"linear"``) or by its square root
+                (``"sqrt"``).
+
+        Raises:
+            UsageError: If an argument is invalid, the dataset is empty, no module is tracked, or this is a second call.
+            RefusedByJob: During the iteration, if this worker's configuration or state differs from the job's.
+
+        Example::
+
+            for step in ring.steps(dataset, micro_batch=32, slots=8, epochs=10):
+                for x, y in step:
+                    step.backward(F.cross_entropy(model(x), y))
+                optimizer.step()
+        """
+        slots = self._session.slots or slots
+        return self._session.run(
+            batches_of(
+                dataset, micro_batch=micro_batch, slots=slots, epochs=epochs, seed=seed, collate=collate, steps=steps
+            ),
+            done=done,
+            block_size=self._session.context.block_size or block_size,
+            accumulation=Accumulation(slots, accumulate, lr_rule),
+        )
+
+    def clip_grad_norm_(
+        self,
+        max_norm: float,
+        norm_type: float = 2.0,
+        *,
+        parameters: Iterable[torch.nn.Parameter] | None = None,
+        error_if_nonfinite: bool = False,
+    ) -> float:
+        """Clip the step's gradients in place, like :func:`torch.nn.utils.clip_grad_norm_`.
+
+        Call this after the micro-batch loop and before ``optimizer.step()``.
+
+        Args:
+            max_norm: The maximum total norm.
+            norm_type: The order of the norm: any positive number, or infinity.
+            parameters: The parameters whose gradients to clip. It defaults to all trained parameters.
+            error_if_nonfinite: Whether to raise an error if the total norm is NaN or Inf.
+
+        Returns:
+            The total norm before clipping, which is identical on all workers.
+
+        Raises:
+            UsageError: If the step's gradient is not in place.
+            NotFinite: If ``error_if_nonfinite`` is set and the norm is not finite.
+
+        Example::
+
+            norm = ring.clip_grad_norm_(1.0)
+            optimizer.step()
+        """
+        loop = self._session.loop
+        if loop is None:
+            raise UsageError(
+                "there is no gradient to clip", hint="call ring.clip_grad_norm_ in the loop over the steps"
+            )
+        trained = loop.parameters_with_gradients(None if parameters is None else list(parameters))
+        norm = torch.nn.utils.get_total_norm([p.grad for p in trained if p.grad is not None], norm_type)
+        if error_if_nonfinite and not norm.isfinite():
+            raise NotFinite(
+                f"cannot clip the gradients: their norm of order {norm_type:g} is {norm}",
+                hint="step.nonfinite lists the micro-batches that produced NaN or Inf",
+            )
+        torch.nn.utils.clip_grads_with_norm_(trained, max_norm, norm)
+        return float(norm)
+
+    def evaluate(
+        self,
+        dataset: Any,
+        measure: Callable[[Any], Mapping[str, Any]],
+        *,
+        micro_batch: int | None = None,
+        name: str = "",
+        collate: Collate | None = None,
+    ) -> dict[str, float]:
+        """Evaluate a dataset on all workers together. The result is bitwise identical for any number of workers.
+
+        Every worker must call this at the same point, between two steps or after the last one. The workers share the
+        micro-batches, and take over those of a worker that fails. The buffers of tracked modules and the global random
+        generators are restored afterwards. Call ``model.eval()`` and ``model.train()`` yourself.
+
+        Args:
+            dataset: A map-style dataset, or a ``DataLoader`` over one. It must be equal on all workers.
+            measure: Returns the metrics of a batch by name. Each is either the mean over the batch, as a number or a
+                tensor with one element, or a ``(sum, count)`` pair. It runs under ``torch.no_grad()``, with a seed that
+                is specific to the micro-batch.
+            micro_batch: The number of samples per micro-batch. It defaults to the batch size of a ``DataLoader``.
+            name: Identifies the evaluation in events and in ``--keep-best``.
+            collate: Converts a list of samples to a batch.
+
+        Returns:
+            The mean of each metric, over the micro-batches that returned it.
+
+        Raises:
+            UsageError: If called before the first step or inside the micro-batch loop, if an argument is invalid, or if
+                a metric is not a number.
+
+        Example::
+
+            def measure(batch):
+                x, y = batch
+                return {"accuracy": (model(x).argmax(1) == y).float().mean()}
+
+
+            accuracy = ring.evaluate(validation, measure, micro_batch=256)["accuracy"]
+        """
+        evaluator = self._session.evaluator
+        self._session.finish_if_loop_was_left()
+        if evaluator is None:
+            raise UsageError("ring.evaluate was called before ring.steps", hint="call it in the loop over the steps")
+        dataset, size, collate = resolve_eval_inputs(dataset, micro_batch, collate)
+        return evaluator.evaluate(dataset, measure, micro_batch=size, name=name, collate=collate)
+
+    def save(self, value: Any, path: str | os.PathLike[str]) -> bool:
+        """Write a file atomically with :func:`torch.save` on the main process. Other workers do nothing.
+
+        If the process dies while it writes, the previous file remains, and no other worker repeats the write. Use
+        checkpoints for state that must survive failures.
+
+        Args:
+            value: The object to save.
+            path: The file to write. Missing directories are created.
+
+        Returns:
+            Whether this worker wrote the file.
+
+        Raises:
+            UsageError: If called before the first step, when no main process has been chosen.
+            OSError: If the file cannot be written.
+
+        Example::
+
+            ring.save(model.state_dict(), "output/model.pt")
+        """
+        if not self._session.members:
+            raise UsageError(
+                "ring.save cannot be called before the first training step",
+                hint="call it in the loop over the steps, or after it",
+            )
+        if not self.is_main_process:
+            return False
+        _save_atomically(value, path)
+        return True
+
+    def once(self, name: str) -> AbstractContextManager[bool]:
+        """Run a block on one worker per machine while the others wait, for example to download a dataset.
+
+        If that worker raises or dies inside the block, the next worker runs it. Once the block has completed, all
+        workers of this run on the machine skip it, including those that start later.
+
+        Args:
+            name: Distinguishes several such blocks.
+
+        Returns:
+            A context manager whose value is whether this worker must do the work.
+
+        Raises:
+            UsageError: If the directory for temporary files is not writable.
+
+        Example::
+
+            with ring.once("tokens") as is_my_turn:
+                if is_my_turn:
+                    tokenize_corpus("tokens.pt")
+        """
+        if self._session.bus is None:
+            return contextlib.nullcontext(True)
+        return once(name, f"{self._session.context.job}/{self._session.context.run}")
+
+    @property
+    def job(self) -> str:
+        """The name of the job, or ``"solo"`` without a launcher."""
+        return self._session.context.job
+
+    @property
+    def run(self) -> str:
+        """The name of the run, which is derived from its start time. Use it to name directories and loggers.
+
+        It is available before the first step, and it is the same on all workers and after a resume.
+        """
+        return self._session.run_name
+
+    @property
+    def id(self) -> str:
+        """The ID of this worker, or ``"solo"`` without a launcher."""
+        return self._session.context.worker
+
+    @property
+    def device(self) -> torch.device:
+        """The device that this worker should train on, or the CPU if there is no accelerator.
+
+        Each worker of a node gets a different device, as long as there are enough. Without a launcher, it is the first
+        device.
+
+        Example::
+
+            model.to(ring.device)
+        """
+        accelerator = torch.accelerator.current_accelerator(check_available=True)
+        if accelerator is None:
+            return torch.device("cpu")
+        return torch.device(accelerator.type, self._session.context.device % torch.accelerator.device_count())
+
+    @property
+    def size(self) -> int:
+        """The current number of workers in the ring. It changes with the membership.
+
+        Raises:
+            UsageError: If accessed before the first step.
+        """
+        if not self._session.members:
+            raise UsageError(
+                "ring.size is not available before the first training step",
+                hint="the global batch size is slots × micro_batch for any number of workers, so do not scale the "
+                "learning rate by ring.size",
+            )
+        return len(self._session.members)
+
+    @property
+    def generation(self) -> int:
+        """The number of the current membership, which grows with each change. It is 0 before the first step."""
+        loop = self._session.loop
+        return loop.driver.state.generation if loop is not None else 0
+
+    @property
+    def is_main_process(self) -> bool:
+        """Whether this worker is the main process, which should write logs and files, like ``rank == 0`` in DDP.
+
+        It is true on exactly one worker at a time. The main process can change when the membership changes, so do not
+        cache this value. After training it reflects the final membership.
+
+        Raises:
+            UsageError: If accessed before the first step, when no main process has been chosen.
+        """
+        if not self._session.members:
+            raise UsageError(
+                "ring.is_main_process is not available before the first training step",
+                hint="load weights on every worker and create directories with exist_ok=True; to prepare something on "
+                "one worker while the rest wait, use `with ring.once(name) as mine:`",
+            )
+        self._session.finish_if_loop_was_left()
+        return self._session.main_worker == self.id
+
+
+def _is_a_script() -> bool:
+    """Return whether this process runs a script, as opposed to an interactive session, a notebook or pytest."""
+    at_a_prompt = hasattr(sys, "ps1") or "ipykernel" in sys.modules
+    return not at_a_prompt and "PYTEST_CURRENT_TEST" not in os.environ
+
+
+def join() -> Ring:
+    """Join the job that ``reknit run`` started this process for. Without a launcher, train as a single worker.
+
+    Raises:
+        StateError: If this process has already joined.
+        UsageError: If ``reknit run`` has no ``--ring`` flag, and the script has already used one of several devices.
+            Also raised in a child process of ``multiprocessing`` that is importing the script.
+        UnsupportedInRingMode: If the script has already finished a training. A run has only one.
+        ControlPlaneUnreachable: If the broker does not respond within ten minutes.
+
+    Example::
+
+        with reknit.join() as ring:
+            ring.track(model=model, optimizer=optimizer)
+            for step in ring.steps(dataset, micro_batch=32):
+                for x, y in step:
+                    step.backward(F.cross_entropy(model(x), y))
+                optimizer.step()
+    """
+    if _stdlib_compat.is_importing_parents_script():  # The child would register under the name of its parent.
+        raise UsageError(
+            "a child process, such as a DataLoader worker, called reknit.join() while it imported the script",
+            hint='put the training code under `if __name__ == "__main__":`',
+        )
+    if isinstance(current_session.current(), Session):
+        raise StateError(
+            "this process has already called reknit.join()", hint="call reknit.join() only once in a process"
+        )
+    mode.select_ring("called reknit.join()")
+    context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
+    if current_session.has_trained() and (context is not None or _is_a_script()):
+        raise UnsupportedInRingMode(
+            "reknit.join was called again after training had finished", hint=ONE_TRAINING_PER_RUN
+        )
+    sigterm.reinstall_handler()
+    if current_session.was_asked_to_leave():
+        raise SystemExit(128 + signal.SIGTERM)
+    session = Session(context)
+    current_session.set_current(session)
+    return Ring(session)
+
+
+class _FileAdapter:
+    """Gives a ``DurableFile`` the interface that ``torch.save`` expects."""
+
+    def __init__(self, file: DurableFile) -> None:
+        self._file = file
+
+    def write(self, data: bytes | memoryview) -> int:
+        self._file.write(data)
+        return len(data)
+
+    def flush(self) -> None:
+        """Do nothing, because this adapter does not buffer writes."""
+
+
+def _save_atomically(value: Any, path: str | os.PathLike[str]) -> None:
+    # A missing directory would otherwise crash each worker in turn as it becomes the main process.
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    with DurableFile(Path(path)) as file:
+        torch.save(value, cast(IO[bytes], _FileAdapter(file)))

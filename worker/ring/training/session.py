@@ -1,0 +1,370 @@
+"""The session that implements a ``Ring``. It holds the tracked objects and the broker connection."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+
+from reknit.bus.bus_thread import BusThread
+from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.runtime import telemetry
+from reknit.runtime.errors import StateError, UnsupportedInRingMode, UsageError
+from reknit.worker.process import current_session
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.process.current_session import BROKER_TIMEOUT
+from reknit.worker.process.failure import Left, failure
+from reknit.worker.process.memory import largest_resident_state, total_memory
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.reduction.exchange import ServerExchange
+from reknit.worker.reduction.pool import ServerPool
+from reknit.worker.ring.collective.server_transport import ServerTransport
+from reknit.worker.ring.collective.transport import TransportChoice
+from reknit.worker.ring.data import random_generators
+from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import Result
+from reknit.worker.ring.protocol.verification import DataQueries, Diverged
+from reknit.worker.ring.runtime.driver import RingDriver
+from reknit.worker.ring.runtime.event_sink import BusEventSink, EventSink
+from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
+from reknit.worker.ring.runtime.ring_thread import RingThread
+from reknit.worker.ring.runtime.step_timeline import Timeline
+
+from . import serialization, untracked_state
+from .accumulation import Accumulation
+from .checkpointing import Checkpointer
+from .evaluation import Evaluator
+from .fault_injection import FaultInjector
+from .flat_buffer import FlatLayout, read_summary
+from .hooks import NonFiniteReporter, SampleOrderReporter
+from .job_client import JobClient, JobEventListener
+from .overlap import BackwardOverlap
+from .registration import Registration, has_deterministic_kernels
+from .replica import Replica, ScriptState, StateDigests
+from .restore import Restorer, reject_tracked_copies
+from .script_checks import ScriptChecks
+from .serializability_check import SerializabilityCheck
+from .slot_sums import SlotSums
+from .snapshotter import Snapshotter
+from .step_api import Step
+from .step_loop import StepLoop
+from .tracked import ROUNDS, Merge, Tracked
+
+_FLUSH_TIMEOUT = 5.0
+
+ONE_TRAINING_PER_RUN = (
+    "a run can train only once, because a replacement worker would start with the first training loop. Use one "
+    "job for each fold or stage, and pass it as an argument: reknit run --job fold$fold train.py $fold"
+)
+
+
+class Session:
+    """The state of a process from ``reknit.join()`` to the end of its ``with`` block.
+
+    Args:
+        context: The worker's configuration from its agent, or None for a single worker without a launcher.
+
+    Attributes:
+        slots: The number of slots that overrides the script's argument, or 0.
+        loop, evaluator: These exist once the script has called ``Ring.steps``.
+    """
+
+    has_ring = True
+
+    def __init__(self, context: WorkerContext | None) -> None:
+        self.context = context or _standalone_context()
+        self.slots = self.context.slots
+        self.run_name = time.strftime("%Y%m%d-%H%M%S") if context is None else context.first_run or context.run
+        self.tracked = Tracked()
+        self.loop: StepLoop | None = None
+        self.evaluator: Evaluator | None = None
+        self.bus: BusThread | None = None
+        self.leave_reason = ""
+        self.open_leases = 0
+        self.return_shards: Callable[[], None] | None = None
+        self._generators: dict[str, Any] = {}
+        self._reported: BaseException | None = None
+        self._sink: EventSink = EventSink()
+        if context is not None:
+            started = time.time_ns()
+            telemetry.setup(
+                "reknit-worker",
+                instance=context.worker,
+                job=context.job,
+                run=context.run,
+                node=context.node,
+                worker=context.worker,
+            )
+            telemetry.add(context.trace, "worker.start", context.asked_at or started, started)
+            self.bus = BusThread(context.endpoint, context.worker)
+            self.bus.start(timeout=BROKER_TIMEOUT)
+            self._sink = BusEventSink(self.bus, context, join_start=started)
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The current workers in ring order. This is empty before the first step."""
+        return () if self.loop is None else self.loop.job.members
+
+    @property
+    def main_worker(self) -> str:
+        """The ID of the main process: the first worker in the ring, or the first that ended the run with ``break``."""
+        ended_by = self.loop.driver.state.ended_by if self.loop is not None else frozenset()
+        return next((worker for worker in self.members if not ended_by or worker in ended_by), "")
+
+    @property
+    def slot(self) -> int:
+        """The index of the micro-batch that the script is computing, or -1 between micro-batches."""
+        return self.loop.slot if self.loop is not None else -1
+
+    def track(self, **objects: Any) -> None:
+        """Add objects to the training state. This implements :meth:`Ring.track`."""
+        if self.loop is not None:
+            raise UsageError(
+                "ring.track must be called before ring.steps", hint="track all objects before the training loop"
+            )
+        generators = {name: value for name, value in objects.items() if random_generators.is_seedable(value)}
+        for name, generator in generators.items():
+            if self._generators.get(name, generator) is not generator:
+                raise StateError(
+                    f"a different object is already tracked as {name}", hint="use a different name for each object"
+                )
+        self.tracked.add(**{name: value for name, value in objects.items() if name not in generators})
+        self._generators |= generators
+
+    def merge(self, name: str, how: str | Merge) -> None:
+        """Declare how to combine a module buffer across micro-batches. This implements :meth:`Ring.merge`."""
+        if self.loop is not None:
+            raise UsageError("ring.merge must be called before ring.steps", hint="call it directly after ring.track")
+        self.tracked.merge(name, how)
+
+    def run(self, batches: Batches, *, done: int, block_size: int, accumulation: Accumulation) -> Iterator[Step]:
+        """Start training, and return an iterator over the steps. This implements :meth:`Ring.steps`."""
+        if not 0 <= done <= batches.schedule.steps:
+            raise UsageError(
+                f"done must be between 0 and the run's total of {batches.schedule.steps} steps, got done={done}",
+                hint="set done to the number of completed steps, or increase epochs",
+            )
+        if type(block_size) is not int or block_size < 1:
+            raise UsageError(
+                f"block_size must be a positive integer, got {block_size!r}",
+                hint="pass the number of micro-batches that each worker usually computes in a step, or omit block_size",
+            )
+        if self.loop is not None:
+            raise UnsupportedInRingMode("ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN)
+        if not self.tracked.modules:
+            raise UsageError(
+                "no trainable parameters are tracked", hint="call ring.track(model=model, optimizer=optimizer)"
+            )
+        self.loop = self._build_loop(batches, accumulation, done, block_size)
+        self.evaluator = Evaluator(self.loop)
+        current_session.mark_training_started()
+        self.loop.job.start()
+        if self.leave_reason:
+            self.loop.job.request_leave(self.leave_reason)
+        return self.loop.steps()
+
+    def _build_loop(self, batches: Batches, accumulation: Accumulation, done: int, block_size: int) -> StepLoop:
+        """Create the step loop and the components that it uses, in dependency order."""
+        context, tracked, bus, schedule = self.context, self.tracked, self.bus, batches.schedule
+        optimizers = [value for value in tracked.others.values() if isinstance(value, torch.optim.Optimizer)]
+
+        # The training state.
+        untracked_parameters = untracked_state.check_script(tracked, init_from=bool(context.init_from))
+        accumulation.wrap_optimizers(optimizers)
+        if accumulation.schedule:
+            tracked.add(**{ROUNDS: accumulation})
+            tracked.optional.add(ROUNDS)  # A checkpoint from a run without accumulation does not contain it.
+        tracked.prime()
+        tracked.begin()
+        if context.init_from:
+            reject_tracked_copies(tracked)
+        batches.declared_generators = random_generators.find_declared(
+            self._generators, tracked.submodules(), tracked.others
+        )
+        tracked.reseeded = batches.generators()
+        untracked = untracked_state.UntrackedVariables(tracked)
+        script_state = ScriptState(batches, untracked)
+        flat = FlatLayout(tracked, slots=schedule.slots, gradient_dtype=context.gradient_dtype)
+        digests = StateDigests(tracked, flat)
+        snapshotter = Snapshotter(tracked, warm_up_to=largest_resident_state(total_memory(), context.snapshot_memory))
+
+        # The ring protocol.
+        transport = TransportChoice(context.transport, [parameter for _, parameter in tracked.trained()])
+        data = DataQueries(
+            schedule.used, batches.samples, batches.order_of, batches.auditable, untracked.generator_names
+        )
+        driver = RingDriver(
+            context,
+            self._sink,
+            schedule,
+            transport.buffer_shape(flat.shape),
+            data=data,
+            evaluate_loss=_loss_of,
+            block_size=block_size,
+            deterministic_kernels=has_deterministic_kernels(parameter for _, parameter in tracked.parameters()),
+            rolling_hash=transport.rolling_hash,
+        )
+        batches.owned = driver.state.slots_of
+
+        # Saving and restoring.
+        checkpointer = Checkpointer(
+            driver,
+            tracked,
+            snapshotter,
+            (digests.weights, digests.optimizers) if context.verify_weights else None,
+            export_script=script_state.export,
+            export_ledger=driver.ledger.export,
+            done=done,
+        )
+        restorer = Restorer(driver, tracked, flat, schedule, memory_snapshots=checkpointer.memory, bus=bus, done=done)
+        # With `--init-from`, the initial weights are replaced, so their digest is irrelevant.
+        digest = 0 if context.init_from else serialization.digest(tracked) or 1
+        driver.send(ev.Initialized(digest, restorer.restorable_step()))
+        if done:
+            driver.send(ev.ResumeStepDeclared(done))
+
+        # The ring thread and the job.
+        registration = Registration(driver, tracked, batches, bus, accumulation.schedule)
+        may_use_servers = bus is not None and context.transport == "tcp" and context.reduction != "ring"
+        servers = ServerPool(context) if may_use_servers else None
+        ring_thread = RingThread(
+            driver,
+            transport=transport.create(driver.interrupted)
+            if servers is None
+            else ServerTransport(ServerExchange(context, servers, self._sink.post), driver.interrupted),
+            prepare_copy=snapshotter.ready,
+            find_checkpoint=restorer.restorable_step,
+        )
+        meter = HeartbeatMeter(driver, schedule, lambda: restorer.store_error)
+        faults = FaultInjector(context.worker, tracked, allowed=context.chaos)
+        events = JobEventListener(driver, ring_thread, checkpointer, faults)
+        job = JobClient(
+            driver=driver,
+            ring_thread=ring_thread,
+            bus=bus,
+            registration=registration,
+            events=events,
+            meter=meter,
+            servers=servers,
+        )
+
+        inspection = SerializabilityCheck(tracked, job.print_on_main_process)
+        inspection.listen()
+        replica = Replica(
+            driver=driver,
+            tracked=tracked,
+            batches=batches,
+            flat=flat,
+            ledger=driver.ledger,
+            digests=digests,
+            script_state=script_state,
+            inspection=inspection,
+            checkpointer=checkpointer,
+            restorer=restorer,
+        )
+        overlaps = context.overlap and bus is not None and transport.supports_overlap
+        downloads = Downloads()
+        sums = SlotSums(flat, driver.pool, downloads, keep_on_device=transport.on_device)
+        return StepLoop(
+            driver=driver,
+            job=job,
+            replica=replica,
+            batches=batches,
+            flat=flat,
+            sums=sums,
+            downloads=downloads,
+            transport=transport,
+            overlap=BackwardOverlap(flat, sums, driver, print_notice, enabled=overlaps),
+            accumulation=accumulation,
+            meter=meter,
+            timeline=Timeline(self._sink.step, optimizers),
+            hooks=(
+                ScriptChecks(tracked, flat, untracked_parameters),
+                untracked,
+                SampleOrderReporter(driver, batches, driver.ledger),
+                NonFiniteReporter(driver),
+                *([faults] if context.chaos else []),
+            ),
+        )
+
+    def report_failure(self, error: BaseException) -> None:
+        """Publish the script's exception with the step and micro-batch in which it occurred, once per exception."""
+        if self._reported is error:
+            return
+        self._reported, loop, worker = error, self.loop, self.context.worker
+        if loop is None:
+            event = failure(error, worker=worker, incarnation=self.context.incarnation)
+        else:
+            if isinstance(error, Diverged):  # Only checkpoints are compared in full, so the snapshots may be wrong.
+                loop.replica.checkpointer.memory.clear()
+            incarnation, slot = loop.driver.state.incarnation, loop.failed_slot
+            event = failure(
+                error, worker=worker, incarnation=incarnation, step=loop.index, slot=slot, samples=loop.samples
+            )
+        self._sink.post(event)
+
+    def drain(self, reason: str) -> None:
+        """Make this worker leave the job after the current step or shard. This can be called from a signal handler.
+
+        Raises:
+            Left: If the script is neither training nor processing a shard.
+        """
+        self.leave_reason = reason or "the worker was drained"
+        if self.loop is not None:
+            # The interrupted code may hold the locks that the request needs.
+            request = self.loop.job.request_leave
+            threading.Thread(target=request, args=(self.leave_reason,), name="drain", daemon=True).start()
+        elif not self.open_leases:
+            raise Left(self.leave_reason)
+
+    def leave_loop(self) -> None:
+        """End this worker's part in the run gracefully. See :meth:`StepLoop.leave_loop`."""
+        if self.loop is not None:
+            self.loop.leave_loop(self.leave_reason)
+
+    def finish_if_loop_was_left(self) -> None:
+        """If the script has left the training loop with ``break``, agree with the peers on whether the run ends."""
+        if self.loop is not None and self.loop.left_early and sys.exc_info()[0] is None:
+            self.leave_loop()
+
+    def close(self, *, failed: bool) -> None:
+        """End the session. After a failure the broker connection stays open, so that the failure can be reported."""
+        if self.loop is not None:
+            self.loop.close()
+            if not failed and (self.leave_reason or self.loop.driver.state.stopping):
+                current_session.mark_left()
+        if self.return_shards is not None:
+            self.return_shards()
+        if isinstance(self._sink, BusEventSink):
+            self._sink.close()
+        if failed and self.bus is not None:
+            return
+        current_session.set_current(None)
+        if self.bus is not None:
+            self.bus.close(_FLUSH_TIMEOUT)
+            telemetry.flush()
+
+
+def _loss_of(result: Result) -> float | None:
+    return read_summary(result.shape, result.buffer).loss
+
+
+def _standalone_context() -> WorkerContext:
+    """Return the configuration of a single worker that runs without a launcher."""
+    verify = os.environ.get("REKNIT_VERIFY_WEIGHTS", "").strip().lower()
+    return WorkerContext(
+        endpoint=Endpoint(url=""),
+        job="solo",
+        run="solo",
+        node="solo",
+        worker="solo",
+        incarnation=1,
+        verify_weights=verify not in {"0", "false", "no", "off"},
+        transport=os.environ.get("REKNIT_TRANSPORT", "").strip() or "tcp",
+    )

@@ -1,0 +1,205 @@
+"""The public class ``reknit.State``."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from torch.nn.parallel import DistributedDataParallel
+
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.runtime.errors import UsageError
+from reknit.worker.process import agent_channel
+
+from .capture import capture
+from .ddp import ordered_reduction as ordered
+from .group import report
+from .items import Items
+
+if TYPE_CHECKING:
+    from .loops.nested_loops import Loops
+
+T = TypeVar("T")
+
+
+class State:
+    """Training state that survives a restart of all ranks.
+
+    Under ``reknit run``, the state is saved to memory between steps, and :meth:`loop` continues from there after a
+    restart. With the same world size, the result is bitwise identical to a run without failures. Under ``python`` or
+    ``torchrun``, nothing is saved and the script computes the same result.
+
+    Each item becomes an attribute. An item is an object with ``state_dict()`` and ``load_state_dict()``, a random
+    generator, or a plain value (a number, string, tensor, array, or a container of these). Items may differ between
+    ranks. The global random generators and the loop positions are saved automatically. A process has one ``State``.
+
+    Args:
+        snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the time.
+        ordered_reduction: Whether to register a communication hook on each ``DistributedDataParallel`` item that adds
+            gradients in rank order. Without it, a resumed run can differ by rounding.
+        on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after resuming with a different world size.
+        skip_restore_check: The names of items that must not be read back after a restore, for example because their
+            ``state_dict()`` has side effects or their ``load_state_dict()`` ignores some tensors on purpose.
+        **items: The state to save.
+
+    Raises:
+        UsageError: If an option is invalid, or if a model already has a communication hook.
+
+    Example::
+
+        state = reknit.State(model=model, optimizer=optimizer, best=0.0)
+        for epoch in state.loop(range(10)):
+            sampler.set_epoch(epoch)
+            for batch in state.loop(loader):
+                train_step(batch)
+            state.best = max(state.best, evaluate())
+    """
+
+    __slots__ = ("_runner",)
+    _runner: _Runner
+
+    def __init__(
+        self,
+        *,
+        snapshot_every: int | None = None,
+        ordered_reduction: bool = True,
+        on_resize: Callable[[int, int], object] | None = None,
+        skip_restore_check: Collection[str] = (),
+        **items: Any,
+    ) -> None:
+        if snapshot_every is not None and (type(snapshot_every) is not int or snapshot_every < 1):
+            raise UsageError(f"snapshot_every must be a positive number of steps, not {snapshot_every!r}")
+        for name in items:
+            _check_name(name)
+        if isinstance(skip_restore_check, str) or not set(skip_restore_check) <= items.keys():
+            raise UsageError(
+                f"skip_restore_check must be a list of the names of declared items, not {skip_restore_check!r}",
+                hint=f"the declared items are: {', '.join(items)}",
+            )
+        runner = _Runner(Items(items), snapshot_every or 0, ordered_reduction, on_resize, skip_restore_check)
+        object.__setattr__(self, "_runner", runner)
+
+    def loop(self, iterable: Iterable[T]) -> Loop[T]:
+        """Iterate over ``iterable``, continuing at the saved position after a restart. Calls may be nested.
+
+        The state is restored when the loop starts, not when ``State`` is created. All ranks must run the same
+        iterations. To number the items, declare a counter: ``enumerate(state.loop(x))`` would count from zero again
+        after a restart.
+
+        Raises:
+            StateError: After the first step, if an item cannot be serialized. The message names it. After a
+                restart, if an item has not loaded its saved tensors.
+        """
+        return Loop(iterable, self._runner.run)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return the declared item with this name."""
+        if name != "_runner" and name in self._runner.items.values:
+            return self._runner.items.values[name]
+        raise AttributeError(f"State has no item {name!r}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Replace a declared item, or add a new one.
+
+        Raises:
+            UsageError: If an object with ``state_dict()`` or a random generator is first assigned inside a loop.
+        """
+        _check_name(name)
+        self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
+
+
+class Loop(Generic[T]):
+    """The result of :meth:`State.loop`. It has the length of its iterable, for progress bars."""
+
+    def __init__(self, iterable: Iterable[T], run: Callable[[Iterable[T]], Iterator[T]]) -> None:
+        self._iterable, self._run = iterable, run
+
+    def __iter__(self) -> Iterator[T]:
+        """Start the loop, at the saved position if there is one."""
+        return self._run(self._iterable)
+
+    def __len__(self) -> int:
+        """Return the length of the whole iterable, including items that a resumed loop skips."""
+        return len(self._iterable)  # type: ignore[arg-type]
+
+
+class _Runner:
+    """Runs ``state.loop()`` with snapshots under ``reknit run``, and as an ordinary loop otherwise."""
+
+    _attached = False  # Whether any State of this process has contacted the agent.
+
+    def __init__(
+        self,
+        items: Items,
+        snapshot_every: int,
+        ordered_reduction: bool,
+        on_resize: Callable[[int, int], object] | None,
+        unchecked: Collection[str],
+    ) -> None:
+        self.items, self._unchecked = items, unchecked
+        self.open_loops = 0
+        self._snapshot_every, self._ordered_reduction, self._on_resize = snapshot_every, ordered_reduction, on_resize
+        self._loops: Loops | None = None
+        self._checked = False
+        self._agent = agent_channel.to_agent()
+        if self._agent is None and WORKER in os.environ:
+            report(
+                "warning: State saves nothing in this process. It works in restart mode, in the Python process that "
+                "`reknit run` starts, and not in a child process or with --no-python."
+            )
+        self._hooks = self._install_hooks()
+
+    def _install_hooks(self) -> list[ordered.HookState]:
+        compress = WORKER in os.environ and from_env(WORKER, WorkerContext).gradient_dtype == "bf16"
+        models = {
+            submodule: name
+            for name, module in (self.items.modules().items() if self._ordered_reduction else ())
+            for submodule in module.modules()
+            if isinstance(submodule, DistributedDataParallel)
+        }
+        if compress and not models:
+            report(
+                "warning: --gradient-dtype bf16 has no effect, because State has not registered its communication "
+                "hook on any DistributedDataParallel model"
+            )
+        return [ordered.install(name, model, compress=compress) for model, name in models.items()]
+
+    def run(self, iterable: Iterable[T]) -> Iterator[T]:
+        return self._counting(
+            self._run_unchanged(iterable) if self._agent is None else self._attach(self._agent).run(iterable)
+        )
+
+    def _counting(self, loop: Iterator[T]) -> Iterator[T]:
+        self.open_loops += 1
+        try:
+            yield from loop
+        finally:
+            self.open_loops -= 1
+
+    def _attach(self, agent: socket.socket) -> Loops:
+        if self._loops is None:
+            if _Runner._attached:
+                raise UsageError("a process can use only one State", hint="declare all items in the first one")
+            _Runner._attached = True
+            # Scripts that run without reknit's launcher should not pay for these imports.
+            from .coordinator import Coordinator  # noqa: PLC0415
+            from .loops.nested_loops import Loops  # noqa: PLC0415
+
+            coordinator = Coordinator(self.items, agent, snapshot_every=self._snapshot_every, hooks=self._hooks)
+            self._loops = Loops(self.items, coordinator, self._on_resize, self._unchecked)
+        return self._loops
+
+    def _run_unchanged(self, iterable: Iterable[T]) -> Iterator[T]:
+        for item in iterable:
+            yield item
+            if not self._checked:
+                self._checked = True
+                # The script should fail in the same way under every launcher.
+                capture(self.items, self.items.values)
+
+
+def _check_name(name: str) -> None:
+    if hasattr(State, name):
+        raise UsageError(f"{name!r} cannot be the name of an item, because State has an attribute of that name")

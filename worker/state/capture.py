@@ -1,0 +1,152 @@
+"""Serializes the items of a ``State`` to a list of tensors plus metadata, without affecting training."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import xxhash
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, dtype_name
+from reknit.runtime import _torchdata_compat
+from reknit.runtime.errors import StateError
+from reknit.worker.ring.training.serialization import raw
+
+from . import module_extras, random_state
+from .dtensors import is_dtensor, local, shard_offset
+from .items import Items, accessors, has_state_dict, is_generator
+from .snapshots.parts import StoredTensor
+
+_HINT = (
+    "State accepts objects with state_dict() and load_state_dict(), random generators, tensors, arrays, numbers, "
+    "strings, and containers of plain values; pass each module or optimizer under a name of its own"
+)
+
+
+@dataclasses.dataclass(slots=True)
+class CapturedState:
+    """The serialized objects of a ``State``, and the live tensors that they refer to by index."""
+
+    items: dict[str, Any] = dataclasses.field(default_factory=dict)
+    tensors: list[torch.Tensor] = dataclasses.field(default_factory=list)
+    stored: list[StoredTensor] = dataclasses.field(default_factory=list)
+    replicated_digest: int = 0
+
+
+def capture(items: Items, values: Mapping[str, Any]) -> CapturedState:
+    """Serialize ``values``, which are some or all of ``items`` and further plain values, without copying tensors.
+
+    Raises:
+        StateError: If a value cannot be serialized, or if reading it changes an optimizer. The message names it.
+    """
+    encoder = _ItemEncoder(items, values)
+    with random_state.preserved(items.accelerator()):  # A `state_dict()` may draw random numbers.
+        for name, item in values.items():
+            with _rejecting_optimizer_initialization(name):
+                try:
+                    encoder.add(name, item)
+                except StateError as error:
+                    raise StateError(f"State cannot save {name}: {error}", hint=_HINT) from None
+    return encoder.finish()
+
+
+@contextmanager
+def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
+    """Raise ``StateError`` if the enclosed code creates the state of an optimizer by calling its ``step()``.
+
+    ``get_optimizer_state_dict`` does that for an optimizer that has not stepped yet, which advances Adam's step count.
+    """
+    sizes: list[int] = []
+
+    def record(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        sizes.append(len(optimizer.state))
+
+    with register_optimizer_step_pre_hook(record), register_optimizer_step_post_hook(record):
+        yield
+    if sizes[::2] != sizes[1::2]:
+        raise StateError(
+            f"{name}.state_dict() called step() on an optimizer that has not been used yet, which changes training",
+            hint="pass the optimizer itself to State, instead of an object that calls get_optimizer_state_dict()",
+        )
+
+
+class _ItemEncoder:
+    """Serializes the items of a ``State`` and collects their tensors."""
+
+    def __init__(self, items: Items, values: Mapping[str, Any]) -> None:
+        self._items = items
+        self._declared_indices = {id(tensor): index for index, tensor in enumerate(items.contained_tensors(values))}
+        self._templates: dict[Any, str] = {}
+        self._result = CapturedState()
+        self._encode = Encoder(self._take).encode
+        self._indices: dict[Any, int] = {}
+        self._optimizer_indices: list[int] = []
+        self._in_plain_container = False
+
+    def add(self, name: str, item: Any) -> None:
+        first = len(self._result.stored)
+        self._in_plain_container = False
+        if isinstance(item, nn.Module):
+            coded = ["module", self._encode(item.state_dict(), name), self._encode(module_extras.read(item), name)]
+        elif _torchdata_compat.is_unstarted_loader(item):
+            coded = ["unstarted loader", self._encode(_torchdata_compat.pending_state(item), name)]
+        elif has_state_dict(item) or is_generator(item):
+            coded = ["generator" if is_generator(item) else "object", self._encode(accessors(item).read(), name)]
+        else:
+            is_declared = name in self._items.declared and self._items.declared[name] is item
+            self._in_plain_container = not isinstance(item, torch.Tensor)
+            coded = ["declared value" if is_declared else "value", self._encode(item, name)]
+            if is_declared and isinstance(item, torch.Tensor) and item.requires_grad and item.is_leaf:
+                coded.append(self._encode(item.grad, f"{name}.grad"))
+        if isinstance(item, torch.optim.Optimizer):
+            self._optimizer_indices += range(first, len(self._result.stored))
+        self._result.items[name] = coded
+
+    def finish(self) -> CapturedState:
+        indices = [self._indices.get(_identity(local(parameter))) for parameter in self._items.parameters()]
+        stored = [self._result.stored[index] for index in (*indices, *self._optimizer_indices) if index is not None]
+        digests = [entry.digest for entry in stored if not entry.sharded_like]
+        self._result.replicated_digest = xxhash.xxh3_64_intdigest(repr(digests).encode())
+        return self._result
+
+    def _take(self, tensor: Any, path: str) -> int:
+        if self._in_plain_container and tensor.requires_grad and tensor.is_leaf:
+            raise StateError(f"{path} is a parameter in a plain container, where its gradient would not be saved")
+        shard = local(tensor)
+        check_tensor(shard, path)
+        identity = _identity(shard) if shard.numel() else path
+        if identity not in self._indices:
+            self._indices[identity] = len(self._result.stored)
+            data = raw(shard)
+            self._result.tensors.append(shard)
+            self._result.stored.append(
+                StoredTensor(
+                    path,
+                    dtype_name(shard.dtype),
+                    tuple(shard.shape),
+                    shard.device.type,
+                    data.nbytes,
+                    xxhash.xxh3_64_intdigest(data.data),
+                    declared_index=self._declared_indices.get(id(tensor), -1),
+                    **(self._sharding(tensor, path) if is_dtensor(tensor) else {}),
+                )
+            )
+        return self._indices[identity]
+
+    def _sharding(self, tensor: Any, path: str) -> dict[str, Any]:
+        if not self._templates:
+            self._templates = {(one.device_mesh, one.placements): name for name, one in self._items.sharded_tensors()}
+        template = self._templates.get((tensor.device_mesh, tensor.placements))
+        if template is None:
+            raise StateError(f"{path} is a DTensor, and no declared module has one with the same mesh and placements")
+        return {"global_shape": tuple(tensor.shape), "global_offset": shard_offset(tensor), "sharded_like": template}
+
+
+def _identity(tensor: torch.Tensor) -> tuple[Any, ...]:
+    """Return a key that is equal for tied tensors, which ``state_dict()`` returns as distinct objects."""
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()

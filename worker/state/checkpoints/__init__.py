@@ -1,0 +1,1 @@
+"""Writes snapshots to storage, and reads them back."""

@@ -1,0 +1,326 @@
+"""Takes snapshots and checkpoints at step boundaries, and selects the state to resume from."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import socket
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.runtime import log
+from reknit.runtime.errors import StoreUnreachable, UsageError
+from reknit.runtime.formatting import format_count
+from reknit.worker.process import agent_channel
+from reknit.worker.process.step_counter import StepCounter
+
+from . import schedule
+from .capture import capture
+from .checkpoints.rank_checkpoints import Checkpoints
+from .ddp.ordered_reduction import HookState
+from .ddp.reduction_servers import RankServers
+from .deferred_sigterm import DeferredSigterm
+from .group import Group
+from .items import Items
+from .saved import SavedState
+from .snapshots.parts import LOOPS, Copy, Part, choose, complete_snapshots
+from .snapshots.replicated import MemorySnapshots
+from .verification.resume_check import ResumeCheck
+
+Locate = Callable[[], tuple[bytes, Any]]
+"""A callback that returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
+
+_DEFAULT_CHECKPOINT_SECONDS = 300.0
+_log = log.get("state")
+
+
+class Coordinator:
+    """Schedules the snapshots and checkpoints of a ``reknit.State`` across ranks, and selects one to resume from.
+
+    It is used only under ``reknit run``. All public methods except :meth:`set_looping` are collective.
+
+    Args:
+        items: The objects that were passed to ``State``.
+        agent: The socket to the agent.
+        snapshot_every: Steps between two snapshots; 0 selects the interval from their cost.
+        hooks: The states of the communication hooks that add the gradients in rank order.
+    """
+
+    def __init__(
+        self,
+        items: Items,
+        agent: socket.socket,
+        *,
+        snapshot_every: int,
+        hooks: Sequence[HookState],
+    ) -> None:
+        self._items, self._agent = items, agent
+        self._context = from_env(WORKER, WorkerContext)
+        self.group = Group()
+        self._step_counter = StepCounter()
+        agent_channel.send(agent, agent_channel.Attach(), [self._step_counter.descriptor])
+        attached, _ = agent_channel.receive(agent)
+        assert isinstance(attached, agent_channel.Attached)
+        seconds = attached.checkpoint_seconds or (0.0 if attached.checkpoint_steps else _DEFAULT_CHECKPOINT_SECONDS)
+        self._intervals = schedule.Intervals(snapshot_every, attached.checkpoint_steps, seconds)
+        self._memory = MemorySnapshots(self.group, agent, attached, self._context)
+        self._checkpoints = Checkpoints(self.group, agent, self._context)
+        self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = self._next_coordination = 0
+        self._snapshot_at = self._checkpoint_at = self._coordination_at = time.monotonic()
+        self._snapshot_seconds = 0.0
+        self._digest_interval = 1
+        self._check = ResumeCheck(items, self.group, agent, attached, self._context.run)
+        self.sigterm = DeferredSigterm(self._is_terminating)
+        self._terminating = False
+        self._server_changes: collections.deque[agent_channel.ServerChanged] = collections.deque()
+        self._announced = agent_channel.Looping(looping=False)
+        self._stop: agent_channel.StopRequested | None = None
+        self._stopped = False
+        self._servers = self._connect_servers(hooks, attached)
+
+    def _connect_servers(self, hooks: Sequence[HookState], attached: agent_channel.Attached) -> RankServers | None:
+        """Let the communication hooks use the run's reduction servers, and return None if none of them can."""
+        method = self._context.reduction
+        eligible = [hook for hook in hooks if hook.may_use_servers(method)]
+        if not eligible:
+            if method == "servers":
+                self.group.report(
+                    "warning: --reduction servers has no effect, because State has not registered its communication "
+                    "hook on a DistributedDataParallel model that spans all ranks"
+                )
+            return None
+        servers = RankServers(self._context, self.group, self._agent, sum(hook.gradient_bytes for hook in eligible))
+        for event in attached.servers:
+            servers.pool.on_event(event)
+        for hook in eligible:
+            hook.servers = servers
+        return servers
+
+    def find_saved(self) -> SavedState | None:
+        """Return the state to resume from, or ``None`` if the run starts from the beginning."""
+        complete = complete_snapshots(self._memory.copies)
+        if complete and not self._checkpoint_is_newer(complete[max(complete)][0].part):
+            chosen = choose(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps))
+            return self._from_memory(complete[chosen])
+        source = self._checkpoints.open_latest()
+        if source is None:
+            self._check.start(0, None)
+            if self._memory.copies:
+                self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
+            self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
+            self._step_counter.store(0)
+            return None
+        saved = self._resume(SavedState(source, self.group.rank, self.group.size))
+        self._check.start(saved.step, None)
+        self.group.report(f"resuming after step {saved.step} from checkpoint {source.manifest.directory}")
+        self.group.report("resume not compared: a checkpoint has no record of later steps")
+        return saved
+
+    def set_looping(self, *, looping: bool) -> None:
+        """Tell the agent whether the script is inside ``state.loop()``, where it can save before stopping."""
+        looping = looping and not self._stopped
+        if looping:
+            self.sigterm.start()
+        self._announce(looping=looping, sigterm_pending=not looping and self.sigterm.stop())
+
+    def iteration_starts(self, item: object) -> None:
+        """Record the item that a loop is about to yield, which is the batch if that loop is the innermost one."""
+        if not self._stopped and self._is_recorded(self._step + 1):
+            self._check.record_batch(item)
+
+    def step_completed(self, locate: Locate, *, first: bool, resumable: bool) -> None:
+        """Record a completed training step, and take a snapshot or checkpoint if one is due.
+
+        Args:
+            locate: Returns the current position of the loops.
+            first: Whether the step is the first of its loop. Its duration may differ from that of earlier steps.
+            resumable: Whether the script can resume from this position. If not, a snapshot is postponed.
+        """
+        if self._stopped:
+            return
+        self._step += 1
+        self._step_counter.store(self._step)
+        self._memory.record(self._step, self._check.record_step(self._step) if self._is_recorded(self._step) else None)
+        if self._step == self._check.last_step:
+            self._conclude_check()
+        if first or self._step >= self._next_coordination or 0 < self._check.test_step <= self._step:
+            self._meet(locate, postpone=not resumable)
+
+    def loop_ended(self, locate: Locate) -> None:
+        """Write and commit a checkpoint after an outermost ``state.loop()`` has finished."""
+        if self._stopped:
+            return
+        self._measure(postpone=True)
+        if self._check.last_step:
+            self._conclude_check()
+        self._snapshot(locate, checkpoint=True, loop_ended=True)
+        self._finish_saving()
+
+    def _checkpoint_is_newer(self, part: Part) -> bool:
+        """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale."""
+        latest = None
+        if self.group.rank == 0:
+            with suppress(StoreUnreachable):
+                latest = self._checkpoints.latest()
+        newer = (
+            latest is not None
+            and latest.run == self._context.run
+            and (latest.generation, latest.step) > (part.snapshot[0], part.step)
+        )
+        return bool(self.group.maximum([newer])[0])
+
+    def _from_memory(self, copies: list[Copy]) -> SavedState:
+        part = copies[0].part
+        saved = self._resume(SavedState(self._memory.source(copies), self.group.rank, self.group.size))
+        reached = max(copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot)
+        repeated = format_count(reached - saved.step, "completed step")
+        self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
+        self._check.start(saved.step, None if saved.resized else copies)
+        if saved.resized:
+            self.group.report("resume not compared: the world size has changed")
+        elif not self._check.last_step:
+            self.group.report("resume not compared: no recorded step is repeated")
+        return saved
+
+    def _resume(self, saved: SavedState) -> SavedState:
+        self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = saved.step
+        self._step_counter.store(saved.step)
+        return saved
+
+    def _is_recorded(self, step: int) -> bool:
+        # The first step after a snapshot is always due, because every resume that repeats a step repeats this one.
+        return (step - self._snapshot_step - 1) % self._digest_interval == 0 or self._check.needs(step)
+
+    def _conclude_check(self) -> None:
+        if self._check.conclude():
+            self._finish_saving()
+            self._check.restart()
+
+    def _announce(self, *, looping: bool, sigterm_pending: bool = False) -> None:
+        message = agent_channel.Looping(looping, self.sigterm.replaces_default, sigterm_pending)
+        if message != self._announced:
+            self._announced = message
+            with suppress(OSError):
+                agent_channel.send(self._agent, message)
+
+    def _is_terminating(self) -> bool:
+        """Return whether the agent has announced a stop signal that must not be deferred. A signal handler calls it."""
+        try:
+            self._receive_messages()
+        except (EOFError, OSError):
+            return True
+        return self._terminating
+
+    def _receive_messages(self) -> None:
+        with suppress(BlockingIOError):
+            while True:
+                message, _ = agent_channel.receive(self._agent, wait=False)
+                if isinstance(message, agent_channel.StopRequested):
+                    self._stop = message
+                elif isinstance(message, agent_channel.Terminating):
+                    self._terminating = True
+                elif isinstance(message, agent_channel.ServerChanged):
+                    self._server_changes.append(message)
+
+    def _measure(self, *, postpone: bool) -> schedule.Measurements:
+        """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
+        self._receive_messages()
+        while self._server_changes:
+            change = self._server_changes.popleft()
+            if self._servers is not None:
+                self._servers.pool.on_event(change.event)
+        self._announce(looping=True)  # The script may have replaced the SIGTERM handler.
+        now = time.monotonic()
+        ours = schedule.Measurements(
+            step=self._step,
+            negated_step=-self._step,
+            postpone=postpone,
+            stop_requested=self._stop is not None,
+            writing=self._checkpoints.is_writing(),
+            step_seconds=(now - self._coordination_at) / max(1, self._step - self._coordination_step),
+            snapshot_seconds=self._snapshot_seconds + self._memory.replication_seconds,
+            digest_seconds=self._check.digest_seconds,
+            since_snapshot=now - self._snapshot_at,
+            since_checkpoint=now - self._checkpoint_at,
+            servers_changed=self._servers is not None and self._servers.is_outdated,
+            signaled=self.sigterm.is_pending,
+            mismatch=self._check.has_mismatch(),
+            testing=self._check.is_testing,
+        )
+        measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
+        if measured.step != -measured.negated_step:
+            raise UsageError(
+                f"the ranks have completed between {-measured.negated_step:.0f} and {measured.step:.0f} iterations "
+                "of state.loop(), but all ranks must run the same iterations",
+                hint="give each rank the same number of batches, and do not wrap loops that only some ranks run",
+            )
+        return measured
+
+    def _meet(self, locate: Locate, *, postpone: bool) -> None:
+        measured = self._measure(postpone=postpone)
+        if measured.mismatch:
+            self._conclude_check()
+        if measured.servers_changed and self._servers is not None:
+            self._servers.agree()
+        if self._checkpoints.has_pending and not measured.writing:
+            self._checkpoints.finish()
+        plan = schedule.plan(
+            self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
+        )
+        self._digest_interval = plan.digest_interval
+        starts_test = 0 < self._check.test_step <= self._step and not measured.postpone
+        if plan.snapshot or starts_test:
+            self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop or starts_test)
+        # A snapshot within the tested steps ends the test. If the script continues after the signal, it starts again.
+        if starts_test or (plan.snapshot and self._check.is_testing):
+            self._check.start_test(self._step)
+        if plan.stop:
+            self._finish_saving(f"saved step {self._step} before stopping")
+            if measured.stop_requested:
+                self._wait_for_signal()
+            else:
+                self.sigterm.deliver()
+        self._coordination_step, self._coordination_at, self._next_coordination = (
+            self._step,
+            time.monotonic(),
+            plan.next_coordination,
+        )
+
+    def _snapshot(self, locate: Locate, *, checkpoint: bool, planned: bool = False, loop_ended: bool = False) -> None:
+        start_time = time.monotonic()
+        position, values = locate()
+        header = Part(
+            step=self._step,
+            rank=self.group.rank,
+            world_size=self.group.size,
+            seconds_since_previous=start_time - self._snapshot_at,
+            planned=planned,
+            loop_ended=loop_ended,
+        )
+        leaving = self._stop is not None and self._stop.leaving
+        captured = capture(self._items, {**self._items.values, LOOPS: values})
+        written = self._memory.write(captured, position, header, leaving=leaving)
+        self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
+        self._snapshot_seconds = self._snapshot_at - start_time
+        _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
+        if checkpoint:
+            self._checkpoints.start(written, self._items)
+            self._checkpoint_step, self._checkpoint_at = self._step, time.monotonic()
+
+    def _finish_saving(self, message: str = "") -> None:
+        self._memory.wait_for_replication()
+        if self._checkpoints.finish() and message:
+            self.group.report(message)
+        self.group.barrier()  # No rank may exit before rank 0 has committed.
+
+    def _wait_for_signal(self) -> None:
+        """Let the agent send its stop signal, which replaces a deferred one. A script that handles it continues."""
+        self.sigterm.stop()
+        self._stopped = True
+        agent_channel.planned_stop.set()
+        agent_channel.send(self._agent, agent_channel.ReadyToStop())
+        while not isinstance(agent_channel.receive(self._agent)[0], agent_channel.SignalSent):
+            pass

@@ -1,0 +1,111 @@
+"""Adds the gradient buckets of the DDP communication hook on reduction servers.
+
+Each rank is one slot, so the servers add in rank order, as the hook does without them. A rank keeps its buckets until
+all ranks have all sums. If no server is left, the hook reduces the remaining buckets with torch's collectives.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+
+import torch
+
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import ReductionSelected
+from reknit.reduction.addition import Dtype
+from reknit.reduction.block_sum import Blocks
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.process import agent_channel
+from reknit.worker.reduction.exchange import ServerExchange, Transfer
+from reknit.worker.reduction.flat_layout import Chunk, Section, Shape
+from reknit.worker.reduction.link_monitor import LinkMonitor
+from reknit.worker.reduction.plan import Workload
+from reknit.worker.reduction.pool import ServerPool
+from reknit.worker.state.group import Group
+
+_DTYPES: dict[torch.dtype, Dtype] = {torch.bfloat16: "bf16", torch.float32: "f4", torch.float64: "f8"}
+_CHUNK_TIMEOUT = 10.0
+"""Seconds to wait for the next sum. A rank that freezes during its upload would otherwise block the others unseen."""
+
+
+@dataclasses.dataclass(slots=True)
+class ServerSum:
+    """The sum of one bucket over all ranks."""
+
+    values: torch.Tensor  # This rank's bucket, in host memory.
+    total: torch.Tensor  # The sum, in host memory. It is valid once no chunk is missing.
+    missing: Sequence[Chunk]
+    transfer: Transfer | None = None
+
+
+class RankServers:
+    """One rank's use of the reduction servers. `agree`, `start` and `finish` are collective.
+
+    Args:
+        context: The rank's configuration.
+        group: The process group on which the ranks agree on the servers.
+        agent: The socket to the agent, which publishes the choice.
+        gradient_bytes: The total size of the buckets of one backward pass.
+
+    Attributes:
+        pool: Receives the events about servers.
+    """
+
+    def __init__(self, context: WorkerContext, group: Group, agent: socket.socket, gradient_bytes: int) -> None:
+        self.pool = ServerPool(context)
+        self._group, self._agent = group, agent
+        self._workload = Workload(gradient_bytes, 1, in_ring=False)
+        self._exchange = ServerExchange(context, self.pool, self._report)
+        self._exchange.use(group, LinkMonitor(None, None, lambda: False))
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether this rank's connections to servers have changed, so that the ranks should call `agree`."""
+        return self._exchange.is_outdated
+
+    def agree(self, failed: frozenset[str] = frozenset()) -> frozenset[str]:
+        """Agree on the servers to use from now on, and return those that have failed for any rank."""
+        return self._exchange.agree(range(self._group.rank, self._group.rank + 1), self._workload, failed)
+
+    def start(self, bucket: torch.Tensor) -> ServerSum | None:
+        """Start to add a bucket, or return None if the ranks must add it themselves."""
+        if not self._exchange.shares or bucket.dtype not in _DTYPES:
+            return None
+        values = bucket.detach().cpu()
+        shape = Shape((Section(_DTYPES[values.dtype], 0, values.nbytes, gradients=True),))
+        started = ServerSum(values, torch.empty_like(values), self._exchange.split(shape))
+        self._upload(started)
+        return started
+
+    def finish(self, sums: Sequence[ServerSum]) -> None:
+        """Wait for the sums of a backward pass. Afterward, chunks are missing only if no server is left."""
+        # If a rank hangs, the others wait in this collective. There the hang detection and torch's timeout see them.
+        self._group.maximum([0.0])
+        failed = frozenset[str]()
+        while transfers := [(one, one.transfer) for one in sums if one.transfer is not None]:
+            for _, transfer in transfers:
+                for chunk in transfer.chunks:
+                    transfer.wait(chunk, _CHUNK_TIMEOUT)
+            failed = self.agree(failed.union(*(transfer.failed for _, transfer in transfers)))
+            for one, transfer in transfers:
+                one.missing, one.transfer = transfer.chunks_of(failed), None
+                if one.missing and self._exchange.shares:
+                    self._upload(one)
+
+    def _upload(self, one: ServerSum) -> None:
+        one.transfer = self._exchange.start(one.missing, Blocks(1, self._group.size), _bytes_of(one.total))
+        values = _bytes_of(one.values)
+        for chunk in one.missing:
+            one.transfer.upload(chunk, [values[chunk.start : chunk.end]])
+
+    def _report(self, event: ReductionSelected) -> None:
+        with suppress(OSError):
+            agent_channel.send(self._agent, agent_channel.ServersSelected(event))
+
+
+def _bytes_of(tensor: torch.Tensor) -> Buffer:
+    data: Buffer = tensor.view(torch.uint8).numpy()
+    return data

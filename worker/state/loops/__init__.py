@@ -1,0 +1,1 @@
+"""Saves and restores the position of ``state.loop()`` calls."""

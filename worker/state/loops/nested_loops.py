@@ -1,0 +1,314 @@
+"""Tracks the position of nested ``state.loop()`` calls, and restores that position after a restart.
+
+One iteration of an innermost ``state.loop()`` counts as a training step. Snapshots are taken between steps.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+from torch.utils.data import DataLoader
+
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import StateError, UsageError
+from reknit.worker.state import random_state
+from reknit.worker.state.coordinator import Coordinator
+from reknit.worker.state.items import Items
+from reknit.worker.state.random_state import RandomState
+from reknit.worker.state.restore import Restorer
+from reknit.worker.state.snapshots.parts import LOOPS
+from reknit.worker.state.verification.restore_check import check_restored
+
+from . import skipping
+
+_END = object()
+_STEPS_UNTIL_INNERMOST = 100
+"""Consecutive steps after which a loop stops recording the RNG state in each iteration, to keep short steps fast."""
+
+_Moment = tuple[bytes, dict[str, Any]]
+"""The serialized global RNG state, and the scalars and generators in ``State``, at one point of the script."""
+
+
+class Frame(msgspec.Struct, kw_only=True):
+    """The saved position of one ``state.loop()`` call."""
+
+    ordinal: int  # The number of loops that started before this one in the same iteration of the enclosing loop.
+    at_start: RandomState  # Before the iterator was created. A shuffling loader draws its seed from it.
+    generators: list[bytes]  # The loader's own generators at that time.
+    fingerprint: int  # A digest of the iterable.
+    started: int = 0  # The number of iterations that have started.
+    samples_per_step: int = 0  # The global batch size, if the loader can be redistributed.
+    samples_before: int = 0  # Samples of this epoch that were used at other world sizes.
+    ended: bool = False
+
+
+class Position(msgspec.Struct, frozen=True):
+    """The saved position of all active ``state.loop()`` calls, outermost first, with the global RNG state."""
+
+    frames: list[Frame]
+    random: RandomState
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class _Loop:
+    iterable: Any
+    frame: Frame
+    at_iteration: _Moment | None = None  # Before the body of the current iteration.
+    inner_loops: list[_Moment | None] = dataclasses.field(default_factory=list)
+    """For each inner loop that started in the current iteration, the state at the time it exited."""
+
+
+class Loops:
+    """Tracks the nested ``state.loop()`` calls of a script, and resumes them at the saved position.
+
+    The constructor is collective.
+
+    Args:
+        items: The objects that were passed to ``State``.
+        coordinator: Takes the snapshots.
+        on_resize: Called with the saved and the current world size after the state is restored, if they differ.
+        unchecked: The names of the items that are not read back after a restore.
+    """
+
+    def __init__(
+        self,
+        items: Items,
+        coordinator: Coordinator,
+        on_resize: Callable[[int, int], object] | None,
+        unchecked: Collection[str],
+    ) -> None:
+        self._items, self._coordinator, self._on_resize = items, coordinator, on_resize
+        self._unchecked = unchecked
+        self._device = items.accelerator()
+        self._open: list[_Loop] = []
+        self._outermost_loops: list[_Moment | None] = []
+        self._has_undeclared_generator = False
+        self._warnings: set[str] = set()
+        if items.lacks_optimizer():
+            coordinator.group.report("warning: State has a trainable model but no optimizer, whose state would be lost")
+        self._saved = coordinator.find_saved()  # `None` once the saved position is reached.
+        self._target = Position([], random_state.capture(self._device))
+        self._values: dict[str, Any] = {}
+        if self._saved is not None:
+            description = self._saved.description
+            items.check_saved(description.items)
+            self._target = msgpack_codec.decode(description.position, Position)
+            self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
+
+    def run(self, iterable: Iterable[Any]) -> Iterator[Any]:
+        """Iterate over ``iterable``, from the saved position if there is one."""
+        depth = len(self._open)
+        siblings = self._open[-1].inner_loops if depth else self._outermost_loops
+        ordinal = len(siblings)
+        siblings.append(None)
+        if self._saved is not None and ordinal < self._target.frames[depth].ordinal:
+            if not depth and not ordinal:
+                self._restore_early()  # The code after this loop must not see the initial weights.
+                self._coordinator.group.report(
+                    "skipping loops that had ended before the restart, so the variables that they assign are not set; "
+                    "if a plain loop over epochs encloses them, wrap it in state.loop() too"
+                )
+            siblings[ordinal] = self._values["siblings"][depth][ordinal]
+            self._return_to(siblings[ordinal])
+            return
+        loop = _Loop(iterable, self._begin_frame(iterable, depth, ordinal))
+        self._open.append(loop)
+        try:
+            if not depth:
+                self._coordinator.set_looping(looping=True)
+            yield from self._iterate(loop, depth)
+            if not depth:
+                loop.frame.ended = True
+                self._coordinator.loop_ended(self._locate)
+        finally:
+            if loop in self._open:
+                siblings[ordinal] = self._moment()
+                del self._open[depth:]
+                if not depth:
+                    self._coordinator.set_looping(looping=False)
+
+    def _iterate(self, loop: _Loop, depth: int) -> Iterator[Any]:
+        frame = loop.frame
+        self._check_iterable(loop, depth)
+        with self._coordinator.sigterm.protecting_workers(loop.iterable):
+            iterator, total = self._create_iterator(loop, depth)
+        first, steps_in_a_row = True, 0
+        while (item := self._next(loop, iterator, check=first)) is not _END:
+            frame.started += 1
+            if self._saved is not None:
+                # The code of this iteration that precedes the saved inner loop runs again.
+                if not self._saved.resized:
+                    self._check_fingerprint(loop, self._target.frames[depth])
+                self._restore_early()
+                self._return_to(self._values["iterations"][depth])
+            loop.at_iteration = self._moment() if steps_in_a_row < _STEPS_UNTIL_INNERMOST else None
+            loop.inner_loops = []
+            self._coordinator.iteration_starts(item)
+            yield item
+            if loop not in self._open:
+                raise UsageError(
+                    "two state.loop() iterators are interleaved, but they must be nested or consecutive",
+                    hint="wrap only one of them, or combine them in one dataset",
+                )
+            del self._open[depth + 1 :]
+            if self._saved is not None:
+                break
+            if not loop.inner_loops:
+                # The code after a loop may use the variables of its last iteration, so one iteration must remain.
+                last = total is not None and 1 < total == frame.started
+                resumable = not last and all(outer.at_iteration is not None for outer in self._open[:-1])
+                self._coordinator.step_completed(self._locate, first=first, resumable=resumable)
+            steps_in_a_row = 0 if loop.inner_loops else steps_in_a_row + 1
+            first = False
+        if self._saved is not None:
+            raise StateError(
+                f"cannot resume at step {self._saved.step}: the script did not return to the loop that saved it",
+                hint="after a restart, the script must run the same loops with the same lengths; pass any variable "
+                "that controls a loop to reknit.State",
+            )
+
+    def _begin_frame(self, iterable: Any, depth: int, ordinal: int) -> Frame:
+        generators = skipping.generators(iterable)
+        if self._saved is not None:
+            target = self._target.frames[depth]
+            self._restore_random(target.at_start)
+            # A sampler may create its generator when it is first iterated, as Accelerate's seedable sampler does.
+            for generator, state in zip(generators, target.generators, strict=False):
+                generator.set_state(random_state.from_bytes(state))
+        return Frame(
+            ordinal=ordinal,
+            at_start=random_state.capture(self._device),
+            generators=[random_state.to_bytes(generator.get_state()) for generator in generators],
+            fingerprint=skipping.fingerprint(iterable),
+            samples_per_step=skipping.samples_per_step(iterable),
+        )
+
+    def _create_iterator(self, loop: _Loop, depth: int) -> tuple[Iterator[Any], int | None]:
+        """Return the iterator and length for a ``state.loop()`` call, skipping ahead when resuming.
+
+        For the innermost saved loop, this also restores the training state.
+        """
+        saved, frame, iterable = self._saved, loop.frame, loop.iterable
+        if saved is None:
+            return iter(iterable), skipping.length(iterable)
+        target = self._target.frames[depth]
+        innermost = depth == len(self._target.frames) - 1
+        frame.started = target.started if innermost else target.started - 1
+        if frame.samples_per_step and target.samples_per_step:
+            frame.samples_before = target.samples_before
+            if saved.resized or frame.samples_per_step != target.samples_per_step:
+                frame.samples_before += frame.started * target.samples_per_step
+                frame.started = 0
+            if frame.samples_before:
+                iterable = skipping.rest_of_epoch(iterable, frame.samples_before)
+        elif saved.resized and not isinstance(iterable, Sequence):
+            self._warn(loop, "only a DataLoader with a DistributedSampler can be redistributed at a new world size")
+        iterator: Iterator[Any]
+        if target.ended and not isinstance(iterable, Sequence):
+            iterator = iter(())
+        elif innermost and self._values["iterable"] is not None and not saved.resized:
+            iterable.load_state_dict(self._values["iterable"])
+            iterator = iter(iterable)
+        else:
+            if frame.started and not skipping.skips_without_loading(iterable):
+                self._coordinator.group.report(f"loading and discarding the {frame.started} items that were consumed")
+            iterator = skipping.start_at(iterable, frame.started)
+        if innermost:
+            self._finish_resume(loop)
+            if not saved.resized:
+                frame.fingerprint = skipping.fingerprint(iterable)  # A declared list has just been restored.
+                self._check_fingerprint(loop, target)
+        return iterator, skipping.length(iterable)
+
+    def _next(self, loop: _Loop, iterator: Iterator[Any], *, check: bool) -> Any:
+        """Return the loop's next item. With ``check``, warn if producing it consumed the global RNG."""
+        iterable = loop.iterable
+        loads_elsewhere = isinstance(iterable, DataLoader) and iterable.num_workers
+        if not check or loads_elsewhere or skipping.is_indexed(iterable) or skipping.saves_position(iterable):
+            return next(iterator, _END)
+        before = random_state.capture(None)
+        item = next(iterator, _END)
+        if random_state.capture(None) != before:
+            self._warn(
+                loop,
+                "it draws from a global random generator, so replaying it may yield other items; pass a DataLoader "
+                "to state.loop() unwrapped, and give a stream its own generator or a state_dict()",
+            )
+        return item
+
+    def _check_iterable(self, loop: _Loop, depth: int) -> None:
+        self._warn(loop, skipping.resume_warning(loop.iterable))
+        declared = {id(item) for item in self._items.values.values()}
+        self._has_undeclared_generator |= any(id(one) not in declared for one in skipping.generators(loop.iterable))
+        if depth and loop.frame.ordinal and self._has_undeclared_generator:
+            self._warn(loop, "a loader's own generator is saved only while its loop runs; declare it in State")
+
+    def _check_fingerprint(self, loop: _Loop, target: Frame) -> None:
+        if loop.frame.fingerprint != target.fingerprint:
+            raise StateError(
+                f"the {type(loop.iterable).__name__} that was passed to state.loop() differs from the saved one",
+                hint="compute it only from constants, declared scalars and random generators that State saves",
+            )
+
+    def _moment(self) -> _Moment:
+        return msgspec.msgpack.encode(random_state.capture(self._device)), self._items.small_values()
+
+    def _return_to(self, moment: _Moment | None) -> None:
+        if moment is not None:
+            self._restore_random(msgspec.msgpack.decode(moment[0], type=RandomState))
+            self._items.restore_small_values(moment[1])
+
+    def _finish_resume(self, loop: _Loop) -> None:
+        saved, group = self._saved, self._coordinator.group
+        assert saved is not None
+        names = saved.description.items.keys() - {LOOPS}
+        iterated = {name for name in names if any(self._items.values.get(name) is one.iterable for one in self._open)}
+        if skipping.saves_position(
+            loop.iterable
+        ):  # It has been loaded already, and would resume in the next epoch again.
+            names -= {name for name in iterated if self._items.values[name] is loop.iterable}
+        restorer = Restorer(self._items, saved)
+        restorer.restore(names)
+        check_restored(self._items, saved, names - iterated - set(self._unchecked), group)
+        restorer.restore_generators(names)  # Reading an item back may have drawn from them.
+        self._restore_random(self._target.random)
+        self._saved = None
+        saved.close()
+        if saved.resized:
+            before, after = self._target.frames[-1].samples_per_step, loop.frame.samples_per_step
+            batch = f", and the global batch size from {before} to {after}" if before and after else ""
+            group.report(f"the world size changed from {saved.world_size} to {group.size}{batch}")
+            if self._on_resize is not None:
+                self._on_resize(saved.world_size, group.size)
+
+    def _restore_early(self) -> None:
+        """Restore the saved objects that can already be loaded, before the script reaches the saved loop position.
+
+        Errors are ignored, because the script may still add objects or parameter groups on its way there.
+        """
+        assert self._saved is not None
+        Restorer(self._items, self._saved).restore(self._saved.description.items.keys() - {LOOPS}, ignore_errors=True)
+
+    def _restore_random(self, state: RandomState) -> None:
+        # A new rank keeps its own generators. Otherwise it would draw the same numbers as an existing rank.
+        if self._saved is not None and not self._saved.rank_is_new:
+            random_state.restore(state, self._device)
+
+    def _locate(self) -> tuple[bytes, Any]:
+        position = Position([loop.frame for loop in self._open], random_state.capture(self._device))
+        innermost = self._open[-1].iterable
+        values = {
+            "iterations": [loop.at_iteration for loop in self._open[:-1]],
+            "siblings": [self._outermost_loops, *(loop.inner_loops for loop in self._open[:-1])],
+            "iterable": innermost.state_dict() if skipping.saves_position(innermost) else None,
+        }
+        return msgpack_codec.encode(position), values
+
+    def _warn(self, loop: _Loop, reason: str) -> None:
+        if reason and reason not in self._warnings:
+            self._warnings.add(reason)
+            name = type(loop.iterable).__name__
+            self._coordinator.group.report(f"warning: a loop over a {name} may not resume exactly: {reason}")

@@ -1,0 +1,1 @@
+"""Copies the training state to host memory, and keeps the copies across restarts."""

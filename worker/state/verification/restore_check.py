@@ -1,0 +1,98 @@
+"""Reads the items of a ``State`` back after they were restored, to find an object that ignored its saved state."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import msgspec
+import xxhash
+
+from reknit.checkpoint.formats.non_tensor_codec import leaves, parse_dtype, tensor_index
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import StateError
+from reknit.worker.ring.training.serialization import raw
+from reknit.worker.state.capture import CapturedState, capture
+from reknit.worker.state.group import Group
+from reknit.worker.state.items import Items, is_data_source
+from reknit.worker.state.saved import SavedState
+from reknit.worker.state.snapshots.parts import StoredTensor
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """One way in which a restored item differs from its saved state."""
+
+    item: str
+    description: str
+    is_error: bool
+
+
+def check_restored(items: Items, saved: SavedState, names: Collection[str], group: Group) -> None:
+    """Compare the named items with their saved state on all ranks, and print a warning for each minor difference.
+
+    Loaders are not read, because that can start their iterators. This function is collective.
+
+    Raises:
+        StateError: If a saved tensor is missing from an item, or differs after casting it to the item's dtype.
+    """
+    coded = saved.description.items
+    checked = {
+        name: items.values[name]
+        for name in sorted(names)
+        if coded[name][0] in ("module", "object") and not is_data_source(items.values[name])
+    }
+    live = capture(items, checked)
+    ours = []
+    for name in checked:
+        # One difference for each item is enough, even if thousands of tensors differ.
+        found = max(differences(name, saved, live), key=lambda difference: difference.is_error, default=None)
+        ours += [found] if found else []
+    reported: dict[tuple[str, bool], str] = {}
+    for rank, theirs in enumerate(group.all_gather(ours, list[Difference])):
+        for one in theirs:
+            reported.setdefault((one.item, one.is_error), f"on rank {rank}, {one.description}")
+    for (name, is_error), description in reported.items():
+        if is_error:
+            raise StateError(
+                f"{name} was not restored correctly: {description}",
+                hint="make load_state_dict() load everything that state_dict() returns; if the difference is "
+                f"intended, pass skip_restore_check=[{name!r}] to State",
+            )
+    for (name, _), description in reported.items():
+        group.report(f"warning: {name} differs from its saved state after the restore: {description}")
+
+
+def differences(name: str, saved: SavedState, live: CapturedState) -> Iterator[Difference]:
+    """Yield the differences between the saved and the live state of an item.
+
+    After a change of the world size, only the keys and the global shapes are compared.
+    """
+    expected: dict[str, Any] = dict(leaves(saved.description.items[name][1], name))
+    actual: dict[str, Any] = dict(leaves(live.items[name][1], name))
+    for path, leaf in expected.items():
+        index, live_index = tensor_index(leaf), tensor_index(actual.get(path))
+        if index is not None and live_index is not None:
+            yield from _compare_tensors(name, path, saved.description.tensors[index], live.stored[live_index], saved)
+        elif index is not None or path not in actual:
+            yield Difference(name, f"{path} is missing", is_error=index is not None)
+        elif not saved.resized and msgpack_codec.pack(leaf) != msgpack_codec.pack(actual[path]):
+            yield Difference(name, f"{path} has a different value", is_error=False)
+    for path in actual:
+        if path not in expected:
+            yield Difference(name, f"{path} was not in the saved state", is_error=False)
+
+
+def _compare_tensors(
+    name: str, path: str, expected: StoredTensor, actual: StoredTensor, saved: SavedState
+) -> Iterator[Difference]:
+    shape, live_shape = (one.global_shape if one.sharded_like else one.shape for one in (expected, actual))
+    if shape != live_shape:
+        yield Difference(name, f"{path} has the shape {list(live_shape)} instead of {list(shape)}", is_error=True)
+        return
+    digest = expected.digest
+    if actual.dtype != expected.dtype:
+        yield Difference(name, f"{path} was cast from {expected.dtype} to {actual.dtype}", is_error=False)
+        if not saved.resized:
+            digest = xxhash.xxh3_64_intdigest(raw(saved.read(expected).to(parse_dtype(actual.dtype))).data)
+    if not saved.resized and digest != actual.digest:
+        yield Difference(name, f"{path} does not have the saved values", is_error=True)

@@ -1,0 +1,59 @@
+"""Computes the digests with which a repeated step is compared with the original one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+import torch
+import xxhash
+
+from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.worker.ring.training.serialization import raw
+from reknit.worker.state import random_state
+from reknit.worker.state.dtensors import local
+from reknit.worker.state.items import Items
+from reknit.worker.state.snapshots.parts import StepDigests
+
+_MAX_NESTING = 8
+
+
+def of_step(items: Items, batch: int) -> StepDigests:
+    """Return the digests of the step that has just ended. ``batch`` is the result of :func:`of_value` for its batch."""
+    parameters = items.parameters()
+    # A step that only accumulates gradients leaves the parameters unchanged, whatever it computes.
+    gradients = [parameter.grad for parameter in parameters]
+    optimizers = [item for item in items.values.values() if isinstance(item, torch.optim.Optimizer)]
+    generators = random_state.capture(items.accelerator())
+    return StepDigests(
+        batch=batch,
+        learning_rates=of_value([[group.get("lr") for group in optimizer.param_groups] for optimizer in optimizers]),
+        torch_generators=of_value([generators.cpu, generators.accelerator]),
+        numpy_generator=of_value(generators.numpy),
+        python_generator=of_value(generators.python),
+        declared_generators=of_value(items.generator_states()),
+        weights=of_value([parameters, gradients]),
+    )
+
+
+def of_value(value: object) -> int:
+    """Return a digest of the dense tensors, arrays, numbers and strings in a value. Other objects are ignored."""
+    hasher = xxhash.xxh3_64()
+    _update(hasher, value, 0)
+    return hasher.intdigest()
+
+
+def _update(hasher: xxhash.xxh3_64, value: object, depth: int) -> None:
+    if isinstance(value, torch.Tensor):
+        if has_plain_data(shard := local(value)):
+            hasher.update(raw(shard).data)
+    elif isinstance(value, np.ndarray | np.generic):
+        hasher.update(b"" if value.dtype.hasobject else value.tobytes())
+    elif isinstance(value, bytes):
+        hasher.update(value)
+    elif isinstance(value, int | float | str):
+        hasher.update(f"{value!a},".encode())
+    elif isinstance(value, list | tuple | Mapping) and depth < _MAX_NESTING:
+        # The order of a dict that was built from a set of strings differs between processes.
+        for element in [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value:
+            _update(hasher, element, depth + 1)
