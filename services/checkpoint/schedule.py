@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.checkpoint.policy import interval_for_overhead
+from reknit.checkpoint.policy import CheckpointSchedule
 
 from .state import CheckpointState
 
@@ -39,11 +39,11 @@ def find_due_checkpoint(state: CheckpointState, now: float) -> DueCheckpoint | N
         reason = "the job is stopping" if state.stopping else "too few workers remain"
         due = not state.departing <= state.final
         return DueCheckpoint(state.reached, reason, final=True) if due and state.reached > max(state.saved, 0) else None
+    schedule = CheckpointSchedule(spec.checkpoint_every_steps, spec.checkpoint_every_seconds, spec.checkpoint_overhead)
     wanted = (
         _after_lost_writer(state)
-        or _by_steps(state, spec.checkpoint_every_steps)
-        or _by_time(state, spec.checkpoint_every_seconds, now)
-        or _by_time(state, interval_for_overhead(state.cost, spec.checkpoint_overhead), now)
+        or _by_steps(state, schedule.every_steps)
+        or _by_time(state, schedule.seconds(state.cost), now)
     )
     sample_schedule = state.sample_schedule
     if wanted is not None and sample_schedule is not None and wanted.at_step >= sample_schedule.steps:

@@ -22,9 +22,9 @@ from reknit.checkpoint.manifest import (
 )
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.events import CheckpointFailed, CheckpointWritten
-from reknit.worker.ring.training.snapshotter import Snapshot
 from reknit.worker.ring.training.tracked import Tracked
 from reknit.worker.state.checkpoints.writer import Writer
+from reknit.worker.state.snapshots.buffers import Snapshot
 from support.worker.flat_state import copy_out, describe
 
 JOB = "job"

@@ -390,6 +390,7 @@ class Ranks:
             self._snapshots.listen(),
             self._spec.checkpoint_every_steps,
             self._spec.checkpoint_every_seconds,
+            self._spec.checkpoint_overhead,
             tuple(self._servers.values()),
             self._spec.on_resume_mismatch,
             self._spec.test_resume,

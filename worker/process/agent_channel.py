@@ -83,6 +83,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     address: str  # Where the agent serves these files.
     checkpoint_steps: int
     checkpoint_seconds: float
+    checkpoint_overhead: float
     servers: tuple[ReductionServerJoined, ...] = ()  # The reduction servers that have been offered so far.
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
     test_resume: bool = False

@@ -8,19 +8,18 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-import xxhash
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from reknit.checkpoint.formats.model_config import config_files, is_parallel
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, dtype_name
 from reknit.runtime import _torchdata_compat
 from reknit.runtime.errors import StateError
-from reknit.worker.ring.training.serialization import raw
 
 from . import module_extras, random_state
+from .description import Description, StoredTensor
 from .dtensors import is_dtensor, local, shard_offset
 from .items import Items, accessors, has_state_dict, is_generator
-from .snapshots.parts import StoredTensor
 
 _HINT = (
     "State accepts objects with state_dict() and load_state_dict(), random generators, tensors, arrays, numbers, "
@@ -28,14 +27,13 @@ _HINT = (
 )
 
 
-@dataclasses.dataclass(slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class CapturedState:
-    """The serialized objects of a ``State``, and the live tensors that they refer to by index."""
+    """The serialized items of a ``State``, and the live tensors that they refer to by index."""
 
-    items: dict[str, Any] = dataclasses.field(default_factory=dict)
-    tensors: list[torch.Tensor] = dataclasses.field(default_factory=list)
-    stored: list[StoredTensor] = dataclasses.field(default_factory=list)
-    replicated_digest: int = 0
+    description: Description  # Its tensors have no checksums and no locations yet.
+    tensors: list[torch.Tensor]
+    optimizer_tensors: list[int]  # The indices of the tensors that belong to optimizers.
 
 
 def capture(items: Items, values: Mapping[str, Any]) -> CapturedState:
@@ -82,14 +80,16 @@ class _ItemEncoder:
         self._items = items
         self._declared_indices = {id(tensor): index for index, tensor in enumerate(items.contained_tensors(values))}
         self._templates: dict[Any, str] = {}
-        self._result = CapturedState()
+        self._coded: dict[str, Any] = {}
+        self._tensors: list[torch.Tensor] = []
+        self._stored: list[StoredTensor] = []
         self._encode = Encoder(self._take).encode
         self._indices: dict[Any, int] = {}
         self._optimizer_indices: list[int] = []
         self._in_plain_container = False
 
     def add(self, name: str, item: Any) -> None:
-        first = len(self._result.stored)
+        first = len(self._stored)
         self._in_plain_container = False
         if isinstance(item, nn.Module):
             coded = ["module", self._encode(item.state_dict(), name), self._encode(module_extras.read(item), name)]
@@ -104,15 +104,20 @@ class _ItemEncoder:
             if is_declared and isinstance(item, torch.Tensor) and item.requires_grad and item.is_leaf:
                 coded.append(self._encode(item.grad, f"{name}.grad"))
         if isinstance(item, torch.optim.Optimizer):
-            self._optimizer_indices += range(first, len(self._result.stored))
-        self._result.items[name] = coded
+            self._optimizer_indices += range(first, len(self._stored))
+        self._coded[name] = coded
 
     def finish(self) -> CapturedState:
-        indices = [self._indices.get(_identity(local(parameter))) for parameter in self._items.parameters()]
-        stored = [self._result.stored[index] for index in (*indices, *self._optimizer_indices) if index is not None]
-        digests = [entry.digest for entry in stored if not entry.sharded_like]
-        self._result.replicated_digest = xxhash.xxh3_64_intdigest(repr(digests).encode())
-        return self._result
+        parameters = [self._indices.get(_identity(local(parameter))) for parameter in self._items.parameters()]
+        modules = self._items.modules()
+        description = Description(
+            tensors=tuple(self._stored),
+            items=self._coded,
+            parameters=tuple(index for index in parameters if index is not None),
+            parallel=tuple(name for name, module in modules.items() if is_parallel(module)),
+            configurations={name: config_files(module) for name, module in modules.items()},
+        )
+        return CapturedState(description, self._tensors, self._optimizer_indices)
 
     def _take(self, tensor: Any, path: str) -> int:
         if self._in_plain_container and tensor.requires_grad and tensor.is_leaf:
@@ -121,17 +126,15 @@ class _ItemEncoder:
         check_tensor(shard, path)
         identity = _identity(shard) if shard.numel() else path
         if identity not in self._indices:
-            self._indices[identity] = len(self._result.stored)
-            data = raw(shard)
-            self._result.tensors.append(shard)
-            self._result.stored.append(
+            self._indices[identity] = len(self._stored)
+            self._tensors.append(shard)
+            self._stored.append(
                 StoredTensor(
                     path,
                     dtype_name(shard.dtype),
                     tuple(shard.shape),
                     shard.device.type,
-                    data.nbytes,
-                    xxhash.xxh3_64_intdigest(data.data),
+                    shard.nbytes,
                     declared_index=self._declared_indices.get(id(tensor), -1),
                     **(self._sharding(tensor, path) if is_dtensor(tensor) else {}),
                 )

@@ -10,9 +10,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime import log
-from reknit.runtime.errors import StoreUnreachable, UsageError
+from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.worker.process import agent_channel
 from reknit.worker.process.step_counter import StepCounter
@@ -23,17 +24,20 @@ from .checkpoints.rank_checkpoints import Checkpoints
 from .ddp.ordered_reduction import HookState
 from .ddp.reduction_servers import RankServers
 from .deferred_sigterm import DeferredSigterm
+from .description import LOOPS
 from .group import Group
 from .items import Items
-from .saved import SavedState
-from .snapshots.parts import LOOPS, Copy, Part, choose, complete_snapshots
+from .saved import SavedState, Source
+from .snapshots.buffers import SnapshotMemory
+from .snapshots.contents import PartContents
+from .snapshots.parts import Copy, Part, complete_snapshots, resume_order
 from .snapshots.replicated import MemorySnapshots
 from .verification.resume_check import ResumeCheck
 
 Locate = Callable[[], tuple[bytes, Any]]
 """A callback that returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
 
-_DEFAULT_CHECKPOINT_SECONDS = 300.0
+_DEFAULT_CHECKPOINTS = CheckpointSchedule(every_seconds=300.0)
 _log = log.get("state")
 
 
@@ -64,8 +68,12 @@ class Coordinator:
         agent_channel.send(agent, agent_channel.Attach(), [self._step_counter.descriptor])
         attached, _ = agent_channel.receive(agent)
         assert isinstance(attached, agent_channel.Attached)
-        seconds = attached.checkpoint_seconds or (0.0 if attached.checkpoint_steps else _DEFAULT_CHECKPOINT_SECONDS)
-        self._intervals = schedule.Intervals(snapshot_every, attached.checkpoint_steps, seconds)
+        checkpoints = CheckpointSchedule(
+            attached.checkpoint_steps, attached.checkpoint_seconds, attached.checkpoint_overhead
+        )
+        is_set = checkpoints != CheckpointSchedule()
+        self._intervals = schedule.Intervals(snapshot_every, checkpoints if is_set else _DEFAULT_CHECKPOINTS)
+        self._generation, self._snapshot_count = attached.generation, 0
         self._memory = MemorySnapshots(self.group, agent, attached, self._context)
         self._checkpoints = Checkpoints(self.group, agent, self._context)
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = self._next_coordination = 0
@@ -102,20 +110,25 @@ class Coordinator:
     def find_saved(self) -> SavedState | None:
         """Return the state to resume from, or ``None`` if the run starts from the beginning."""
         complete = complete_snapshots(self._memory.copies)
-        if complete and not self._checkpoint_is_newer(complete[max(complete)][0].part):
-            chosen = choose(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps))
-            return self._from_memory(complete[chosen])
-        source = self._checkpoints.open_latest()
-        if source is None:
+        for snapshot in resume_order(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps)):
+            # A checkpoint after the end of a loop does not take precedence over the snapshot before its last step.
+            if self._checkpoint_is_newer(complete[max(complete)][0].part):
+                break
+            if (saved := self._from_memory(complete[snapshot])) is not None:
+                return saved
+            del complete[snapshot]
+        found = self._checkpoints.open_latest(self._read)
+        if found is None:
             self._check.start(0, None)
             if self._memory.copies:
                 self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
             self._step_counter.store(0)
             return None
-        saved = self._resume(SavedState(source, self.group.rank, self.group.size))
+        manifest, saved = found
+        self._resume(saved)
         self._check.start(saved.step, None)
-        self.group.report(f"resuming after step {saved.step} from checkpoint {source.manifest.directory}")
+        self.group.report(f"resuming after step {saved.step} from checkpoint {manifest.directory}")
         self.group.report("resume not compared: a checkpoint has no record of later steps")
         return saved
 
@@ -172,9 +185,31 @@ class Coordinator:
         )
         return bool(self.group.maximum([newer])[0])
 
-    def _from_memory(self, copies: list[Copy]) -> SavedState:
-        part = copies[0].part
-        saved = self._resume(SavedState(self._memory.source(copies), self.group.rank, self.group.size))
+    def _read(self, source: Source) -> SavedState:
+        try:
+            saved = SavedState(source, self.group.rank, self.group.size, self._items.accelerator())
+            saved.fetch(lambda: dict(self._items.sharded_tensors()))
+        except CheckpointError:
+            source.close()
+            raise
+        _log.debug("state read", step=saved.step, rank=self.group.rank, bytes=saved.bytes_read)
+        return saved
+
+    def _from_memory(self, copies: list[Copy]) -> SavedState | None:
+        """Read a snapshot, or return ``None`` on all ranks if any rank finds no intact copy of what it needs."""
+        part, saved, problem = copies[0].part, None, ""
+        try:
+            saved = self._read(self._memory.source(part.snapshot))
+        except CheckpointError as error:
+            problem = str(error)
+        if problem := next(filter(None, self.group.all_gather(problem, str)), ""):
+            self.group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
+            if saved is not None:
+                saved.close()
+            return None
+        assert saved is not None
+        self._memory.latest = part.snapshot
+        self._resume(saved)
         reached = max(copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot)
         repeated = format_count(reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
@@ -185,10 +220,10 @@ class Coordinator:
             self.group.report("resume not compared: no recorded step is repeated")
         return saved
 
-    def _resume(self, saved: SavedState) -> SavedState:
+    def _resume(self, saved: SavedState) -> None:
+        saved.check_world_size()
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = saved.step
         self._step_counter.store(saved.step)
-        return saved
 
     def _is_recorded(self, step: int) -> bool:
         # The first step after a snapshot is always due, because every resume that repeats a step repeats this one.
@@ -246,6 +281,7 @@ class Coordinator:
             since_snapshot=now - self._snapshot_at,
             since_checkpoint=now - self._checkpoint_at,
             servers_changed=self._servers is not None and self._servers.is_outdated,
+            checkpoint_seconds=self._snapshot_seconds + self._checkpoints.cpu_seconds,
             signaled=self.sigterm.is_pending,
             mismatch=self._check.has_mismatch(),
             testing=self._check.is_testing,
@@ -266,7 +302,7 @@ class Coordinator:
         if measured.servers_changed and self._servers is not None:
             self._servers.agree()
         if self._checkpoints.has_pending and not measured.writing:
-            self._checkpoints.finish()
+            self._checkpoints.finish(wait=False)
         plan = schedule.plan(
             self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
         )
@@ -274,6 +310,10 @@ class Coordinator:
         starts_test = 0 < self._check.test_step <= self._step and not measured.postpone
         if plan.snapshot or starts_test:
             self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop or starts_test)
+        if starts_test and not self._intervals.in_memory:
+            raise UsageError(
+                "--test-resume needs snapshots in memory", hint="raise --snapshot-memory, or omit the test"
+            )
         # A snapshot within the tested steps ends the test. If the script continues after the signal, it starts again.
         if starts_test or (plan.snapshot and self._check.is_testing):
             self._check.start_test(self._step)
@@ -292,7 +332,10 @@ class Coordinator:
     def _snapshot(self, locate: Locate, *, checkpoint: bool, planned: bool = False, loop_ended: bool = False) -> None:
         start_time = time.monotonic()
         position, values = locate()
+        self._snapshot_count += 1
         header = Part(
+            snapshot=(self._generation, self._snapshot_count),
+            previous=self._memory.latest,
             step=self._step,
             rank=self.group.rank,
             world_size=self.group.size,
@@ -300,19 +343,26 @@ class Coordinator:
             planned=planned,
             loop_ended=loop_ended,
         )
-        leaving = self._stop is not None and self._stop.leaving
         captured = capture(self._items, {**self._items.values, LOOPS: values})
-        written = self._memory.write(captured, position, header, leaving=leaving)
+        contents = PartContents(captured, position, header, self.group)
+        leaving = self._stop is not None and self._stop.leaving
+        if self._intervals.in_memory and not self._memory.prepare(contents.part.size, leaving=leaving):
+            self._intervals = dataclasses.replace(self._intervals, in_memory=False)
+        if self._intervals.in_memory:
+            written = self._memory.write(contents, in_use=self._checkpoints.snapshot_in_use)
+        elif checkpoint:
+            self._checkpoints.finish(wait=True)  # Only one private copy may exist at a time.
+            written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
         self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
-        self._snapshot_seconds = self._snapshot_at - start_time
+        self._snapshot_seconds = self._snapshot_at - start_time - self._memory.allocation_seconds
         _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
         if checkpoint:
-            self._checkpoints.start(written, self._items)
+            self._checkpoints.start([written])
             self._checkpoint_step, self._checkpoint_at = self._step, time.monotonic()
 
     def _finish_saving(self, message: str = "") -> None:
         self._memory.wait_for_replication()
-        if self._checkpoints.finish() and message:
+        if self._checkpoints.finish(wait=True) and message:
             self.group.report(message)
         self.group.barrier()  # No rank may exit before rank 0 has committed.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -11,7 +11,9 @@ import torch
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.runtime.errors import StateError
 
-from .snapshots.parts import StoredTensor
+from .description import StoredTensor
+
+_Region = tuple[slice, ...]
 
 
 def is_dtensor(tensor: object) -> bool:
@@ -38,29 +40,40 @@ def assemble(
 
     The result has the mesh and the placements of ``template``.
     """
+    tensor = _empty_like(entry, template)
+    target = local(tensor)
+    filled = sum(target[ours].copy_(read(shard)[theirs]).numel() for shard, ours, theirs in _overlaps(tensor, shards))
+    if filled != target.numel():
+        raise StateError(f"the saved shards of {entry.path} do not cover this rank's shard")
+    return tensor
+
+
+def needed_shards(entry: StoredTensor, template: Any, shards: Iterable[StoredTensor]) -> list[StoredTensor]:
+    """Return the saved shards that :func:`assemble` would read."""
+    return [shard for shard, _, _ in _overlaps(_empty_like(entry, template), shards)]
+
+
+def _empty_like(entry: StoredTensor, template: Any) -> torch.Tensor:
     if template is None:
         raise StateError(f"{entry.sharded_like} was sharded in the saved state, but is not sharded now")
-    tensor = torch.distributed.tensor.empty(
+    tensor: torch.Tensor = torch.distributed.tensor.empty(
         entry.global_shape,
         dtype=parse_dtype(entry.dtype),
         device_mesh=template.device_mesh,
         placements=template.placements,
     )
-    target, origin = local(tensor), shard_offset(tensor)
-    filled = 0
+    return tensor
+
+
+def _overlaps(tensor: torch.Tensor, shards: Iterable[StoredTensor]) -> Iterator[tuple[StoredTensor, _Region, _Region]]:
+    """Yield each saved shard that overlaps this rank's shard, with the common region within both."""
+    shape, origin = local(tensor).shape, shard_offset(tensor)
     for shard in shards:
         starts = [max(ours, theirs) for ours, theirs in zip(origin, shard.global_offset, strict=True)]
-        ends = [
-            min(origin[dim] + target.shape[dim], shard.global_offset[dim] + shard.shape[dim])
-            for dim in range(target.ndim)
-        ]
+        ends = [min(origin[dim] + shape[dim], shard.global_offset[dim] + shard.shape[dim]) for dim in range(len(shape))]
         if all(start < end for start, end in zip(starts, ends, strict=True)):
             ours, theirs = (
                 tuple(slice(start - at, end - at) for start, end, at in zip(starts, ends, offset, strict=True))
                 for offset in (origin, shard.global_offset)
             )
-            filled += target[ours].copy_(read(shard)[theirs]).numel()
-    if filled != target.numel():
-        raise StateError(f"the saved shards of {entry.path} do not cover this rank's shard")
-    result: torch.Tensor = tensor
-    return result
+            yield shard, ours, theirs

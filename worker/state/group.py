@@ -57,13 +57,27 @@ class Group:
         """Return each rank's ``value``, which must be of the type ``kind``. Values are sent as msgpack, not pickle."""
         if self.size == 1:
             return [value]
-        data = msgpack_codec.encode(value)
-        sizes = [int(size) for size in self.maximum([len(data) * (rank == self.rank) for rank in range(self.size)])]
-        ours = torch.frombuffer(bytearray(data.ljust(max(sizes))), dtype=torch.uint8)
+        ours, sizes = self._padded(value)
         gathered = [torch.empty_like(ours) for _ in sizes]
         self._work = dist.all_gather(gathered, ours, group=self._group, async_op=True)
         self._work.wait()
         return [msgpack_codec.decode(one[:size].numpy().data, kind) for one, size in zip(gathered, sizes, strict=True)]
+
+    def gather(self, value: object) -> list[bytes]:
+        """Return each rank's ``value`` on rank 0, still encoded as msgpack, and an empty list on the other ranks."""
+        if self.size == 1:
+            return [msgpack_codec.encode(value)]
+        ours, sizes = self._padded(value)
+        gathered = [torch.empty_like(ours) for _ in sizes] if self.rank == 0 else []
+        self._work = dist.gather(ours, gathered or None, 0, group=self._group, async_op=True)
+        self._work.wait()
+        return [one[:size].numpy().tobytes() for one, size in zip(gathered, sizes, strict=False)]
+
+    def _padded(self, value: object) -> tuple[torch.Tensor, list[int]]:
+        """Encode a value, and return it with the same length on all ranks, and the length of each rank's encoding."""
+        data = msgpack_codec.encode(value)
+        sizes = [int(size) for size in self.maximum([len(data) * (rank == self.rank) for rank in range(self.size)])]
+        return torch.frombuffer(bytearray(data.ljust(max(sizes))), dtype=torch.uint8), sizes
 
     def rotate(self, size: int) -> None:
         """Send ``size`` bytes to the next rank while receiving as many from the previous one."""

@@ -16,9 +16,9 @@ from reknit.runtime.errors import StateError
 from reknit.worker.process.failure import is_communication_error
 
 from . import dtensors, module_extras
+from .description import StoredTensor
 from .items import Items, accessors
 from .saved import SavedState
-from .snapshots.parts import StoredTensor
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError)
 """The exceptions with which ``load_state_dict()`` rejects a state that does not match its object."""

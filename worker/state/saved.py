@@ -2,29 +2,42 @@
 
 from __future__ import annotations
 
+import bisect
 import collections
-from collections.abc import Sequence
-from typing import Protocol
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Protocol
 
 import numpy as np
-import numpy.typing as npt
 import torch
 import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import CheckpointError, StateError
+from reknit.runtime.large_buffers import Buffer
 
-from .snapshots.parts import Description, Part, StoredTensor
+from . import dtensors
+from .checksums import device_checksums
+from .description import Description, StoredTensor
+from .snapshots.parts import Part, locate
+
+_READ_THREADS = 4
 
 
 class Source(Protocol):
     """The interface for reading each rank's saved data from an in-memory snapshot or a checkpoint."""
 
     parts: Sequence[Part]  # In rank order.
+    copies: int  # The number of copies of each part that are worth trying.
 
-    def read(self, rank: int, offset: int, size: int) -> npt.NDArray[np.uint8]:
-        """Return ``size`` bytes of the data that ``rank`` saved, starting at ``offset``."""
+    def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:
+        """Return ``size`` bytes of a copy of the part that ``rank`` saved. Several threads may call this method.
+
+        Raises:
+            CheckpointError: If that copy cannot be read.
+        """
 
     def close(self) -> None:
         """Release the connections and memory that were used to read the snapshot."""
@@ -33,56 +46,143 @@ class Source(Protocol):
 class SavedState:
     """Reads one rank's state from a snapshot or checkpoint, which may have been saved at a different world size.
 
-    If the world size has increased, each additional rank loads the values of rank ``rank % saved_world_size``.
+    Each tensor is read and verified once, and is then kept until :meth:`close`, because nested loops restore the state
+    several times. If the world size has increased, each additional rank loads the values of rank ``rank %
+    saved_world_size``.
+
+    Args:
+        source: The snapshot or checkpoint.
+        rank: This rank.
+        world_size: The current world size.
+        accelerator: The device on which to verify the tensors that were on an accelerator.
 
     Raises:
-        StateError: If the world size differs and the state cannot be redistributed.
+        CheckpointError: If the metadata is damaged.
     """
 
-    def __init__(self, source: Source, rank: int, world_size: int) -> None:
-        self._source = source
+    def __init__(self, source: Source, rank: int, world_size: int, accelerator: torch.device | None = None) -> None:
+        self._source, self._accelerator, self._new_world_size = source, accelerator, world_size
+        self._segments = locate(source.parts)
+        self._verified: dict[tuple[int, int], Buffer] = {}
         self.step = source.parts[0].step
         self.world_size = len(source.parts)
         self.resized = world_size != self.world_size
         self.rank_is_new = rank >= self.world_size
-        self.description = self._description(rank % self.world_size)
-        descriptions = [self._description(old) for old in range(self.world_size)] if self.resized else []
-        if len({description.replicated_digest for description in descriptions}) > 1:
-            raise StateError(
-                f"a state saved with {self.world_size} ranks cannot be loaded with world size {world_size}, "
-                "because parameters or optimizer states differ between ranks and are not DTensors",
-                hint=f"run with {self.world_size} ranks, or shard with DTensor (for example, fully_shard)",
-            )
+        self.description = read_description(source, rank % self.world_size)
+        descriptions = [read_description(source, old) for old in range(self.world_size)] if self.resized else []
+        self._is_replicated = len({description.replicated_digest for description in descriptions}) <= 1
         self._shards: dict[str, dict[object, StoredTensor]] = collections.defaultdict(dict)
         for description in descriptions:
             for stored in description.tensors:
                 self._shards[stored.path][stored.global_offset, stored.shape] = stored
 
-    def read(self, stored: StoredTensor) -> torch.Tensor:
-        """Read a tensor from the snapshot or checkpoint into a new CPU tensor.
+    @property
+    def bytes_read(self) -> int:
+        """The size of the tensors that have been read so far."""
+        return sum(map(len, self._verified.values()))
+
+    def check_world_size(self) -> None:
+        """Raise ``StateError`` if the world size has changed and the state cannot be redistributed."""
+        if not self._is_replicated:
+            raise StateError(
+                f"a state saved with {self.world_size} ranks cannot be loaded with world size {self._new_world_size}, "
+                "because parameters or optimizer states differ between ranks and are not DTensors",
+                hint=f"run with {self.world_size} ranks, or shard with DTensor (for example, fully_shard)",
+            )
+
+    def fetch(self, templates: Callable[[], Mapping[str, Any]]) -> None:
+        """Read and verify the tensors that this rank needs, so that damage is found before anything is restored.
+
+        Args:
+            templates: Returns the live DTensors by path, which determine the shards to read after a resize.
 
         Raises:
-            CheckpointError: If the bytes do not have the recorded digest.
+            CheckpointError: If no intact copy of a tensor can be read.
         """
-        dtype = parse_dtype(stored.dtype)
-        if not stored.size:
-            return torch.empty(stored.shape, dtype=dtype, device="cpu")
-        data = self._source.read(stored.owner, stored.offset, stored.size)
-        if xxhash.xxh3_64_intdigest(data.data) != stored.digest:
-            raise CheckpointError(f"the saved copy of {stored.path} is damaged")
+        needed, templates = [], functools.cache(templates)
+        for stored in self.description.tensors:
+            if not (self.resized and stored.sharded_like):
+                needed.append(stored)
+            elif (template := templates().get(stored.sharded_like)) is not None:
+                needed += dtensors.needed_shards(stored, template, self.shards(stored))
+        pool = ThreadPoolExecutor(_READ_THREADS, "reknit-read")
+        try:
+            collections.deque(pool.map(self._bytes, [stored for stored in needed if stored.size]), maxlen=0)
+        finally:
+            pool.shutdown(cancel_futures=True)
+
+    def read(self, stored: StoredTensor) -> torch.Tensor:
+        """Return a saved tensor as a new CPU tensor.
+
+        Raises:
+            CheckpointError: If no intact copy of the tensor can be read.
+        """
         # Kernels may round differently at another alignment, so the tensor gets memory from torch's allocator.
-        return torch.from_numpy(data).view(dtype).view(stored.shape).clone()
+        tensor = torch.empty(stored.shape, dtype=parse_dtype(stored.dtype), device="cpu")
+        if stored.size:
+            tensor.view(-1).view(torch.uint8).copy_(torch.from_numpy(self._bytes(stored)))
+        return tensor
 
     def shards(self, stored: StoredTensor) -> list[StoredTensor]:
         """Return the stored shards of a DTensor that this rank may need."""
         return list(self._shards[stored.path].values()) if self.resized else [stored]
 
     def close(self) -> None:
-        """Close the snapshot or checkpoint that was being read."""
+        """Close the snapshot or checkpoint that was being read, and free the tensors."""
+        self._verified.clear()
         self._source.close()
 
-    def _description(self, rank: int) -> Description:
-        part = self._source.parts[rank]
-        data = self._source.read(rank, part.description_offset, part.size - part.description_offset)
-        description: Description = msgpack_codec.decode(data.data, Description)
-        return description
+    def _bytes(self, stored: StoredTensor) -> Buffer:
+        location = stored.segment, stored.offset
+        if location not in self._verified:
+            self._verified[location] = _first_intact(
+                self._source,
+                stored.path,
+                functools.partial(self._read_slices, stored),
+                lambda data: self._checksum(stored, data) == stored.checksum,
+            )
+        return self._verified[location]
+
+    def _read_slices(self, stored: StoredTensor, copy: int) -> Buffer:
+        slices = self._segments[stored.segment]
+        first = bisect.bisect_right(slices, stored.offset, key=lambda entry: entry[1].start) - 1
+        pieces = []
+        for rank, one in slices[first:]:
+            start, end = max(stored.offset, one.start), min(stored.offset + stored.size, one.start + one.size)
+            if start >= end:
+                break
+            pieces.append(self._source.read(rank, one.offset + start - one.start, end - start, copy))
+        return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
+
+    def _checksum(self, stored: StoredTensor, data: Buffer) -> int:
+        if stored.device_checksum:
+            return device_checksums([torch.from_numpy(data).to(self._accelerator or "cpu")])[0]
+        return xxhash.xxh3_64_intdigest(data.data)
+
+
+def read_description(source: Source, rank: int) -> Description:
+    """Read and verify the metadata that a rank has saved. Raises ``CheckpointError`` if it is damaged."""
+    part = source.parts[rank]
+    size = part.description_size or part.size - part.description_offset
+    data = _first_intact(
+        source,
+        f"the metadata of rank {rank}",
+        functools.partial(source.read, rank, part.description_offset, size),
+        lambda data: part.description_digest in (0, xxhash.xxh3_64_intdigest(data.data)),
+    )
+    description: Description = msgpack_codec.decode(data.data, Description)
+    return description
+
+
+def _first_intact(
+    source: Source, name: str, read: Callable[[int], Buffer], is_intact: Callable[[Buffer], bool]
+) -> Buffer:
+    problem = ""
+    for copy in range(source.copies):
+        try:
+            if is_intact(data := read(copy)):
+                return data
+            problem = problem or f"the saved copy of {name} is damaged"
+        except CheckpointError as error:
+            problem = problem or str(error)
+    raise CheckpointError(problem)

@@ -10,8 +10,8 @@ from __future__ import annotations
 import dataclasses
 import math
 
-SNAPSHOT_SHARE = 0.015
-"""The fraction of training time that snapshots may take. Including hashing and coordination, the budget is 3%."""
+from reknit.checkpoint.policy import CheckpointSchedule, passed_multiple, snapshot_interval
+
 _DIGEST_SHARE = 0.003
 _COORDINATION_SECONDS = 1.0  # Bounds the time until the ranks notice a request to stop.
 _MAX_COORDINATION_INTERVAL = 200
@@ -22,8 +22,8 @@ class Intervals:
     """The configured intervals between snapshots and between checkpoints. Zero means that an interval is not set."""
 
     snapshot_steps: int = 0
-    checkpoint_steps: int = 0
-    checkpoint_seconds: float = 0.0
+    checkpoints: CheckpointSchedule = dataclasses.field(default_factory=CheckpointSchedule)
+    in_memory: bool = True  # Whether snapshots are taken between checkpoints.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -40,6 +40,7 @@ class Measurements:
     digest_seconds: float  # The duration of a digest of the weights.
     since_snapshot: float
     since_checkpoint: float
+    checkpoint_seconds: float = 0.0  # The cost of a checkpoint; 0 before the first one.
     servers_changed: float = 0.0  # The connections to the reduction servers have changed.
     signaled: float = 0.0  # A rank has received SIGTERM directly.
     mismatch: float = 0.0  # A repeated step has given a different result.
@@ -70,22 +71,19 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
         return Plan(
             snapshot=False, checkpoint=False, stop=False, next_coordination=step + 1, digest_interval=digest_interval
         )
-    checkpoint = _passed_multiple(step, checkpoint_step, intervals.checkpoint_steps) or (
-        0 < intervals.checkpoint_seconds <= measured.since_checkpoint and not measured.writing
-    )
-    if intervals.snapshot_steps:
-        snapshot = _passed_multiple(step, snapshot_step, intervals.snapshot_steps) or not measured.snapshot_seconds
+    is_overdue = intervals.checkpoints.is_due_by_time(measured.since_checkpoint, measured.checkpoint_seconds)
+    checkpoint = intervals.checkpoints.is_due_by_steps(step, checkpoint_step) or (is_overdue and not measured.writing)
+    if not intervals.in_memory:
+        snapshot = False
+    elif intervals.snapshot_steps:
+        snapshot = passed_multiple(step, snapshot_step, intervals.snapshot_steps) or not measured.snapshot_seconds
     else:
-        snapshot = measured.since_snapshot * SNAPSHOT_SHARE >= measured.snapshot_seconds
+        snapshot = measured.since_snapshot >= snapshot_interval(measured.snapshot_seconds)
     gap = min(max(1, int(_COORDINATION_SECONDS / step_seconds)), _MAX_COORDINATION_INTERVAL)
-    for interval in (intervals.snapshot_steps, intervals.checkpoint_steps):
+    for interval in (intervals.snapshot_steps, intervals.checkpoints.every_steps):
         if interval:
             gap = min(gap, interval - step % interval)
     stop = bool(measured.stop_requested or measured.signaled)
     if measured.testing:
         snapshot = checkpoint = False
     return Plan(snapshot or checkpoint or stop, checkpoint or stop, stop, step + gap, digest_interval)
-
-
-def _passed_multiple(step: int, previous: int, interval: int) -> bool:
-    return interval > 0 and step // interval > previous // interval

@@ -9,8 +9,9 @@ from typing import TypeVar
 from reknit.runtime.errors import CheckpointError, ReknitError, StoreUnreachable
 
 from .lineage import ancestry
-from .local_cache import fetch, list_checkpoints
+from .local_cache import list_checkpoints
 from .manifest import Listed, parse_directory, run_of
+from .storage import StoragePath
 
 T = TypeVar("T")
 
@@ -48,15 +49,13 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
 def read_latest(
     checkpoint_dir: Path | str,
     job: str,
-    read: Callable[[Path], T],
+    read: Callable[[StoragePath], T],
     *,
     run: str = "",
     resume: bool = False,
     after: str = "",
 ) -> tuple[T | None, tuple[str, ...]]:
     """Load a job's latest usable checkpoint with the function `read`, falling back to older checkpoints on errors.
-
-    `read` receives a local directory. Checkpoints in an object store are downloaded first.
 
     Returns:
         The result of `read` (None if there are no checkpoints), and the reasons why newer checkpoints were skipped.
@@ -78,7 +77,7 @@ def read_latest(
         if item.problem:
             continue
         try:
-            return read(fetch(item.path)), tuple(skipped)
+            return read(item.path), tuple(skipped)
         except StoreUnreachable:
             raise  # The checkpoint is not damaged, so falling back to an older one would be wrong.
         except ReknitError as error:
@@ -101,7 +100,7 @@ def read_latest(
 def read_latest_on_all_ranks(
     checkpoint_dir: Path | str,
     job: str,
-    read: Callable[[Path], T],
+    read: Callable[[StoragePath], T],
     all_gather: Callable[[str], Sequence[str]],
     *,
     run: str,
@@ -118,7 +117,7 @@ def read_latest_on_all_ranks(
     """
     rejected: set[str] = set()
 
-    def read_unless_rejected(path: Path) -> tuple[str, T]:
+    def read_unless_rejected(path: StoragePath) -> tuple[str, T]:
         if path.name in rejected:
             raise CheckpointError(f"{path.name}: some ranks cannot read it")
         return path.name, read(path)

@@ -117,6 +117,19 @@ def fetch(path: StoragePath) -> Path:
     return local
 
 
+def fetch_file(path: StoragePath, stored: StoredFile) -> Path:
+    """Like `fetch`, but download only one file of a checkpoint, and return its local path."""
+    if isinstance(path, Path):
+        return path / stored.file
+    local = local_directory(str(path.parent.parent)) / path.parent.name / path.name
+    try:
+        make_directory(local, PRIVATE)
+        _fetch_file(path, local, stored)
+    except OSError as error:
+        raise StoreUnreachable(f"failed to download {path} to {local}: {error.strerror or error}") from error
+    return local / stored.file
+
+
 def _fetch_file(path: StoragePath, local: Path, stored: StoredFile) -> None:
     try:
         if hash_file(local / stored.file) == (stored.bytes, stored.hash):

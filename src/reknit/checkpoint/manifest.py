@@ -75,6 +75,9 @@ class Manifest(Part, frozen=True):
     finite: bool = True  # False if any weight is NaN or Inf.
     measured: Mapping[str, float] = msgspec.field(default_factory=dict)
     """The value of the `--keep-best` metric, if this exact state was evaluated."""
+    parts: str = ""
+    """Restart mode: where each rank's data is, as JSON. A rank then need not read the index, which is large."""
+    after_failure: bool = False  # True if a failing job wrote it from its last snapshot, which may hold the cause.
     format: int = FORMAT  # Version of the manifest format.
 
     @property
@@ -117,10 +120,12 @@ def draft_manifest(
     chain: int = 0,
     verified_steps: int = 0,
     measured: Mapping[str, float] | None = None,
+    parts: str = "",
+    after_failure: bool = False,
 ) -> Manifest:
     """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
 
-    The fields `number` and `created` are assigned at commit time. The optional arguments are used only in ring mode.
+    The fields `number` and `created` are assigned at commit time. Each optional argument applies to one mode.
     This function must have no side effects, because the checkpoint service also calls it while replaying events.
     """
     index, *chunks = sorted(files, key=lambda stored: stored.number)
@@ -144,6 +149,8 @@ def draft_manifest(
         bytes=index.bytes + sum(chunk.bytes for chunk in chunks),
         finite=finite,
         measured=measured or {},
+        parts=parts,
+        after_failure=after_failure,
     )
 
 

@@ -2,7 +2,7 @@
 
 The retention policy keeps the latest n checkpoints, the best one by `--keep-best`, and those that are protected with
 `reknit checkpoints pin`. A checkpoint with NaN or Inf weights does not count toward n, and is kept only while it is the
-latest of all.
+latest of all. The same holds for a checkpoint that a failing job wrote from its last snapshot.
 
 Only checkpoints of the current run, and those that it was resumed from, are deleted. A new run under an old job name
 therefore never deletes what an unrelated run saved.
@@ -14,6 +14,7 @@ The value of `--keep-best`, called `goal` here, has the form `min:val_loss` or `
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -21,6 +22,8 @@ from .lineage import group_lineages
 from .manifest import Listed, Manifest
 from .storage import StoragePath
 
+SNAPSHOT_SHARE = 0.015
+"""The fraction of the training time that in-memory snapshots may take."""
 MIN_INTERVAL = 10.0
 """The minimum number of seconds between two checkpoints that `--checkpoint-overhead` schedules."""
 
@@ -31,6 +34,37 @@ def interval_for_overhead(cost: float, share: float) -> float:
     ``cost`` is the time that one checkpoint takes, in seconds. Returns 0 if ``share`` is 0.
     """
     return max(MIN_INTERVAL, round(cost / share, 1)) if share > 0 else 0.0
+
+
+def snapshot_interval(cost: float) -> float:
+    """Return the seconds between in-memory snapshots if each one takes ``cost`` seconds of the training time."""
+    return cost / SNAPSHOT_SHARE
+
+
+def passed_multiple(step: int, previous: int, interval: int) -> bool:
+    """Return whether a multiple of ``interval`` is in the range ``(previous, step]``. An interval of 0 has none."""
+    return interval > 0 and step // interval > previous // interval
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class CheckpointSchedule:
+    """The intervals at which a run saves checkpoints, in both modes. Zero means that an interval is not set."""
+
+    every_steps: int = 0
+    every_seconds: float = 0.0
+    overhead: float = 0.0  # The fraction of the training time that checkpoints may cost.
+
+    def seconds(self, cost: float) -> float:
+        """Return the seconds between checkpoints if each one costs ``cost`` seconds, or 0 if time does not matter."""
+        return min(filter(None, (self.every_seconds, interval_for_overhead(cost, self.overhead))), default=0.0)
+
+    def is_due_by_steps(self, step: int, saved_step: int) -> bool:
+        """Return whether a checkpoint is due after ``step``, given the step of the previous one."""
+        return passed_multiple(step, saved_step, self.every_steps)
+
+    def is_due_by_time(self, elapsed: float, cost: float) -> bool:
+        """Return whether a checkpoint is due ``elapsed`` seconds after the previous one."""
+        return 0 < self.seconds(cost) <= elapsed
 
 
 def metric_of(goal: str) -> str:
@@ -72,15 +106,21 @@ def find_deletable(
     ]
     lineage = _lineage_checkpoints([manifest for _, manifest in own], run)
     own = [(item, manifest) for item, manifest in own if manifest.checkpoint in lineage]
-    valid = [manifest.checkpoint for _, manifest in own if manifest.finite]
+    valid = [manifest.checkpoint for _, manifest in own if manifest.finite and not manifest.after_failure]
     kept = {manifest.checkpoint for _, manifest in own[:1]} | set(valid[:keep])
     kept.add(best(goal, [manifest for _, manifest in own if manifest.finite]))
     deletable = [
-        (item.path, manifest, f"older than the latest {keep}" if manifest.finite else "its weights are not finite")
+        (item.path, manifest, _reason_to_delete(manifest, keep))
         for item, manifest in own
         if manifest.checkpoint not in kept and not item.pinned
     ]
     return tuple(reversed(deletable))
+
+
+def _reason_to_delete(manifest: Manifest, keep: int) -> str:
+    if not manifest.finite:
+        return "its weights are not finite"
+    return "it was written after a failure" if manifest.after_failure else f"older than the latest {keep}"
 
 
 def find_dependent_run(listed: Sequence[Listed], checkpoint: str) -> str:

@@ -14,9 +14,10 @@ import xxhash
 from reknit.runtime.errors import MALFORMED, CheckpointError, ReknitError
 
 from .latest import read_latest
+from .local_cache import fetch
 from .manifest import Manifest, StoredFile, check_file, read_manifest
 from .storage import StoragePath
-from .tensor_layout import Entry, Index, Layout, chunk_span
+from .tensor_layout import Entry, Index, Layout
 
 _CONCURRENT_READS = 4  # Files read concurrently, so that hashing overlaps with I/O.
 
@@ -44,7 +45,7 @@ def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | No
     entries = None if wanted is None else wanted(index.layout)
 
     def fill(stored: StoredFile) -> None:
-        first, end = chunk_span(index.layout.total, index.chunk_bytes, stored.number)
+        first, end = index.span(stored.number)
         if entries is None or any(one.offset < end and first < one.offset + one.size for one in entries):
             memory[first:end] = _tensor(_read(path, stored), end - first, f"{path.name}/{stored.file}")
 
@@ -87,7 +88,9 @@ def latest_state(
     Raises:
         CheckpointError: If checkpoints exist but none is usable.
     """
-    return read_latest(checkpoint_dir, job, read_checkpoint, run=run, resume=resume, after=after)
+    return read_latest(
+        checkpoint_dir, job, lambda path: read_checkpoint(fetch(path)), run=run, resume=resume, after=after
+    )
 
 
 def _read(directory: StoragePath, stored: StoredFile) -> bytes:

@@ -112,13 +112,21 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int = 1  # Version of the index format.
     layout: Layout
-    chunk_bytes: int  # Size of every chunk except the last.
+    chunk_bytes: int  # Size of every chunk except the last, unless `chunk_starts` is set.
+    chunk_starts: tuple[int, ...] = ()  # The offset of each chunk, if the chunks have different sizes.
     script: bytes = b""  # The serialized read position in an iterable dataset, if any.
 
     @property
     def chunks(self) -> int:
         """The number of files into which the checkpoint's tensor data is split."""
-        return chunk_count(self.layout.total, self.chunk_bytes)
+        return len(self.chunk_starts) or chunk_count(self.layout.total, self.chunk_bytes)
+
+    def span(self, chunk: int) -> tuple[int, int]:
+        """Return the byte range `[first, end)` of a chunk in the flat buffer."""
+        if not self.chunk_starts:
+            return chunk_span(self.layout.total, self.chunk_bytes, chunk)
+        is_last = chunk + 1 == len(self.chunk_starts)
+        return self.chunk_starts[chunk], self.layout.total if is_last else self.chunk_starts[chunk + 1]
 
     def encode(self) -> bytes:
         """Serialize the checkpoint index as msgpack."""
@@ -132,5 +140,8 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
             raise WireError(
                 f"unsupported checkpoint index: format {index.format} with chunks of {index.chunk_bytes} bytes"
             )
+        bounds = [*(index.chunk_starts or (0,)), index.layout.total]
+        if bounds[0] != 0 or bounds != sorted(bounds):
+            raise WireError("the chunks in the checkpoint index do not cover its data")
         index.layout.check()
         return index

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.checkpoint.policy import interval_for_overhead
+from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, Event
 
 FINAL_WRITE_TIMEOUT = 5.0
@@ -16,15 +16,12 @@ _WRITE_SHARE = 0.9
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class CheckpointPolicy:
+class CheckpointPolicy(CheckpointSchedule):
     """The checkpoint settings of a run."""
 
     enabled: bool = False
     uploads: bool = False  # Checkpoints go to an object store.
     grace: float = 0.0  # Seconds from the request to leave until the worker is killed.
-    every_steps: int = 0
-    every_seconds: float = 0.0
-    overhead: float = 0.0
 
 
 class LeaveCheckpoint:
@@ -141,7 +138,4 @@ class OfflineSchedule:
             return True
         if not writer or self.writing:
             return False
-        if policy.every_steps and step // policy.every_steps > self._step // policy.every_steps:
-            return True
-        intervals = policy.every_seconds, interval_for_overhead(self.cost, policy.overhead)
-        return any(0 < seconds <= now - self._time for seconds in intervals)
+        return policy.is_due_by_steps(step, self._step) or policy.is_due_by_time(now - self._time, self.cost)

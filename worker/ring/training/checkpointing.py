@@ -59,11 +59,12 @@ from reknit.worker.ring.protocol.checkpoint_timing import FINAL_UPLOAD_TIMEOUT
 from reknit.worker.ring.protocol.tasks import StateCopy
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.state.checkpoints.writer import Writer
+from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .digest import OptimizerDigest, Tensors, WeightsDigest
 from .memory_snapshots import MemorySnapshots
 from .serialization import views, weights_are_finite
-from .snapshotter import Snapshot, Snapshotter
+from .snapshotter import Snapshotter
 from .tracked import Tracked
 
 STANDBY_WRITERS = 2

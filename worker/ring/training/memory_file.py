@@ -21,8 +21,7 @@ import xxhash
 
 from reknit.runtime.errors import StateError
 from reknit.worker.process.memory import HEAD, Sealed, free_memory, read_header, seal
-
-from .snapshotter import SnapshotMemory
+from reknit.worker.state.snapshots.buffers import SnapshotMemory
 
 _PIECE = 4 * 1024 * 1024  # Bytes that are hashed per call.
 

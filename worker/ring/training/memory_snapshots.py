@@ -21,11 +21,12 @@ from reknit.runtime.errors import StateError
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.process.memory import Sealed, largest_resident_state, total_memory
 from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.worker.state.snapshots.buffers import Snapshot
 
 from . import memory_file, serialization
 from .memory_file import MemoryFile
 from .serialization import weights_are_finite
-from .snapshotter import Snapshot, Snapshotter
+from .snapshotter import Snapshotter
 from .tracked import Tracked
 
 MAX_OVERHEAD = 0.01

@@ -8,12 +8,9 @@ load(tracked, captured.layout, memory)          # On a different worker, or afte
 from __future__ import annotations
 
 import dataclasses
-import types
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-import numpy as np
-import numpy.typing as npt
 import torch
 import xxhash
 
@@ -24,6 +21,7 @@ from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import StateError, WireError
 from reknit.worker.process import script_misuse
 from reknit.worker.process.accelerator import HOST, checksum
+from reknit.worker.state.tensor_bytes import raw
 
 from .optimizer_metadata import check_order, has_same_groups, load_object, regroup
 from .tracked import OURS, TensorLocation, Tracked, signature_line
@@ -314,16 +312,6 @@ def _read(flat: torch.Tensor | None, entry: Entry) -> torch.Tensor:
     if flat is not None and entry.size:
         tensor.view(-1).view(torch.uint8).copy_(flat[entry.offset : entry.offset + entry.size])
     return tensor
-
-
-def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
-    """Return the bytes of a tensor, in host memory."""
-    plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
-    if plain.numel() == 0:
-        return np.empty(0, np.uint8)
-    # `Tensor.numpy()` would mark the storage as not resizable for good, and FSDP frees memory by resizing it.
-    interface = {"version": 3, "data": (plain.data_ptr(), False), "shape": (plain.nbytes,), "typestr": "|u1"}
-    return np.asarray(types.SimpleNamespace(__array_interface__=interface, owner=plain))
 
 
 def _check_places(places: dict[str, TensorLocation], saved: dict[str, tuple[str, int | None]], layout: Layout) -> None:

@@ -16,10 +16,6 @@ pages. A snapshot for a joining worker uses separate memory, which is allocated 
 
 from __future__ import annotations
 
-import dataclasses
-import mmap
-import os
-import tempfile
 import threading
 import time
 import weakref
@@ -27,106 +23,18 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 
-import numpy as np
-import numpy.typing as npt
 import torch
 
-from reknit.checkpoint.tensor_layout import Layout
 from reknit.runtime import log
 from reknit.runtime.errors import StateError
-from reknit.runtime.large_buffers import anonymous
 from reknit.worker.process.accelerator import side_streams
-from reknit.worker.process.memory import free_memory
+from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
 
 from .digest import Tensors
 from .serialization import Capture, as_copied, capture, write
 from .tracked import Tracked
 
-_RESERVE = 64 * 1024 * 1024  # Bytes of memory that must remain free after an allocation.
-_PAGE = mmap.PAGESIZE
 _log = log.get("checkpoint")
-
-
-class SnapshotMemory:
-    """The memory for one snapshot: an anonymous, pre-faulted mapping that forked children do not inherit.
-
-    It does not use /dev/shm, because exceeding that file system's limit (64 MB in many containers) kills the process
-    without a message. If too little memory is free, it logs a warning and uses an unlinked file in the directory
-    ``spill``.
-    """
-
-    def __init__(self, spill: Path | None = None, *, free: Callable[[], int] | None = None) -> None:
-        self.size = 0  # Number of bytes that are currently mapped.
-        self.spilled = False  # Whether the memory is backed by a file.
-        self._spill = spill or Path(tempfile.gettempdir())
-        self._free = free or free_memory
-        self._map: mmap.mmap | None = None
-
-    def reserve(self, size: int) -> npt.NDArray[np.uint8]:
-        """Return a byte array of length ``size`` for a snapshot. If the buffer has to grow, its content is lost.
-
-        Raises:
-            StateError: If neither the memory nor the spill directory has enough free space.
-        """
-        if self._map is None or self.size < size:
-            self._map = None  # Free the old mapping before allocating the larger one.
-            self.size = 0
-            wanted = max(_PAGE, -(-size // _PAGE) * _PAGE)
-            self._map = self._allocate(wanted)
-            # torch releases the GIL while it fills the pages, but mmap.madvise(MADV_POPULATE_WRITE) would hold it.
-            torch.frombuffer(self._map, dtype=torch.uint8).zero_()
-            self.size = wanted
-        return np.frombuffer(self._map, np.uint8)[:size]
-
-    def drop(self) -> None:
-        """Release the snapshot buffer. It is unmapped when the last view of it is deleted."""
-        self._map = None
-        self.size = 0
-
-    def _allocate(self, size: int) -> mmap.mmap:
-        free = self._free()
-        self.spilled = False
-        if size + _RESERVE <= free:
-            try:
-                return anonymous(size)
-            except OSError:
-                free = 0  # The address space is limited by RLIMIT_AS.
-        try:
-            return self._allocate_file(size, free)
-        except OSError as error:
-            raise StateError(
-                f"a snapshot needs {_mb(size)} MB, but only {_mb(free)} MB of memory are free, and {self._spill} "
-                f"has no space either ({error.strerror})",
-                hint="give the process more memory, or set TMPDIR to a directory on a larger disk",
-            ) from error
-
-    def _allocate_file(self, size: int, free: int) -> mmap.mmap:
-        with tempfile.TemporaryFile(dir=self._spill, prefix="reknit-snapshot-") as file:
-            os.posix_fallocate(file.fileno(), 0, size)  # Writing to a sparse file on a full disk would raise SIGBUS.
-            mapped = mmap.mmap(file.fileno(), size)
-        self.spilled = True
-        _log.warning(
-            "too little free memory; the snapshot is stored in a file",
-            needed_mb=_mb(size),
-            free_mb=_mb(free),
-            directory=str(self._spill),
-        )
-        return mapped
-
-
-@dataclasses.dataclass(eq=False, slots=True)
-class Snapshot:
-    """All or part of the serialized state after ``step`` steps. Its memory is reused when no view of it remains."""
-
-    step: int  # Number of committed steps, which is also the index of the next step.
-    chain: int  # Rolling hash of the results of those steps.
-    generation: int  # The generation in which the snapshot was taken.
-    layout: Layout  # The offset of each tensor in the serialized state.
-    memory: memoryview  # The serialized state, starting at the offset `first`.
-    script: bytes = b""  # The serialized position in a stream.
-    seconds: float = 0.0  # Seconds that the snapshot cost the training, including the CPU time of the copy.
-    first: int = 0  # The offset of `memory` in the serialized state.
-    digests: tuple[int, int] = (0, 0)  # The digests of the weights and of the optimizer state, or 0 if unknown.
 
 
 class Snapshotter:
@@ -285,7 +193,3 @@ def _clone_volatile(captured: Capture) -> Capture:
             for tensor, steady in zip(captured.tensors, captured.steady, strict=True)
         )
     return Capture(captured.layout, tensors, captured.steady)
-
-
-def _mb(size: int) -> int:
-    return -(-size // 1_000_000)

@@ -1,31 +1,23 @@
-"""Writes in-memory snapshots of a ``reknit.State`` to storage, in the same checkpoint format as ring mode.
+"""Writes the in-memory snapshots of restart mode to storage.
 
-The checkpoint data is the concatenation of each rank's snapshot data, padded to a multiple of the chunk size. Each rank
-writes its own chunk files in the background, and rank 0 then writes the manifest. Saving works even if the message
-broker is unavailable.
+Each rank writes the chunk files of its part in the background, directly from its snapshot, and rank 0 then writes the
+manifest. Saving works even if the message broker is unavailable.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import itertools
-import mmap
 import os
 import queue
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
-from typing import Any
-
-import msgspec
-import numpy as np
-import numpy.typing as npt
 
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import remove_directory, remove_leftover_files
-from reknit.checkpoint.formats.model_config import config_files, is_parallel
 from reknit.checkpoint.latest import candidates, read_latest_on_all_ranks
 from reknit.checkpoint.local_cache import list_checkpoints, mark_uploaded
 from reknit.checkpoint.manifest import (
@@ -36,34 +28,26 @@ from reknit.checkpoint.manifest import (
     draft_manifest,
     parse_directory,
     run_of,
-    verify,
 )
 from reknit.checkpoint.object_store import RETRY_TIMEOUT, storage_path
-from reknit.checkpoint.restore import read_index
-from reknit.checkpoint.storage import is_address
-from reknit.checkpoint.tensor_layout import Entry, Layout, chunk_count
+from reknit.checkpoint.storage import StoragePath, is_address
+from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten
-from reknit.runtime import memfd, msgpack_codec
-from reknit.runtime.errors import CheckpointError, ReknitError, WireError
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import CheckpointError, ReknitError
 from reknit.worker.process import agent_channel
-from reknit.worker.ring.training.snapshotter import Snapshot
-from reknit.worker.state.dtensors import local
+from reknit.worker.state.description import Description
 from reknit.worker.state.group import Group
-from reknit.worker.state.items import Items
-from reknit.worker.state.snapshots.parts import LOOPS, Description, Part
-from reknit.worker.state.snapshots.replicated import WrittenPart
+from reknit.worker.state.saved import SavedState, Source
+from reknit.worker.state.snapshots.buffers import Snapshot
+from reknit.worker.state.snapshots.contents import WrittenPart
+from reknit.worker.state.snapshots.parts import Part, SnapshotId
 
+from .chunk_plan import ChunkPlan
+from .layout import build_layout
+from .source import CheckpointSource, encode_parts
 from .writer import CHUNK_BYTES, Writer
-
-_CHUNKS_PER_PART = 4  # A minimum, which keeps the padding small for a small state.
-
-
-class _Parts(msgspec.Struct, frozen=True):
-    """The offset of each rank's data within a checkpoint. It is stored in the checkpoint's index."""
-
-    parts: list[Part]
-    offsets: list[int]
 
 
 @dataclasses.dataclass(slots=True)
@@ -71,16 +55,23 @@ class _Pending:
     """A checkpoint that is being written."""
 
     checkpoint: str
-    part: Part
-    finite: bool
-    missing: int  # The number of files that this rank still has to write.
+    parts: list[Part]
+    after_failure: bool
+    unwritten: int  # The number of this rank's files that are not on a disk yet.
+    missing: int  # The number of this rank's files that are not in their final location yet.
     start_time: float = dataclasses.field(default_factory=time.monotonic)
     files: list[StoredFile] = dataclasses.field(default_factory=list)
+    finite: bool = True
+    cpu_seconds: float = 0.0
     error: str = ""
+
+    @property
+    def step(self) -> int:
+        return self.parts[0].step
 
 
 class Checkpoints:
-    """The checkpoints of one run. All methods except :meth:`is_writing` and :meth:`latest` are collective."""
+    """The checkpoints of one run. The methods that open, start or finish a checkpoint are collective."""
 
     def __init__(self, group: Group, agent: socket.socket, context: WorkerContext) -> None:
         self._group, self._agent, self._context = group, agent, context
@@ -90,9 +81,15 @@ class Checkpoints:
             job=context.job,
             checkpoint_dir=context.checkpoint_dir,
             post=self._results.put,
+            finite=lambda snapshot: self._finite_checks.pop(snapshot, lambda: True)(),
             keep=context.checkpoint_keep,
             upload_limit=context.upload_limit * 2**20 / int(os.environ["LOCAL_WORLD_SIZE"]),
         )
+        self._finite_checks: dict[Snapshot, Callable[[], bool]] = {}
+        self._background = ThreadPoolExecutor(1, "reknit-commit")
+        self._committed: Future[bool] | None = None
+        self.cpu_seconds = 0.0
+        """The CPU time that this rank spent on the files of the latest checkpoint."""
         self._pending: _Pending | None = None
         self._parent = ""
 
@@ -100,6 +97,13 @@ class Checkpoints:
     def has_pending(self) -> bool:
         """Whether a checkpoint has been started but not yet committed. The value is the same on all ranks."""
         return self._pending is not None
+
+    @property
+    def snapshot_in_use(self) -> SnapshotId | None:
+        """The snapshot from whose memory this rank may still be writing files."""
+        self.is_writing()
+        pending = self._pending
+        return pending.parts[0].snapshot if pending is not None and pending.unwritten > 0 else None
 
     def latest(self, *, timeout: float = 0.0) -> Manifest | None:
         """Return the manifest of the latest checkpoint that this run may resume from, without reading its files.
@@ -114,17 +118,28 @@ class Checkpoints:
         self._parent = manifest.checkpoint if manifest is not None else ""
         return manifest
 
-    def open_latest(self) -> _CheckpointSource | None:
+    def open_latest(self, read: Callable[[Source], SavedState]) -> tuple[Manifest, SavedState] | None:
         """Return the latest checkpoint that all ranks can read, or ``None`` if there is no checkpoint at all.
+
+        Args:
+            read: Reads this rank's state from a checkpoint, and raises ``CheckpointError`` if it is damaged.
 
         Raises:
             CheckpointError: If all checkpoints are damaged, or only some ranks find one.
         """
         context = self._context
-        source, skipped = read_latest_on_all_ranks(
+
+        def read_checkpoint(path: StoragePath) -> tuple[Manifest, SavedState]:
+            source = CheckpointSource(path)
+            try:
+                return source.manifest, read(source)
+            except CheckpointError as error:
+                raise CheckpointError(f"{path.name}: {error}") from error
+
+        found, skipped = read_latest_on_all_ranks(
             context.checkpoint_dir,
             context.job,
-            _CheckpointSource,
+            read_checkpoint,
             lambda name: self._group.all_gather(name, str),
             run=context.run,
             resume=context.resume,
@@ -132,30 +147,35 @@ class Checkpoints:
         )
         for reason in skipped:
             self._group.report(f"warning: skipped a checkpoint: {reason}")
-        self._parent = source.manifest.checkpoint if source is not None else ""
-        return source
+        self._parent = found[0].checkpoint if found is not None else ""
+        return found
 
-    def start(self, written: WrittenPart, items: Items) -> None:
-        """Copy this rank's part of a snapshot, and start writing it to a checkpoint in the background."""
-        self.finish()
-        gathered = self._group.all_gather((written.part, written.description), tuple[Part, Description])
-        parts = [part for part, _ in gathered]
-        pages = chunk_count(max(part.size for part in parts), _CHUNKS_PER_PART * mmap.PAGESIZE)
-        chunk_bytes = self._writer.chunk_bytes = min(CHUNK_BYTES, pages * mmap.PAGESIZE)
-        first_chunks = [0, *itertools.accumulate(chunk_count(part.size, chunk_bytes) for part in parts)]
-        *offsets, total = (chunk * chunk_bytes for chunk in first_chunks)
-        rank = self._group.rank
-        chunks = [*([INDEX_NUMBER] if rank == 0 else []), *range(first_chunks[rank], first_chunks[rank + 1])]
-        memory = _sparse_memory(total)
-        memory[offsets[rank] : offsets[rank] + written.part.size] = written.memory
-        layout = _layout([description for _, description in gathered], offsets, total, items)
-        generation, number = written.part.snapshot
-        snapshot = Snapshot(
-            written.part.step, 0, generation, layout, memory, msgpack_codec.encode(_Parts(parts, offsets))
+    def start(self, written: Sequence[WrittenPart], *, after_failure: bool = False) -> None:
+        """Start to write a snapshot as a checkpoint in the background. Each part must be passed by exactly one rank.
+
+        Args:
+            written: The parts that this rank writes. They must not change while they are :attr:`snapshot_in_use`.
+            after_failure: Whether the job is failing, so that the checkpoint must not displace older ones.
+        """
+        self.finish(wait=True)
+        gathered = self._group.all_gather([one.part for one in written], list[Part])
+        parts = sorted(itertools.chain.from_iterable(gathered), key=lambda part: part.rank)
+        descriptions = self._group.gather([(one.part.rank, one.encoded_description) for one in written])
+        plan = ChunkPlan(parts, CHUNK_BYTES)
+        generation, number = parts[0].snapshot
+        checkpoint = f"{self._context.run}-g{generation}n{number}{'f' if after_failure else ''}"
+        count = sum(len(plan.places(one.part.rank)) for one in written) + (self._group.rank == 0)
+        self._pending = _Pending(checkpoint, parts, after_failure, count, count)
+        empty = Snapshot(
+            parts[0].step, 0, generation, Layout(total=plan.total), memoryview(b""), chunk_starts=plan.starts
         )
-        finite = all(bool(local(one).isfinite().all()) for one in items.parameters() if one.dtype.itemsize > 1)
-        self._pending = _Pending(f"{self._context.run}-g{generation}n{number}", written.part, finite, len(chunks))
-        self._writer.write(snapshot, self._pending.checkpoint, chunks)
+        for one in written:
+            places = plan.places(one.part.rank)
+            snapshot = dataclasses.replace(empty, memory=one.data.data, chunk_places=places)
+            self._finite_checks[snapshot] = one.has_finite_parameters
+            self._writer.write(snapshot, checkpoint, list(places))
+        if self._group.rank == 0:
+            self._background.submit(self._write_index, empty, checkpoint, descriptions, plan)
 
     def is_writing(self, *, wait: bool = False) -> bool:
         """Return whether this rank is still writing files for the pending checkpoint."""
@@ -165,34 +185,57 @@ class Checkpoints:
                 result = self._results.get(block=wait)
             except queue.Empty:
                 return True
+            if result.checkpoint != pending.checkpoint:
+                continue
             if isinstance(result, CheckpointFailed):
                 pending.error = result.reason
-            elif not result.waits:
+                continue
+            pending.unwritten -= result.waits or not is_address(self._context.checkpoint_dir)
+            if not result.waits:
                 pending.files.append(StoredFile(result.chunk, result.file, result.bytes, result.hash, result.worker))
                 pending.missing -= 1
+                pending.finite &= result.finite
+                pending.cpu_seconds += result.cost
         return False
 
-    def finish(self) -> bool:
-        """Wait for the pending checkpoint and commit it. A failure is reported, and training continues.
+    def finish(self, *, wait: bool) -> bool:
+        """Wait for the files of the pending checkpoint, and commit it. A failure is reported, and training continues.
+
+        Args:
+            wait: Whether to wait for the commit too, which otherwise runs in the background.
 
         Returns:
-            Whether this rank has committed a checkpoint, which only rank 0 does.
+            With ``wait``, whether this rank has committed the latest checkpoint, which only rank 0 does.
         """
         self.is_writing(wait=True)
         pending, self._pending = self._pending, None
-        if pending is None:
-            return False
-        outcomes = self._group.all_gather(
-            (pending.files, pending.finite, pending.error), tuple[list[StoredFile], bool, str]
-        )
+        if pending is not None:
+            self._finite_checks.clear()
+            self.cpu_seconds = pending.cpu_seconds
+            outcomes = self._group.gather((pending.files, pending.finite, pending.error))
+            self._committed = self._background.submit(self._conclude, pending, outcomes)
+        return wait and self._committed is not None and self._committed.result()
+
+    def _write_index(self, empty: Snapshot, checkpoint: str, gathered: Sequence[bytes], plan: ChunkPlan) -> None:
+        try:
+            encoded = dict(pair for data in gathered for pair in msgpack_codec.decode(data, list[tuple[int, bytes]]))
+            descriptions = [msgpack_codec.decode(encoded[rank], Description) for rank in sorted(encoded)]
+            layout = build_layout(descriptions, plan.segment_starts, plan.total)
+            self._writer.write(dataclasses.replace(empty, layout=layout), checkpoint, [INDEX_NUMBER])
+        except Exception as error:  # noqa: BLE001 - The training thread would otherwise wait for the index forever.
+            self._results.put(CheckpointFailed(checkpoint=checkpoint, reason=f"failed to build the index: {error!r}"))
+
+    def _conclude(self, pending: _Pending, gathered: Sequence[bytes]) -> bool:
+        """Commit a checkpoint on rank 0, given the files and errors of all ranks."""
         if os.environ["LOCAL_RANK"] == "0":  # On each node, in case the directory is not shared.
             with suppress(OSError, ReknitError):
-                self._remove_uncommitted(pending.part.step)
+                self._remove_uncommitted(pending.step)
         if self._group.rank != 0:
             return False
+        outcomes = [msgpack_codec.decode(data, tuple[list[StoredFile], bool, str]) for data in gathered]
         error = next((error for *_, error in outcomes if error), "")
         if not error:
-            files = sorted((file for files, *_ in outcomes for file in files), key=lambda file: file.number)
+            files = [file for files, *_ in outcomes for file in files]
             try:
                 self._commit(pending, files, finite=all(finite for _, finite, _ in outcomes))
             except ReknitError as failure:
@@ -200,8 +243,8 @@ class Checkpoints:
             except OSError as failure:
                 error = str(failure)
         if error:
-            self._group.report(f"warning: failed to write the checkpoint of step {pending.part.step}: {error}")
-            failed = CheckpointFailed(checkpoint=pending.checkpoint, reason=error, step=pending.part.step)
+            self._group.report(f"warning: failed to write the checkpoint of step {pending.step}: {error}")
+            failed = CheckpointFailed(checkpoint=pending.checkpoint, reason=error, step=pending.step)
             agent_channel.send(self._agent, agent_channel.CheckpointEnded(failed))
         return not error
 
@@ -216,11 +259,13 @@ class Checkpoints:
             checkpoint=pending.checkpoint,
             job=context.job,
             run=context.run,
-            step=pending.part.step,
-            generation=pending.part.snapshot[0],
+            step=pending.step,
+            generation=pending.parts[0].snapshot[0],
             parent=self._parent,
-            workers=self._group.size,
+            workers=len(pending.parts),
             finite=finite,
+            parts=encode_parts(pending.parts, CHUNK_BYTES),
+            after_failure=pending.after_failure,
         )
         manifest = commit(root, draft)
         if is_address(context.checkpoint_dir):
@@ -245,87 +290,3 @@ class Checkpoints:
             if run_of(checkpoint) == self._context.run and step < before_step and not (path / MANIFEST).exists():
                 remove_leftover_files(path, frozenset())
                 remove_directory(path)
-
-
-class _CheckpointSource:
-    """Reads byte ranges of each rank's saved state from the chunk files of a checkpoint."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self.manifest = verify(path)
-        _, index = read_index(path)
-        try:
-            stored: _Parts = msgpack_codec.decode(index.script, _Parts)
-        except WireError:
-            raise CheckpointError(f"{path.name} was written in ring mode, and State cannot resume from it") from None
-        self.parts: Sequence[Part] = stored.parts
-        self._offsets = stored.offsets
-        self._chunk_bytes = index.chunk_bytes
-
-    def read(self, rank: int, offset: int, size: int) -> npt.NDArray[np.uint8]:
-        data, done = np.empty(size, np.uint8), 0
-        while done < size:
-            chunk, within = divmod(self._offsets[rank] + offset + done, self._chunk_bytes)
-            count = min(size - done, self._chunk_bytes - within)
-            with (self._path / self.manifest.chunks[chunk].file).open("rb") as file:
-                file.seek(within - self._chunk_bytes, os.SEEK_END)  # A header precedes the chunk.
-                file.readinto(data[done : done + count].data)
-            done += count
-        return data
-
-    def close(self) -> None:
-        """Do nothing, because checkpoint files are closed after each read."""
-
-
-def _sparse_memory(size: int) -> memoryview:
-    """Return a zero-filled buffer whose pages use physical memory only once they are accessed."""
-    descriptor = memfd.create("reknit-checkpoint")
-    try:
-        os.ftruncate(descriptor, size)
-        return memoryview(mmap.mmap(descriptor, size))
-    finally:
-        os.close(descriptor)
-
-
-def _layout(descriptions: Sequence[Description], offsets: Sequence[int], total: int, items: Items) -> Layout:
-    """Build the checkpoint layout that ``reknit.load`` and exports read: rank 0's state, with shards combined."""
-    shards: dict[str, dict[Any, Any]] = {stored.path: {} for stored in descriptions[0].tensors}
-    for rank, description in enumerate(descriptions):
-        for stored in description.tensors:
-            if stored.path in shards and (rank == 0 or stored.sharded_like):
-                entry = Entry(
-                    stored.path, stored.dtype, stored.shape, offsets[stored.owner] + stored.offset, stored.size
-                )
-                shards[stored.path].setdefault((stored.global_offset, stored.shape), entry)
-    entries = sorted({e for one in shards.values() for e in one.values()}, key=lambda e: (e.offset, e.size, e.path))
-    numbers = {entry: number for number, entry in enumerate(entries)}
-    modules = items.modules()
-    places, objects = _places_and_objects(descriptions[0].items)
-    skeleton = {
-        "tensors": [
-            [stored.global_shape, [[numbers[entry], at] for (at, _), entry in shards[stored.path].items()]]
-            for stored in descriptions[0].tensors
-        ],
-        "places": places,
-        "objects": objects,
-        "parallel": [name for name, module in modules.items() if is_parallel(module)],
-        "configurations": {name: config_files(module) for name, module in modules.items()},
-    }
-    return Layout(entries=tuple(entries), skeleton=msgpack_codec.pack(skeleton), total=total)
-
-
-def _places_and_objects(items: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-    """Split the serialized items of a ``State`` into a table of module tensors and a table of other objects."""
-    places, objects = [], {}
-    for name, (kind, coded, *_) in items.items():
-        if kind == "module":
-            pairs = coded[2:] if coded[0] == "o" else coded[1:]
-            objects[name] = ["d"]
-            for key, value in zip(pairs[::2], pairs[1::2], strict=True):
-                if isinstance(value, list) and value[0] == "T":
-                    places.append([f"{name}.{key}", "parameter", value[1]])
-                else:
-                    objects[name] += [key.removesuffix("_extra_state").removesuffix("."), value]
-        elif name != LOOPS:
-            objects[name] = coded
-    return places, objects

@@ -29,13 +29,13 @@ from reknit.checkpoint.local_cache import PRIVATE, local_directory, prune_cache
 from reknit.checkpoint.manifest import INDEX_NUMBER, chunk_file, directory_name
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address
-from reknit.checkpoint.tensor_layout import Index, chunk_count, chunk_span
+from reknit.checkpoint.tensor_layout import Index
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime import log
 from reknit.runtime.atomic_file import PAGE, DurableFile, make_directory
 from reknit.runtime.errors import StoreUnreachable
 from reknit.worker.process.cpu_priority import lower_thread_priority
-from reknit.worker.ring.training.snapshotter import Snapshot
+from reknit.worker.state.snapshots.buffers import Snapshot
 
 CHUNK_BYTES = 16 * 1024 * 1024
 _PIECE = 4 * 1024 * 1024  # Bytes that are hashed and written between two checks for cancellation.
@@ -57,6 +57,7 @@ class _WriteRequest:
     checkpoint: str
     writers: tuple[str, ...]
     chunks: tuple[int, ...]
+    layout_digest: int
 
 
 class Writer:
@@ -116,7 +117,8 @@ class Writer:
             self.release(checkpoint)
         with self._condition:
             self._queued.append(checkpoint)
-        self._requests.put(_WriteRequest(snapshot, checkpoint, tuple(writers), tuple(chunks)))
+        digest = xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([one.size for one in snapshot.layout.entries]))
+        self._requests.put(_WriteRequest(snapshot, checkpoint, tuple(writers), tuple(chunks), digest))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="checkpoint-writer", daemon=True)
             self._thread.start()
@@ -229,14 +231,19 @@ class Writer:
     def _write_file(self, directory: Path, request: _WriteRequest, chunk: int) -> CheckpointWritten:
         started, used = time.monotonic(), time.thread_time()
         snapshot = request.snapshot
-        total = snapshot.layout.total
+        index = Index(
+            layout=snapshot.layout,
+            chunk_bytes=self.chunk_bytes,
+            chunk_starts=snapshot.chunk_starts,
+            script=snapshot.script,
+        )
         name = chunk_file(chunk, self._worker)
         if chunk == INDEX_NUMBER:
-            index = Index(layout=snapshot.layout, chunk_bytes=self.chunk_bytes, script=snapshot.script)
             head, body = index.encode(), memoryview(b"")
         else:
-            first, end = chunk_span(total, self.chunk_bytes, chunk)
-            body = snapshot.memory[first - snapshot.first : end - snapshot.first]
+            first, end = index.span(chunk)
+            place = first - snapshot.first if snapshot.chunk_places is None else snapshot.chunk_places[chunk]
+            body = snapshot.memory[place : place + end - first]
             head = safetensors_header(
                 len(body), checkpoint=request.checkpoint, step=snapshot.step, chunk=chunk, first=first
             )
@@ -255,12 +262,12 @@ class Writer:
             worker=self._worker,
             file=name,
             chunk=chunk,
-            chunks=chunk_count(total, self.chunk_bytes),
+            chunks=index.chunks,
             bytes=len(head) + len(body),
             hash=hasher.hexdigest(),
             generation=snapshot.generation,
             chain=snapshot.chain,
-            layout=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([one.size for one in snapshot.layout.entries])),
+            layout=request.layout_digest,
             seconds=time.monotonic() - started,
             writers=request.writers,
             finite=chunk != request.chunks[0] or self._finite(snapshot),

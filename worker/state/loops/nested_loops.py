@@ -16,10 +16,10 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.state import random_state
 from reknit.worker.state.coordinator import Coordinator
+from reknit.worker.state.description import LOOPS
 from reknit.worker.state.items import Items
 from reknit.worker.state.random_state import RandomState
 from reknit.worker.state.restore import Restorer
-from reknit.worker.state.snapshots.parts import LOOPS
 from reknit.worker.state.verification.restore_check import check_restored
 
 from . import skipping

@@ -1,8 +1,8 @@
-"""The shared memory file that holds one rank's data for a state snapshot.
+"""The shared memory file that holds one worker's data for a snapshot, in both modes.
 
-The file contains a header, a log of the steps completed since the snapshot, and the rank's data. The header is written
-last, so an interrupted write leaves the file marked as invalid. Each rank alternates between two files, so the previous
-snapshot remains available.
+The file contains a header, a journal of the steps that were completed since the snapshot, and the data. The header is
+written last, so an interrupted write leaves the file marked as invalid. Writers alternate between two files, so the
+previous snapshot remains available. The files are anonymous, so the size limit of /dev/shm does not apply.
 """
 
 from __future__ import annotations
@@ -10,71 +10,109 @@ from __future__ import annotations
 import mmap
 import os
 import struct
+import weakref
 
-from reknit.runtime import memfd, msgpack_codec
+import msgspec
+import numpy as np
+import torch
 
-from .parts import Copy, Part, StepDigests
+from reknit.runtime import log
+from reknit.runtime.large_buffers import Buffer
 
-_JOURNAL = 4096
-DATA = 64 * 1024
-"""The offset in bytes at which the rank's data starts in a snapshot file."""
-_NUMBER = struct.Struct("<Q")
-_PAIR = struct.Struct("<QQ")
+from . import header
+from .parts import StepDigests
+
+_JOURNAL = header.SIZE
+DATA = _JOURNAL + 64 * 1024
+"""The offset in bytes at which the data starts in a snapshot file."""
+_COUNTS = struct.Struct("<QQ")  # The last completed step, and the number of records.
 _RECORD = struct.Struct(f"<{1 + len(StepDigests._fields)}Q")  # A step and its digests.
-_RECORDS = _JOURNAL + _PAIR.size
-_MAX_DIGESTS = (DATA - _RECORDS) // _RECORD.size
+_RECORDS = _JOURNAL + _COUNTS.size
+_MAX_RECORDS = (DATA - _RECORDS) // _RECORD.size
+_log = log.get("state")
 
 
-class PartFile:
-    """A shared memory file for one rank's part of a snapshot. It is reused to avoid page faults."""
+class SnapshotFile:
+    """A mapping of a snapshot file. It is reused for many snapshots, because new pages are slow to fault in and to pin.
 
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.descriptor = memfd.create(f"reknit-snapshot-{name}")
+    Args:
+        descriptor: The open file, which this object closes when it is deleted.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        weakref.finalize(self, os.close, descriptor).atexit = False
         self._map = self._grow(DATA)
-        self._digests = 0
-        self._size = 0
+        self._data: Buffer = np.empty(0, np.uint8)
+        self._records = 0
 
-    def reserve(self, size: int) -> memoryview:
-        """Invalidate the snapshot in this file, and return a writable buffer of ``size`` bytes for the next one."""
-        _NUMBER.pack_into(self._map, 0, 0)
-        if len(self._map) < DATA + size:
-            self._map = self._grow(DATA + size + size // 8)  # Untouched pages cost nothing.
-        self._size = size
-        return memoryview(self._map)[DATA : DATA + size]
+    def allocate(self, size: int, *, pin: bool = False) -> Buffer:
+        """Return the first ``size`` bytes of the data without changing them, and fault in their pages if necessary.
 
-    def seal(self, part: Part) -> None:
-        """Write the snapshot file's header, which marks its contents as complete."""
-        header = msgpack_codec.encode(part)
-        self._digests = 0
-        _PAIR.pack_into(self._map, _JOURNAL, part.step, 0)
-        self._map[_NUMBER.size : _NUMBER.size + len(header)] = header
-        _NUMBER.pack_into(self._map, 0, len(header))
+        Args:
+            size: The number of bytes.
+            pin: Whether to page-lock the memory, which makes copies from a CUDA device asynchronous and faster.
+        """
+        if len(self._data) < size:
+            capacity = size + size // 64 + mmap.PAGESIZE  # The metadata of a state can grow.
+            self._data = np.empty(0, np.uint8)  # Unpin the previous mapping first.
+            self._map = self._grow(DATA + capacity)
+            self._data = np.frombuffer(self._map, np.uint8, capacity, DATA)
+            first_bytes = self._data[:: mmap.PAGESIZE]
+            np.add(first_bytes, 0, out=first_bytes)  # NumPy releases the GIL for this, but `mmap.madvise` does not.
+            if pin:
+                _pin(self._data)
+        return self._data[:size]
+
+    def invalidate(self) -> None:
+        """Mark the file as holding no valid snapshot. This must precede any change of its data."""
+        header.write(self.descriptor, None)
+
+    def seal(self, value: msgspec.Struct, step: int) -> None:
+        """Write the header of the snapshot after ``step``, which marks the data as complete."""
+        self._records = 0
+        _COUNTS.pack_into(self._map, _JOURNAL, step, 0)
+        header.write(self.descriptor, value)
+
+    def release(self) -> None:
+        """Invalidate the snapshot and free the pages. The file keeps its size, so mappings remain valid."""
+        self.invalidate()
+        self._map.madvise(mmap.MADV_REMOVE)
 
     def record(self, step: int, digests: StepDigests | None) -> None:
-        """Record that a step is complete, and optionally its digests."""
-        if digests is not None and self._digests < _MAX_DIGESTS:
-            _RECORD.pack_into(self._map, _RECORDS + self._digests * _RECORD.size, step, *digests)
-            self._digests += 1
-        _PAIR.pack_into(self._map, _JOURNAL, step, self._digests)
+        """Record in the journal that a step is complete, and optionally its digests."""
+        if digests is not None and self._records < _MAX_RECORDS:
+            _RECORD.pack_into(self._map, _RECORDS + self._records * _RECORD.size, step, *digests)
+            self._records += 1
+        _COUNTS.pack_into(self._map, _JOURNAL, step, self._records)
 
-    def contents(self) -> tuple[bytes, memoryview]:
-        """Return a copy of the snapshot file's metadata and a view of its data, for replication to another node."""
-        return self._map[:DATA], memoryview(self._map)[DATA : DATA + self._size]
+    def metadata(self) -> bytes:
+        """Return a copy of everything that precedes the data."""
+        return self._map[:DATA]
 
     def _grow(self, size: int) -> mmap.mmap:
-        os.ftruncate(self.descriptor, size)
+        if os.fstat(self.descriptor).st_size < size:
+            os.ftruncate(self.descriptor, size)
         return mmap.mmap(self.descriptor, size)
 
 
-def inspect(descriptor: int, *, name: str, node: str, address: str) -> Copy | None:
-    """Read the metadata of a snapshot file. Returns ``None`` if the file was not completely written."""
-    head = os.pread(descriptor, DATA, 0)
-    (length,) = _NUMBER.unpack_from(head)
-    if not length:
-        return None
-    part: Part = msgpack_codec.decode(head[_NUMBER.size : _NUMBER.size + length], Part)
-    last_step, count = _PAIR.unpack_from(head, _JOURNAL)
-    records = _RECORD.iter_unpack(head[_RECORDS : _RECORDS + count * _RECORD.size])
-    digests = {step: StepDigests(*values) for step, *values in records}
-    return Copy(part=part, name=name, node=node, address=address, last_step=last_step, digests=digests)
+def read_journal(descriptor: int) -> tuple[int, dict[int, StepDigests]]:
+    """Return the last step in the journal of a complete snapshot file, and the digests by step."""
+    journal = os.pread(descriptor, DATA - _JOURNAL, _JOURNAL)
+    last_step, count = _COUNTS.unpack_from(journal)
+    records = _RECORD.iter_unpack(journal[_COUNTS.size :][: min(count, _MAX_RECORDS) * _RECORD.size])
+    return last_step, {step: StepDigests(*values) for step, *values in records}
+
+
+def _pin(data: Buffer) -> None:
+    """Page-lock an array until it is deleted. Without that, copies are merely slower."""
+    runtime, address, owner = torch.cuda.cudart(), data.ctypes.data, os.getpid()
+    if int(error := runtime.cudaHostRegister(address, data.nbytes, 1)):  # 1 is cudaHostRegisterPortable.
+        _log.warning("failed to pin the memory for snapshots", reason=runtime.cudaGetErrorString(error))
+        return
+
+    def unpin() -> None:
+        if os.getpid() == owner:  # A forked loader must not call CUDA.
+            runtime.cudaHostUnregister(address)
+
+    weakref.finalize(data, unpin).atexit = False

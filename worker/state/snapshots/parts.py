@@ -1,54 +1,30 @@
-"""Defines the format of state snapshots, assigns their tensors to ranks, and selects the snapshot to resume from.
+"""Defines the parts of a snapshot, and selects the snapshot to resume from.
 
-A snapshot has one part per rank, which contains that rank's tensor data followed by its metadata
-(:class:`Description`). A large tensor that is identical on several ranks is stored by only one of them.
+The bytes of the tensors are arranged in *segments*, one for each set of ranks that have identical tensors. Those ranks
+each store an equal *slice* of the segment. A rank's *part* consists of its slices, followed by its ``Description``.
 """
 
 from __future__ import annotations
 
 import collections
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
-from reknit.checkpoint.tensor_layout import aligned
-
-SHARED_FROM_BYTES = 16 * 1024
-"""Minimum size in bytes at which a tensor that is identical on several ranks is stored only once."""
 _MAX_SECONDS_TO_VERIFY = 5.0  # Training time that may be repeated only to verify a resume.
-
-LOOPS = "state.loop"
-"""The reserved name under which the values that belong to the loop position are saved in a snapshot."""
 
 SnapshotId = tuple[int, int]
 """A snapshot's membership generation and its number within that generation. Later snapshots compare greater."""
 
 
-class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
-    """The metadata of a tensor, or of one rank's DTensor shard, in a snapshot."""
+class Slice(msgspec.Struct, frozen=True, array_like=True):
+    """A byte range of a segment that one rank stores in its part."""
 
-    path: str  # For example, `optimizer.state.0.exp_avg`.
-    dtype: str
-    shape: tuple[int, ...]
-    device: str  # The device type.
-    size: int  # Bytes.
-    digest: int  # Covers the bytes only.
-    owner: int = 0  # The rank whose part holds the bytes.
-    offset: int = 0  # Within that part.
-    global_shape: tuple[int, ...] = ()
-    global_offset: tuple[int, ...] = ()
-    declared_index: int = -1  # Among the tensors that were in a declared container from the start.
-    sharded_like: str = ""  # For a DTensor: a module tensor with the same mesh and placements.
-
-
-class Description(msgspec.Struct, frozen=True, kw_only=True):
-    """The tensor metadata, non-tensor state and loop position that one rank saves in a snapshot."""
-
-    tensors: tuple[StoredTensor, ...]
-    items: dict[str, Any]  # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
-    position: bytes  # An encoded `loops.Position`.
-    replicated_digest: int  # Covers the parameters and optimizer states that are not DTensors.
+    segment: int
+    start: int  # Within the segment.
+    size: int
+    offset: int  # Within the part.
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,7 +34,10 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     rank: int
     world_size: int
     snapshot: SnapshotId = (0, 0)
+    slices: tuple[Slice, ...] = ()  # The last one includes the description.
     description_offset: int = 0
+    description_size: int = 0
+    description_digest: int = 0  # It is 0 in checkpoints of version 0.2.0.
     size: int = 0
     previous: SnapshotId | None = None
     seconds_since_previous: float = 0.0
@@ -89,30 +68,14 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     digests: dict[int, StepDigests]  # By step.
 
 
-def sharing_key(tensor: StoredTensor) -> tuple[str, int, int]:
-    """Return a key that is equal on all ranks that have the same large tensor."""
-    return f"{tensor.path}{tensor.global_offset}", tensor.digest, tensor.size
-
-
-def place_shared(keys: Sequence[Sequence[tuple[str, int, int]]]) -> tuple[dict[Any, tuple[int, int]], list[int]]:
-    """Assign each distinct large tensor in a snapshot to the least loaded of the ranks that have it.
-
-    Args:
-        keys: The :func:`sharing_key` of each large tensor, by rank.
-
-    Returns:
-        The owner and offset for each key, and the number of bytes assigned to each rank.
-    """
-    holders = collections.defaultdict(list)
-    for rank, own in enumerate(keys):
-        for key in own:
-            holders[key].append(rank)
-    places, sizes = {}, [0] * len(keys)
-    for key, ranks in holders.items():
-        owner = min(ranks, key=sizes.__getitem__)
-        places[key] = owner, sizes[owner]
-        sizes[owner] += aligned(key[2])
-    return places, sizes
+def locate(parts: Sequence[Part]) -> dict[int, list[tuple[int, Slice]]]:
+    """Return the slices of each segment in ascending order, each with the rank that stores it."""
+    segments: dict[int, list[tuple[int, Slice]]] = collections.defaultdict(list)
+    for part in parts:
+        # Version 0.2.0 stored each tensor in one piece, in a segment that is numbered like its rank.
+        for one in part.slices or (Slice(part.rank, 0, part.size, 0),):
+            segments[one.segment].append((part.rank, one))
+    return dict(segments)
 
 
 def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
@@ -149,3 +112,13 @@ def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fi
     cheap = brief or part.step - previous.step == 1
     verifiable = any(copy.digests for copy in latest)
     return previous.snapshot if part.loop_ended or (cheap and not verifiable) else part.snapshot
+
+
+def resume_order(
+    complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fixed_interval: bool
+) -> list[SnapshotId]:
+    """Return the snapshots in the order in which a resume tries them, in case the preferred one is damaged."""
+    if not complete:
+        return []
+    preferred = choose(complete, world_size, fixed_interval=fixed_interval)
+    return [preferred, *sorted(complete.keys() - {preferred}, reverse=True)]

@@ -11,22 +11,21 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 
 import msgspec
-import numpy as np
-import numpy.typing as npt
-import torch
 
-from reknit.checkpoint.tensor_layout import aligned
 from reknit.config.child_process_env import WorkerContext
-from reknit.runtime import msgpack_codec
+from reknit.runtime import memfd
 from reknit.runtime.errors import ReknitError
 from reknit.worker.process import agent_channel
-from reknit.worker.state.capture import CapturedState
+from reknit.worker.process.memory import free_memory
 from reknit.worker.state.group import Group, report
 
-from . import file as part_file
-from . import transfer
-from .file import PartFile
-from .parts import SHARED_FROM_BYTES, Copy, Description, Part, SnapshotId, StepDigests, place_shared, sharing_key
+from . import header, transfer
+from .contents import PartContents, Stored, WrittenPart
+from .file import SnapshotFile, read_journal
+from .memory_source import MemorySource
+from .parts import Copy, Part, SnapshotId, StepDigests
+
+_USABLE_MEMORY = 0.8  # The fraction of the free memory that snapshots may take, unless --snapshot-memory is set.
 
 
 class _Inventory(msgspec.Struct, frozen=True):
@@ -37,21 +36,22 @@ class _Inventory(msgspec.Struct, frozen=True):
     copies: list[Copy]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class WrittenPart:
-    """One rank's data in a newly written snapshot. ``memory`` is valid until the second following snapshot."""
+@dataclasses.dataclass(slots=True)
+class _NamedFile:
+    """One of the two files between which a rank alternates."""
 
-    part: Part
-    description: Description
-    memory: memoryview
+    name: str
+    file: SnapshotFile
+    stored: Stored = frozenset()
+    snapshot: SnapshotId | None = None
 
 
 class MemorySnapshots:
     """Writes one rank's state snapshots to shared memory, and replicates them to another node.
 
-    The constructor and :meth:`write` are collective. Each rank alternates between two files. It overwrites snapshot ``n
-    - 1`` only after every rank has written and replicated snapshot ``n``, so one complete snapshot survives the loss of
-    any rank or of any one node.
+    The constructor and :meth:`prepare` are collective. Each rank alternates between two files. It overwrites snapshot
+    ``n - 1`` only after every rank has written and replicated snapshot ``n``, so one complete snapshot survives the
+    loss of any rank or of any one node.
     """
 
     def __init__(
@@ -60,105 +60,139 @@ class MemorySnapshots:
         self._group, self._agent, self._context = group, agent, context
         self._generation = attached.generation
         self._inherited: dict[str, int] = {}  # Name -> descriptor, for the files of earlier attempts.
+        found = []
         for name, path in attached.files.items():
             with suppress(OSError):  # A replica that was still arriving has replaced the file.
-                self._inherited[name] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        found = [
-            part_file.inspect(descriptor, name=name, node=context.node, address=attached.address)
-            for name, descriptor in self._inherited.items()
-        ]
-        ours = _Inventory(context.node, attached.address, [copy for copy in found if copy is not None])
+                descriptor = self._inherited[name] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                if (part := header.read(descriptor, Part)) is not None:
+                    last_step, digests = read_journal(descriptor)
+                    found.append(
+                        Copy(
+                            part=part,
+                            name=name,
+                            node=context.node,
+                            address=attached.address,
+                            last_step=last_step,
+                            digests=digests,
+                        )
+                    )
+        # All ranks of a node find the same files, so one of them reports them.
+        is_first = os.environ["LOCAL_RANK"] == "0"
+        ours = _Inventory(context.node, attached.address, found if is_first else [])
         self._inventories: list[_Inventory] = group.all_gather(ours, _Inventory)
-        self.copies = [copy for one in {one.node: one for one in self._inventories}.values() for copy in one.copies]
+        unique = {(copy.node, copy.name): copy for one in self._inventories for copy in one.copies}
+        self.copies = list(unique.values())
         """The snapshot copies from before the restart that the current nodes hold in memory."""
         self.latest: SnapshotId | None = None
         """The snapshot that was last written or resumed from."""
-        self._files: list[PartFile] = []
-        self._count = 0
-        self._replicator = ThreadPoolExecutor(1, "reknit-replicate")
+        self._files: list[_NamedFile] = []
+        self._budget: int | None = None
+        self._peer: _Inventory | None = None
+        self._background = ThreadPoolExecutor(1, "reknit-replicate")
         self._replication: Future[None] | None = None
         self.replication_seconds = 0.0
         """An estimate of the CPU time that sending and receiving the latest replica took."""
+        self.allocation_seconds = 0.0
+        """The time that the latest snapshot spent on new memory, which later snapshots do not repeat."""
         self._warned = False
 
-    def source(self, copies: Sequence[Copy]) -> _MemorySource:
-        """Return a reader for the complete in-memory snapshot from which training resumes."""
-        self.latest = copies[0].part.snapshot
-        here = {
-            copy.part.rank: self._inherited[copy.name]
-            for copy in self._inventories[self._group.rank].copies
-            if copy.part.snapshot == self.latest
-        }
-        return _MemorySource(copies, here, self._context)
+    def source(self, snapshot: SnapshotId) -> MemorySource:
+        """Return a reader for a complete snapshot."""
+        copies = [
+            copy
+            for copy in self.copies
+            if copy.part.snapshot == snapshot and (copy.node != self._context.node or copy.name in self._inherited)
+        ]
+        return MemorySource(copies, self._inherited, self._context)
 
-    def write(self, captured: CapturedState, position: bytes, header: Part, *, leaving: bool) -> WrittenPart:
-        """Write this rank's part of a snapshot to shared memory, and start replicating it to another node.
+    def prepare(self, size: int, *, leaving: bool) -> bool:
+        """Wait until all ranks may overwrite their older file, and return whether every node has enough memory.
 
         Args:
-            captured: The rank's serialized state.
-            position: The serialized position of the rank's loops.
-            header: The part's header. This method fills in the snapshot ID and the sizes.
+            size: The size of this rank's next part, in bytes.
             leaving: Whether this node is leaving the job, so that it must not be given replicas.
         """
         self.wait_for_replication()
-        keys = [sharing_key(stored) for stored in captured.stored if stored.size >= SHARED_FROM_BYTES]
-        gathered = self._group.all_gather((leaving, keys), tuple[bool, list[tuple[str, int, int]]])
-        places, sizes = place_shared([keys for _, keys in gathered])
-        rank, end = self._group.rank, sizes[self._group.rank]
-        tensors = []
-        for stored in captured.stored:
-            owner, offset = places.get(sharing_key(stored), (rank, end))
-            end += aligned(stored.size) if stored.size < SHARED_FROM_BYTES else 0
-            tensors.append(msgspec.structs.replace(stored, owner=owner, offset=offset))
-        description = Description(
-            tensors=tuple(tensors),
-            items=captured.items,
-            position=position,
-            replicated_digest=captured.replicated_digest,
-        )
-        encoded = msgpack_codec.encode(description)
-        file = self._next_file()
-        memory = file.reserve(end + len(encoded))
-        memory[end:] = encoded
-        flat = torch.frombuffer(memory, dtype=torch.uint8)
-        for stored, tensor in zip(tensors, captured.tensors, strict=True):
-            if stored.owner == rank and stored.size:
-                target = flat[stored.offset : stored.offset + stored.size].view(tensor.dtype).view(stored.shape)
-                target.copy_(tensor.detach())
-        snapshot = self._generation, self._count
-        part = msgspec.structs.replace(
-            header, snapshot=snapshot, previous=self.latest, description_offset=end, size=len(memory)
-        )
-        file.seal(part)
-        self.latest = snapshot
-        if (peer := self._replica_node([leaving for leaving, _ in gathered])) is not None:
-            self._replication = self._replicator.submit(self._replicate, peer, file.name, file.contents())
-        return WrittenPart(part, description, memory)
+        gathered = self._group.all_gather((size, leaving, self._memory_budget()), tuple[int, bool, int])
+        self._peer = self._replica_node([leaving for _, leaving, _ in gathered])
+        sizes = dict.fromkeys((one.node for one in self._inventories), 0)
+        for one, (part_size, _, _) in zip(self._inventories, gathered, strict=True):
+            sizes[one.node] += part_size
+        replicas = max(sizes.values()) if len(sizes) > 1 else 0
+        for one, (_, _, budget) in zip(self._inventories, gathered, strict=True):
+            # A third copy exists while a replica arrives, and while a slow checkpoint is being written.
+            if (needed := 3 * (sizes[one.node] + replicas)) > budget:
+                self._group.report(
+                    f"warning: snapshots need {needed >> 20} MiB of memory on node {one.node}, but only "
+                    f"{budget >> 20} MiB are available (see --snapshot-memory), so a failure costs all steps since the "
+                    "latest checkpoint"
+                )
+                self._release_older_file()
+                return False
+        return True
+
+    def write(self, contents: PartContents, *, in_use: SnapshotId | None) -> WrittenPart:
+        """Write this rank's part of a snapshot after :meth:`prepare`, and start replicating it to another node.
+
+        Args:
+            contents: The part.
+            in_use: A snapshot whose memory must not be overwritten, because a checkpoint is being written from it.
+        """
+        start_time = time.monotonic()
+        target = self._next_file(in_use)
+        target.file.invalidate()
+        buffer = target.file.allocate(contents.part.size, pin=contents.is_on_cuda)
+        self.allocation_seconds = time.monotonic() - start_time
+        written, target.stored = contents.write(buffer, target.stored)
+        target.file.seal(written.part, written.part.step)
+        self.latest = target.snapshot = written.part.snapshot
+        if self._peer is not None:
+            data = target.file.metadata(), buffer.data
+            self._replication = self._background.submit(self._replicate, self._peer, target.name, data)
+        return written
 
     def record(self, step: int, digests: StepDigests | None) -> None:
         """Record a completed step and its digests in the latest snapshot's file, to verify a later resume."""
         if self._files:
-            self._files[0].record(step, digests)
+            self._files[0].file.record(step, digests)
 
     def wait_for_replication(self) -> None:
         """Wait until this rank's latest snapshot has been copied to another node."""
         if self._replication is not None:
             self._replication.result()
 
-    def _next_file(self) -> PartFile:
-        """Return the shared memory file for the next snapshot, and release obsolete files from before the restart."""
-        self._count += 1
+    def _memory_budget(self) -> int:
+        """Return the bytes that this node's snapshots may take. It is measured before the first one is allocated."""
+        if self._budget is None:
+            held = sum(512 * os.fstat(descriptor).st_blocks for descriptor in self._inherited.values())
+            self._budget = self._context.snapshot_memory * 2**20 or int(_USABLE_MEMORY * (free_memory() + held))
+        return self._budget
+
+    def _next_file(self, in_use: SnapshotId | None) -> _NamedFile:
+        """Return the file for the next snapshot, and release obsolete files from before the restart."""
         if len(self._files) < 2:
-            ours = self._inventories[self._group.rank].copies
-            needed = {copy.name for copy in ours if copy.part.snapshot == self.latest}
-            for name in self._inherited.keys() - needed:
-                os.close(self._inherited.pop(name))
-                agent_channel.send(self._agent, agent_channel.ReleaseFile(name))
-            file = PartFile(f"{self._generation}-{self._group.rank}-{len(self._files)}")
-            agent_channel.send(self._agent, agent_channel.HoldFile(file.name), [file.descriptor])
-            self._files.append(file)
+            here = [copy for copy in self.copies if copy.node == self._context.node]
+            self._release_inherited(keep={copy.name for copy in here if copy.part.snapshot == self.latest})
+            self._files.append(self._create_file(f"{self._generation}-{self._group.rank}-{len(self._files)}"))
+        elif in_use is not None and self._files[1].snapshot == in_use:
+            self._files[1] = self._create_file(self._files[1].name)  # The writer keeps the old pages alive.
         self._files.reverse()
         return self._files[0]
+
+    def _create_file(self, name: str) -> _NamedFile:
+        file = SnapshotFile(memfd.create(f"reknit-snapshot-{name}"))
+        agent_channel.send(self._agent, agent_channel.HoldFile(name), [file.descriptor])
+        return _NamedFile(name, file)
+
+    def _release_inherited(self, keep: set[str]) -> None:
+        for name in self._inherited.keys() - keep:
+            os.close(self._inherited.pop(name))
+            agent_channel.send(self._agent, agent_channel.ReleaseFile(name))
+
+    def _release_older_file(self) -> None:
+        """Release the older of this rank's files. The latest snapshot remains useful until the next checkpoint."""
+        if len(self._files) == 2:
+            agent_channel.send(self._agent, agent_channel.ReleaseFile(self._files.pop().name))
 
     def _replica_node(self, leaving: Sequence[bool]) -> _Inventory | None:
         """Return the node that receives this rank's snapshot replica: the next in rank order that is not leaving."""
@@ -176,38 +210,3 @@ class MemorySnapshots:
                 report(f"warning: rank {self._group.rank} failed to copy its snapshot to node {peer.node}: {error}")
             self._warned = True
         self.replication_seconds = 2 * (time.thread_time() - start_time)
-
-
-class _MemorySource:
-    """Reads an in-memory snapshot from this node's shared memory if possible, and from other nodes otherwise."""
-
-    def __init__(self, copies: Sequence[Copy], here: dict[int, int], context: WorkerContext) -> None:
-        self.parts: Sequence[Part] = [copy.part for copy in copies]
-        self._copies, self._here, self._context = copies, here, context
-        self._connections: dict[str, socket.socket] = {}
-
-    def read(self, rank: int, offset: int, size: int) -> npt.NDArray[np.uint8]:
-        data = np.empty(size, np.uint8)
-        if rank in self._here:
-            done = 0
-            while done < size and (
-                count := os.preadv(self._here[rank], [data[done:].data], part_file.DATA + offset + done)
-            ):
-                done += count
-            return data
-        copy = self._copies[rank]
-        if (connection := self._connections.pop(copy.node, None)) is not None:
-            try:
-                transfer.get(connection, copy.name, part_file.DATA + offset, data.data)
-            except (OSError, ReknitError):  # The agent closes idle connections.
-                connection.close()
-                connection = None
-        if connection is None:
-            connection = transfer.connect(self._context, copy.node, copy.address)
-            transfer.get(connection, copy.name, part_file.DATA + offset, data.data)
-        self._connections[copy.node] = connection
-        return data
-
-    def close(self) -> None:
-        while self._connections:
-            self._connections.popitem()[1].close()

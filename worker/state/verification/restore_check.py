@@ -6,17 +6,17 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 import msgspec
-import xxhash
+import torch
 
-from reknit.checkpoint.formats.non_tensor_codec import leaves, parse_dtype, tensor_index
+from reknit.checkpoint.formats.non_tensor_codec import leaves, tensor_index
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError
-from reknit.worker.ring.training.serialization import raw
 from reknit.worker.state.capture import CapturedState, capture
+from reknit.worker.state.checksums import checksums
+from reknit.worker.state.description import StoredTensor
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items, is_data_source
 from reknit.worker.state.saved import SavedState
-from reknit.worker.state.snapshots.parts import StoredTensor
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -42,10 +42,11 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
         if coded[name][0] in ("module", "object") and not is_data_source(items.values[name])
     }
     live = capture(items, checked)
+    live_checksums = [0] * len(live.tensors) if saved.resized else checksums(live.tensors)
     ours = []
     for name in checked:
         # One difference for each item is enough, even if thousands of tensors differ.
-        found = max(differences(name, saved, live), key=lambda difference: difference.is_error, default=None)
+        found = max(_differences(name, saved, live, live_checksums), key=lambda one: one.is_error, default=None)
         ours += [found] if found else []
     reported: dict[tuple[str, bool], str] = {}
     for rank, theirs in enumerate(group.all_gather(ours, list[Difference])):
@@ -62,17 +63,20 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
         group.report(f"warning: {name} differs from its saved state after the restore: {description}")
 
 
-def differences(name: str, saved: SavedState, live: CapturedState) -> Iterator[Difference]:
+def _differences(name: str, saved: SavedState, live: CapturedState, live_checksums: list[int]) -> Iterator[Difference]:
     """Yield the differences between the saved and the live state of an item.
 
     After a change of the world size, only the keys and the global shapes are compared.
     """
     expected: dict[str, Any] = dict(leaves(saved.description.items[name][1], name))
-    actual: dict[str, Any] = dict(leaves(live.items[name][1], name))
+    actual: dict[str, Any] = dict(leaves(live.description.items[name][1], name))
     for path, leaf in expected.items():
         index, live_index = tensor_index(leaf), tensor_index(actual.get(path))
         if index is not None and live_index is not None:
-            yield from _compare_tensors(name, path, saved.description.tensors[index], live.stored[live_index], saved)
+            entry = msgspec.structs.replace(
+                live.description.tensors[live_index], path=path, checksum=live_checksums[live_index]
+            )
+            yield from _compare_tensors(name, saved.description.tensors[index], entry, live.tensors[live_index], saved)
         elif index is not None or path not in actual:
             yield Difference(name, f"{path} is missing", is_error=index is not None)
         elif not saved.resized and msgpack_codec.pack(leaf) != msgpack_codec.pack(actual[path]):
@@ -83,16 +87,17 @@ def differences(name: str, saved: SavedState, live: CapturedState) -> Iterator[D
 
 
 def _compare_tensors(
-    name: str, path: str, expected: StoredTensor, actual: StoredTensor, saved: SavedState
+    name: str, expected: StoredTensor, actual: StoredTensor, tensor: torch.Tensor, saved: SavedState
 ) -> Iterator[Difference]:
+    path = actual.path
     shape, live_shape = (one.global_shape if one.sharded_like else one.shape for one in (expected, actual))
     if shape != live_shape:
         yield Difference(name, f"{path} has the shape {list(live_shape)} instead of {list(shape)}", is_error=True)
         return
-    digest = expected.digest
     if actual.dtype != expected.dtype:
         yield Difference(name, f"{path} was cast from {expected.dtype} to {actual.dtype}", is_error=False)
-        if not saved.resized:
-            digest = xxhash.xxh3_64_intdigest(raw(saved.read(expected).to(parse_dtype(actual.dtype))).data)
-    if not saved.resized and digest != actual.digest:
+    if saved.resized or (actual.dtype == expected.dtype and actual.checksum == expected.checksum):
+        return
+    # A checksum also depends on the dtype and on the kind of device.
+    if checksums([saved.read(expected).to(tensor.device, tensor.dtype)]) != [actual.checksum]:
         yield Difference(name, f"{path} does not have the saved values", is_error=True)

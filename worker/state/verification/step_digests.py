@@ -9,8 +9,8 @@ import torch
 import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
-from reknit.worker.ring.training.serialization import raw
 from reknit.worker.state import random_state
+from reknit.worker.state.checksums import checksums
 from reknit.worker.state.dtensors import local
 from reknit.worker.state.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests
@@ -39,14 +39,17 @@ def of_step(items: Items, batch: int) -> StepDigests:
 def of_value(value: object) -> int:
     """Return a digest of the dense tensors, arrays, numbers and strings in a value. Other objects are ignored."""
     hasher = xxhash.xxh3_64()
-    _update(hasher, value, 0)
+    tensors: list[torch.Tensor] = []
+    _update(hasher, tensors, value, 0)
+    hasher.update(np.array(checksums(tensors), np.uint64).data)
     return hasher.intdigest()
 
 
-def _update(hasher: xxhash.xxh3_64, value: object, depth: int) -> None:
+def _update(hasher: xxhash.xxh3_64, tensors: list[torch.Tensor], value: object, depth: int) -> None:
+    """Add a value to the hash, except for its tensors, which are collected so that they share one synchronization."""
     if isinstance(value, torch.Tensor):
         if has_plain_data(shard := local(value)):
-            hasher.update(raw(shard).data)
+            tensors.append(shard)
     elif isinstance(value, np.ndarray | np.generic):
         hasher.update(b"" if value.dtype.hasobject else value.tobytes())
     elif isinstance(value, bytes):
@@ -56,4 +59,4 @@ def _update(hasher: xxhash.xxh3_64, value: object, depth: int) -> None:
     elif isinstance(value, list | tuple | Mapping) and depth < _MAX_NESTING:
         # The order of a dict that was built from a set of strings differs between processes.
         for element in [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value:
-            _update(hasher, element, depth + 1)
+            _update(hasher, tensors, element, depth + 1)

@@ -12,11 +12,12 @@ import pytest
 import torch
 
 from reknit.runtime.errors import StateError
-from reknit.worker.process.memory import largest_resident_state, total_memory
+from reknit.worker.process.memory import free_memory, largest_resident_state, total_memory
 from reknit.worker.ring.training import snapshotter as module
 from reknit.worker.ring.training.serialization import load
-from reknit.worker.ring.training.snapshotter import Snapshot, SnapshotMemory, Snapshotter, free_memory
+from reknit.worker.ring.training.snapshotter import Snapshotter
 from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
 from support.checkpoints import Model
 
 

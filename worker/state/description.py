@@ -1,0 +1,40 @@
+"""The metadata of a serialized state: where its tensors are stored, and all of its other values."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+LOOPS = "state.loop"
+"""The reserved name under which the values that belong to the loop position are saved in a snapshot."""
+
+
+class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
+    """The metadata of a tensor, or of one rank's DTensor shard. The order of the fields is stored in checkpoints."""
+
+    path: str  # For example, `optimizer.state.0.exp_avg`.
+    dtype: str
+    shape: tuple[int, ...]
+    device: str  # The device type.
+    size: int  # Bytes.
+    checksum: int = 0  # Covers the bytes only.
+    segment: int = 0  # The segment that holds the bytes; see `snapshots/parts.py`.
+    offset: int = 0  # Within that segment.
+    global_shape: tuple[int, ...] = ()
+    global_offset: tuple[int, ...] = ()
+    declared_index: int = -1  # Among the tensors that were in a declared container from the start.
+    sharded_like: str = ""  # For a DTensor: a module tensor with the same mesh and placements.
+    device_checksum: bool = False  # Whether the checksum has the algorithm for accelerators; see `checksums.py`.
+
+
+class Description(msgspec.Struct, frozen=True, kw_only=True):
+    """The tensor metadata, non-tensor state and loop position of one rank."""
+
+    tensors: tuple[StoredTensor, ...]
+    items: dict[str, Any]  # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
+    position: bytes = b""  # An encoded `nested_loops.Position`.
+    replicated_digest: int = 0  # Covers the parameters and optimizer states that are not DTensors.
+    parameters: tuple[int, ...] = ()  # The indices of the tensors that are parameters.
+    parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
+    configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.

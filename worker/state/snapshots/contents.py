@@ -1,0 +1,106 @@
+"""Determines what a rank stores for a snapshot, and copies it into a buffer."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+
+import msgspec
+import torch
+import xxhash
+
+from reknit.checkpoint.tensor_layout import aligned
+from reknit.runtime import msgpack_codec
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.state.capture import CapturedState
+from reknit.worker.state.checksums import checksums, uses_device_checksum
+from reknit.worker.state.description import Description
+from reknit.worker.state.group import Group
+
+from . import sharing, staging
+from .parts import Part
+
+Stored = frozenset[tuple[int, int, int, int, int]]
+"""Identifies the bytes in a buffer: the checksum and size of each tensor, and the start, size and offset of its piece."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class WrittenPart:
+    """One rank's part of a snapshot, in host memory."""
+
+    part: Part
+    description: Description
+    data: Buffer
+
+    @property
+    def encoded_description(self) -> bytes:
+        """The description as it is stored in the part."""
+        return self.data[self.part.description_offset :][: self.part.description_size].tobytes()
+
+    def has_finite_parameters(self) -> bool:
+        """Return whether the pieces of parameters in this part contain neither NaN nor Inf."""
+        parameters = [self.description.tensors[index] for index in self.description.parameters]
+        return staging.are_finite(parameters, staging.pieces_of(parameters, self.part.slices), self.data)
+
+
+class PartContents:
+    """The share of a snapshot that this rank stores. The constructor computes the checksums, and is collective.
+
+    Args:
+        captured: The rank's serialized state.
+        position: The serialized position of the rank's loops.
+        header: The header of the part, without the fields that locate its contents.
+        group: The ranks.
+    """
+
+    def __init__(self, captured: CapturedState, position: bytes, header: Part, group: Group) -> None:
+        self._tensors, description = captured.tensors, captured.description
+        stored = [
+            msgspec.structs.replace(entry, checksum=checksum, device_checksum=uses_device_checksum(tensor))
+            for entry, tensor, checksum in zip(
+                description.tensors, self._tensors, checksums(self._tensors), strict=True
+            )
+        ]
+        buckets = sharing.make_buckets(stored)
+        keys = group.all_gather([bucket.key for bucket in buckets], list[int])
+        stored, slices = sharing.place(stored, buckets, keys, group.rank)
+        trained = [stored[index] for index in (*description.parameters, *captured.optimizer_tensors)]
+        replicated = repr([entry.checksum for entry in trained if not entry.sharded_like])
+        self._description = msgspec.structs.replace(
+            description,
+            tensors=tuple(stored),
+            position=position,
+            replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode()),
+        )
+        self._encoded = msgpack_codec.encode(self._description)
+        private = slices.pop()
+        slices.append(msgspec.structs.replace(private, size=private.size + aligned(len(self._encoded))))
+        self.part = msgspec.structs.replace(
+            header,
+            slices=tuple(slices),
+            description_offset=private.offset + private.size,
+            description_size=len(self._encoded),
+            description_digest=xxhash.xxh3_64_intdigest(self._encoded),
+            size=private.offset + slices[-1].size,
+        )
+
+    @property
+    def is_on_cuda(self) -> bool:
+        """Whether any tensor is on a CUDA device, so that the buffer should be pinned."""
+        return torch.cuda.is_initialized() and any(tensor.is_cuda for tensor in self._tensors)
+
+    def write(self, buffer: Buffer, present: Collection[tuple[int, ...]] = ()) -> tuple[WrittenPart, Stored]:
+        """Copy the part into a buffer of ``part.size`` bytes, and return it with the identity of the buffer's bytes.
+
+        Args:
+            buffer: The target.
+            present: The second result of the previous call for this buffer. Unchanged tensors are not copied again.
+        """
+        stored = self._description.tensors
+        pieces = {
+            (stored[piece.tensor].checksum, stored[piece.tensor].size, piece.start, piece.size, piece.offset): piece
+            for piece in staging.pieces_of(stored, self.part.slices)
+        }
+        staging.copy(self._tensors, [piece for key, piece in pieces.items() if key not in present], buffer)
+        buffer.data[self.part.description_offset :][: len(self._encoded)] = self._encoded
+        return WrittenPart(self.part, self._description, buffer), frozenset(pieces)

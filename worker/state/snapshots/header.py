@@ -1,0 +1,39 @@
+"""The header of a snapshot file, which marks the file as complete. An agent reads it without importing torch."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import struct
+from typing import TypeVar
+
+import msgspec
+import xxhash
+
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
+
+SIZE = 64 * 1024
+"""The number of bytes that are reserved for the header, at the start of the file."""
+_PREFIX = struct.Struct("<QQ")  # The digest and the length of the encoded header.
+
+H = TypeVar("H", bound=msgspec.Struct)
+
+
+def write(descriptor: int, header: msgspec.Struct | None) -> None:
+    """Write the header of a snapshot file. ``None`` marks the file as holding no valid snapshot."""
+    encoded = msgpack_codec.encode(header) if header is not None else b""
+    assert _PREFIX.size + len(encoded) <= SIZE
+    os.pwrite(descriptor, _PREFIX.pack(xxhash.xxh3_64_intdigest(encoded), len(encoded)) + encoded, 0)
+
+
+def read(descriptor: int, kind: type[H]) -> H | None:
+    """Return the header of a snapshot file, or ``None`` if the file is incomplete or its header is not a ``kind``."""
+    data = os.pread(descriptor, SIZE, 0)
+    digest, length = _PREFIX.unpack_from(data.ljust(_PREFIX.size, b"\0"))
+    encoded = data[_PREFIX.size : _PREFIX.size + length]
+    if encoded and xxhash.xxh3_64_intdigest(encoded) == digest:
+        with contextlib.suppress(WireError):
+            header: H = msgpack_codec.decode(encoded, kind)
+            return header
+    return None

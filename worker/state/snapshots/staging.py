@@ -1,0 +1,80 @@
+"""Copies byte ranges of the training state from its devices into a buffer in host memory.
+
+The stagers of ``torch.distributed.checkpoint`` copy whole storages into buffers of their own. A snapshot needs parts of
+tensors, in memory that outlives the process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import torch
+
+from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
+from reknit.runtime import _torch_compat
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.state import tensor_bytes
+from reknit.worker.state.description import StoredTensor
+
+from .parts import Slice
+
+_BYTES_PER_CALL = 64 * 1024 * 1024  # CPU tensors are copied in batches, so that the GIL is released only once for each.
+
+
+class Piece(NamedTuple):
+    """A byte range of a tensor, and its place in a buffer."""
+
+    tensor: int  # The index of the tensor.
+    start: int  # Within the tensor.
+    size: int
+    offset: int  # Within the buffer.
+
+
+def pieces_of(tensors: Sequence[StoredTensor], slices: Iterable[Slice]) -> Iterator[Piece]:
+    """Yield the byte ranges of the tensors that are within the given slices, of which each segment has at most one."""
+    by_segment = {one.segment: one for one in slices}
+    for index, tensor in enumerate(tensors):
+        if (one := by_segment.get(tensor.segment)) is not None:
+            start, end = max(tensor.offset, one.start), min(tensor.offset + tensor.size, one.start + one.size)
+            if start < end:
+                yield Piece(index, start - tensor.offset, end - start, one.offset + start - one.start)
+
+
+@torch.no_grad()
+def copy(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffer) -> None:
+    """Copy pieces of tensors into a buffer, and wait for the copies. Each accelerator is synchronized once."""
+    flat, downloads = torch.from_numpy(buffer), Downloads()
+    targets, sources, size = [], [], 0
+    for piece in pieces:
+        source, target = tensors[piece.tensor].detach(), flat[piece.offset : piece.offset + piece.size]
+        if piece.size == source.nbytes:
+            target = target.view(source.dtype).view(source.shape)
+        else:
+            source = tensor_bytes.on_device(source)[piece.start : piece.start + piece.size]
+        if not source.is_cpu:
+            downloads.start_into(target, source)
+            continue
+        targets.append(target)
+        sources.append(source)
+        size += piece.size
+        if size >= _BYTES_PER_CALL:
+            _torch_compat.copy_all(targets, sources)
+            targets, sources, size = [], [], 0
+    if targets:
+        _torch_compat.copy_all(targets, sources)
+    downloads.wait()
+
+
+def are_finite(tensors: Sequence[StoredTensor], pieces: Iterable[Piece], buffer: Buffer) -> bool:
+    """Return whether the floating-point tensors among the pieces in a buffer contain neither NaN nor Inf."""
+    flat = torch.from_numpy(buffer)
+    for piece in pieces:
+        dtype = parse_dtype(tensors[piece.tensor].dtype)
+        if (dtype.is_floating_point or dtype.is_complex) and dtype.itemsize > 1:
+            values = flat[piece.offset : piece.offset + piece.size].view(dtype.to_real())
+            # Checking the sum is much faster, but it can overflow, so a non-finite sum is confirmed elementwise.
+            if not values.sum().isfinite() and not values.isfinite().all():
+                return False
+    return True
