@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-tensorflow test-schedulers test-wheel lint format docs bench bench-peers soak coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-tensorflow test-schedulers test-wheel test-versions lint format docs bench bench-peers soak coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -94,6 +94,11 @@ test-schedulers: setup $(VENV)/.ray  ## Install Ray, and test both modes under S
 # The default of PYTHON is a list of candidates, so the interpreter of .venv is tested unless PYTHON is given.
 test-wheel: setup  ## Install the wheel in a new environment of PYTHON, and follow the quickstart there
 	WHEEL_PYTHON="$(if $(filter file,$(origin PYTHON)),$(BIN)/python,$(PYTHON))" $(BIN)/pytest -s tests/release/check_wheel.py
+
+# VERSIONS selects some of the environments in tests/release/check_versions.py. They use the interpreter of .venv.
+VERSIONS_DIR ?= build/versions
+test-versions: setup  ## Test with the oldest and the newest supported torch, in environments under VERSIONS_DIR
+	$(BIN)/python tests/release/check_versions.py $(VERSIONS_DIR) $(VERSIONS)
 
 lint: setup  ## Check style, formatting, types and layers
 	$(BIN)/ruff check

@@ -94,6 +94,7 @@ class Ranks:
         self._console = context.ranks.console or (0, 1, 2)
         self._logs = output.LogDirectory(context.ranks.log_dir or context.log_dir or os.devnull, context.ranks.run_id)
         self._writer = output.Writer()
+        self._warnings: set[str] = set()  # Every rank of every attempt sends the same ones.
 
     def __contains__(self, worker: str) -> bool:
         return worker in self._processes
@@ -172,7 +173,14 @@ class Ranks:
             streams = (0, *self._route_output(self._running[worker], rank, local_rank, directory))
             # Scripts give rank 0 extra work, so the last rank is the most typical one.
             is_last = rank == len(world.members) - 1
-            start = channel.Start(environment, local_rank, streams, stall_after, imports_file if is_last else "")
+            start = channel.Start(
+                environment,
+                local_rank,
+                streams,
+                stall_after,
+                imports_file if is_last else "",
+                spec.require_hang_detection,
+            )
             process = self._processes[worker]
             process.started_at = time.monotonic()
             with suppress(ConnectionError):  # The process has died, and its exit will be reported.
@@ -307,7 +315,7 @@ class Ranks:
         while self._receive(worker):
             pass
 
-    def _receive(self, worker: str) -> bool:  # noqa: C901 - There is one case for each message.
+    def _receive(self, worker: str) -> bool:  # noqa: C901, PLR0912 - There is one case for each message.
         """Handle one control message from a rank process. Returns False if no message was available."""
         process = self._processes[worker]
         try:
@@ -320,6 +328,9 @@ class Ranks:
         match message:
             case channel.Progress():
                 process.progress = message
+            case channel.FeatureDisabled(warning=warning) if warning not in self._warnings:
+                self._warnings.add(warning)
+                self._writer.write(self._console[2], f"reknit: warning: {warning}\n".encode())
             case channel.Raised() if not process.stop_requested:
                 process.error = message.error
             case channel.Select(mode=mode, reason=reason):

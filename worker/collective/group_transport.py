@@ -30,7 +30,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # It is publi
 from reknit.links.connect_neighbors import MembershipChangedError
 from reknit.links.link import Link, LinkBroken
 from reknit.reduction.block_sum import SlotSum, Target
-from reknit.runtime import _torch_compat
+from reknit.runtime import _torch_compat, torch_features
 from reknit.runtime.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.process import accelerator
@@ -433,6 +433,7 @@ def check_nccl() -> None:
         raise UsageError(f"transport nccl needs CUDA, but {why}", hint="use --transport tcp")
     if not (dist.is_available() and dist.is_nccl_available()):
         raise UsageError("transport nccl: this build of torch has no NCCL", hint="use --transport tcp")
+    torch_features.NCCL_TRANSPORT.require()
 
 
 def check_device(name: str, device_type: str, parameters: Sequence[torch.Tensor]) -> None:

@@ -36,7 +36,6 @@ _log = log.get("loader")
 AHEAD = 64
 """Maximum number of steps for which micro-batches are prefetched."""
 _WARN_AFTER_CHANGES = 5
-_ExceptionWrapper = _torch_compat.exception_wrapper()
 _BY_VALUE = 32 << 10  # Size in bytes up to which a tensor is sent by value: half of a pipe's buffer.
 _MAX_DEPTH = 3
 _MAX_OBJECTS = 500
@@ -136,7 +135,8 @@ class LoaderFetch:
                 self._requested.discard(key)
                 raise
             self._requested.discard(tuple(number))
-            self._prefetched[tuple(number)] = found[0] if isinstance(found[0], _ExceptionWrapper) else Fetched(*found)
+            failed = isinstance(found[0], _torch_compat.exception_wrapper())
+            self._prefetched[tuple(number)] = found[0] if failed else Fetched(*found)
         fetched = self._prefetched.pop(key)
         if isinstance(fetched, Fetched):
             return fetched
@@ -233,7 +233,7 @@ class _MicroBatchDataset(Dataset[Any]):
         except Exception:
             if info is None:
                 raise
-            return wanted.key, _ExceptionWrapper(where=f"in loader process {info.id}")
+            return wanted.key, _torch_compat.exception_wrapper()(where=f"in loader process {info.id}")
         return wanted.key, found.batch, found.size, found.size_warning, found.about
 
 

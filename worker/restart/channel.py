@@ -33,6 +33,7 @@ class Start(msgspec.Struct, frozen=True, tag=True):
     streams: tuple[int, ...]  # The standard streams (0, 1, 2) to replace with the descriptors sent with this message.
     stall_after: float  # Seconds without a collective after which the rank reports a stall.
     imports_file: str = ""  # Where to record the script's imports; empty if another rank does that.
+    require_hang_detection: bool = False  # Whether the rank must fail if it cannot detect hangs.
 
 
 class RingConfirmed(msgspec.Struct, frozen=True, tag=True):
@@ -51,6 +52,12 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
 
     stack: str  # Python stack of the main thread.
     stall: Stall | None = None
+
+
+class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):
+    """Message that asks the agent to warn that a feature does not work with the installed torch."""
+
+    warning: str
 
 
 class Raised(msgspec.Struct, frozen=True, tag=True):
@@ -131,7 +138,7 @@ class SignalSent(msgspec.Struct, frozen=True, tag=True):
 
 
 Message = (
-    Start | RingConfirmed | Select | Progress | Raised
+    Start | RingConfirmed | Select | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared
 )  # fmt: skip

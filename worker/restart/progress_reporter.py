@@ -17,10 +17,11 @@ from types import FrameType
 from typing import Any
 
 from reknit.events import Stall
-from reknit.runtime import _stdlib_compat, _torch_compat
+from reknit.runtime import _stdlib_compat
 from reknit.worker.process.script_runner import is_launcher_frame
 
 from . import channel
+from .hang_detection import FlightRecorder
 
 _INTERVAL = 0.25  # Seconds between two reports.
 _STACK_DEPTH = 25
@@ -44,12 +45,20 @@ class ProgressReporter:
 
     Args:
         agent: The socket to the agent.
+        recorder: The source of the rank's collectives.
         stall_after: Seconds without a collective after which the rank counts as stalled.
         on_started_up: Called once, from the thread, when the script seems to have finished its imports.
     """
 
-    def __init__(self, agent: socket.socket, stall_after: float, on_started_up: Callable[[], None] | None) -> None:
+    def __init__(
+        self,
+        agent: socket.socket,
+        recorder: FlightRecorder,
+        stall_after: float,
+        on_started_up: Callable[[], None] | None,
+    ) -> None:
         self._agent = agent
+        self._recorder = recorder
         self._stall_after = stall_after
         self._on_started_up = on_started_up
         self._main_thread = threading.get_ident()
@@ -93,7 +102,7 @@ class ProgressReporter:
         if (initializing or initialized) and not self._selected:
             self._selected = True
             channel.send(self._agent, channel.Select("restart", "called torch.distributed.init_process_group()"))
-        activity = initializing, _torch_compat.collective_counters() if initialized else []
+        activity = initializing, self._recorder.counters() if initialized else []
         active = activity != self._activity
         if active:
             self._activity, self._active_at, self._pending = activity, now, None
@@ -107,7 +116,7 @@ class ProgressReporter:
         if initializing:
             return Stall(seconds=seconds, collective="init_process_group", initializing=True)
         if self._pending is None:  # The lookup is slow, so it is done once per stall.
-            self._pending = (_torch_compat.oldest_pending_collective() if initialized else None) or ("", "")
+            self._pending = (self._recorder.oldest_pending() if initialized else None) or ("", "")
         return Stall(seconds=seconds, collective=self._pending[0], shapes=self._pending[1])
 
     def _check_started_up(self, now: float, *, active: bool) -> None:

@@ -30,7 +30,7 @@ from reknit.worker.data.initial_seed import seed_generators
 from reknit.worker.process import device_lease, mode, packages_to_preload, script_runner
 from reknit.worker.process.script_runner import WorkerSpec
 
-from . import channel
+from . import channel, hang_detection
 from .progress_reporter import ProgressReporter, process_group_exists
 
 _MAX_TRACEBACK_CHARACTERS = 16_000
@@ -93,9 +93,12 @@ def main(
     os.environ.update({name: for_os(value) for name, value in start.environment.items()})
     args = [argument.replace("${local_rank}", str(start.local_rank)) for argument in order.args]
     python_args = ["-u", *(["-m"] if order.module else []), order.script, *args]
+    python = os.environ.get("PYTHON_EXEC")
+    if start.require_hang_detection and (no_python or python):
+        hang_detection.fail(agent, "reknit cannot observe a program that --no-python or PYTHON_EXEC starts")
     if no_python:
         _execute([order.script, *args])
-    if python := os.environ.get("PYTHON_EXEC"):
+    if python:
         _execute([python, *python_args])
     sys.orig_argv = [sys.executable, *python_args]
     _Rank(order, start, agent, stdout, stderr, ring_mode=ring_mode).run(context, args)
@@ -121,7 +124,8 @@ class _Rank:
         self._is_ring_worker = False
         imports_file = for_os(start.imports_file)
         record = functools.partial(packages_to_preload.save_imports, Path(imports_file)) if imports_file else None
-        self._reporter = ProgressReporter(agent, start.stall_after, record)
+        recorder = hang_detection.FlightRecorder(agent, required=start.require_hang_detection)
+        self._reporter = ProgressReporter(agent, recorder, start.stall_after, record)
 
     def run(self, context: WorkerContext, args: list[str]) -> NoReturn:
         packages_to_preload.record_baseline()

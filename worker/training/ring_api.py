@@ -15,7 +15,7 @@ from typing import IO, Any, Self, cast
 import torch
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.runtime import _stdlib_compat
+from reknit.runtime import _stdlib_compat, torch_features
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.worker.data.batches import Collate
@@ -432,6 +432,7 @@ def join() -> Ring:
     sigterm.reinstall_handler()
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)
+    torch_features.RING_MODE.require()
     session = Session(context)
     current_session.set_current(session)
     return Ring(session)

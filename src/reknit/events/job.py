@@ -36,8 +36,11 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     stop_on_repeat: bool = True  # Restart mode: fail the run when two attempts in a row fail in the same way.
     stuck_after: float = 120.0  # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
     hang_alert_after: float = 30.0  # Restart mode: seconds that ranks wait for one of them before an alert is raised.
-    test_resume: bool = False  # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
+    test_resume: bool = (
+        False  # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
+    )
     on_resume_mismatch: Literal["alert", "stop"] = "alert"  # Restart mode: the response to a resume that differs.
+    require_hang_detection: bool = False  # Restart mode: fail the run if the ranks cannot detect hangs.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
     resume: bool = False  # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
     resume_run: str = ""  # The earlier run to resume. Empty selects the run that wrote the job's latest checkpoint.

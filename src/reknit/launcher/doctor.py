@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import functools
 import importlib.metadata
+import json
 import os
 import platform
 import resource
@@ -25,6 +26,7 @@ from reknit.config.address_family import family_of, loopback
 from reknit.config.home import Home
 from reknit.config.resolve import unknown_env
 from reknit.config.settings import Settings, usable_cores
+from reknit.runtime import torch_features
 from reknit.runtime.errors import ReknitError
 
 _GIB = 2**30
@@ -52,7 +54,7 @@ def check_machine(read_settings: Callable[[], Settings]) -> list[Finding]:
     except ReknitError as error:
         home, nats, settings = None, "", Finding("settings", "fail", str(error), error.hint)
     checks = (_python, _torch, _nats_server, _ports, _temporary, _shared_memory, _descriptors, _cores, _clock)
-    findings = [settings, *(_run_check(check) for check in checks)]
+    findings = [settings, *(_run_check(check) for check in checks), *_torch_features()]
     if home is not None:
         findings += [_home(home), _disk(home)]
     if nats:
@@ -87,7 +89,7 @@ def _torch() -> Finding:
     try:
         version = importlib.metadata.version("torch")
     except importlib.metadata.PackageNotFoundError:
-        return Finding("torch", "fail", "not installed", "pip install 'torch>=2.9,<2.14'")
+        return Finding("torch", "fail", "not installed", "pip install torch")
     gpu = any(Path("/").glob(_GPUS))
     if "+cpu" in version:
         if gpu:
@@ -101,6 +103,27 @@ def _torch() -> Finding:
     return Finding(
         "torch", "ok", version if gpu else f"{version}; no GPU found, so the much smaller +cpu build is sufficient"
     )
+
+
+def _torch_features() -> list[Finding]:
+    """Probe the private APIs of torch in another process, because a changed API could crash this one."""
+    command = [sys.executable, "-P", "-m", torch_features.__name__]
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    if result.returncode:
+        cause = result.stderr.strip().rpartition("\n")[2] or f"exit code {result.returncode}"
+        return [Finding("torch features", "fail", f"the probes failed: {cause}", "reinstall torch")]
+    problems = json.loads(result.stdout.splitlines()[-1])
+    return [
+        Finding(
+            "torch features",
+            "warn",
+            f"{feature.name} is unavailable ({problems[feature.name]}), so {feature.without_it}",
+            torch_features.HINT,
+        )
+        for feature in torch_features.FEATURES
+        if problems[feature.name]
+    ] or [Finding("torch features", "ok", "all are available, including hang detection")]
 
 
 def _nats_server() -> Finding:

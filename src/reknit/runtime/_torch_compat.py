@@ -1,6 +1,6 @@
 """Private APIs of torch that reknit uses. Importing this module does not import torch.
 
-``test_torch_compat.py`` checks them against the installed version.
+``torch_features.py`` probes them in the installed version, and says which feature needs each of them.
 """
 
 # ruff: noqa: SLF001
@@ -11,6 +11,7 @@ import datetime
 import importlib
 import json
 import operator
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import torch
 
-TESTED_VERSIONS = ((2, 13),)
-_DUMP_FUNCTIONS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")  # For gloo and for NCCL.
+_DUMP_FUNCTION, _NCCL_DUMP_FUNCTION = "_dump_fr_trace_json", "_dump_nccl_trace_json"
+_BUFFER_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")  # The first takes precedence.
 
 DYNAMO_MODULE = "torch._dynamo"
 """The module that torch imports when a script creates its first optimizer."""
@@ -105,6 +106,17 @@ def uncompiled(module: torch.nn.Module) -> Any:
     return getattr(module, "_orig_mod", module)
 
 
+def installed_wrapper_prefixes() -> tuple[str, ...]:
+    """Return what ``WRAPPER_PREFIXES`` should be for the installed version. This imports large parts of torch."""
+    torch = sys.modules["torch"]
+    compiled = torch.compile(torch.nn.Linear(1, 1, bias=False), backend="eager")
+    return (
+        next(compiled.named_parameters())[0].removesuffix("weight"),
+        importlib.import_module("torch.distributed.fsdp._common_utils").FSDP_PREFIX,
+        importlib.import_module("torch.distributed.algorithms._checkpoint.checkpoint_wrapper")._CHECKPOINT_PREFIX,
+    )
+
+
 def state_dict_metadata(state: Any) -> Any:
     """Return the module versions that ``Module.state_dict`` attaches to its result, or None."""
     return getattr(state, "_metadata", None)
@@ -130,6 +142,13 @@ def stop_loader_processes(loader: Any, iterator: Any) -> None:
     loader._iterator = None  # The loader keeps an iterator with persistent workers here.
 
 
+def can_stop_loader_processes() -> bool:
+    """Return whether the attributes that ``stop_loader_processes`` uses exist."""
+    module = importlib.import_module("torch.utils.data.dataloader")
+    iterator = module._MultiProcessingDataLoaderIter
+    return hasattr(iterator, "_shutdown_workers") and hasattr(module.DataLoader([]), "_iterator")
+
+
 @contextmanager
 def worker_info(info: Any) -> Iterator[None]:
     """Make ``get_worker_info`` return `info` inside the context."""
@@ -142,8 +161,28 @@ def worker_info(info: Any) -> Iterator[None]:
 
 
 # ------------------------------------------------------------------------------------------------------ Process groups
-# The flight recorder keeps the latest collectives of a process. With an untested version of torch these functions
-# return nothing, and hangs are only detected by torch's own timeout.
+# The flight recorder keeps the latest collectives of a process. Its functions raise if its format has changed.
+
+
+def check_flight_recorder(backends: str) -> None:
+    """Check that the flight recorder records the collectives of a process group that already exists.
+
+    Args:
+        backends: The backends of the group, as ``torch.distributed.get_backend_config`` returns them.
+
+    Raises:
+        RuntimeError: If the flight recorder is missing or switched off, or does not know the group.
+    """
+    variable = next((name for name in _BUFFER_SIZE_VARIABLES if name in os.environ), None)
+    if variable is not None and int(os.environ[variable]) <= 0:
+        raise RuntimeError(f"{variable}={os.environ[variable]} switches off torch's flight recorder")
+    # NCCL registers a group only when it creates a communicator, which may be much later.
+    is_nccl = "nccl" in backends and sys.modules["torch.distributed"].is_nccl_available()
+    function = _NCCL_DUMP_FUNCTION if is_nccl else _DUMP_FUNCTION
+    if not hasattr(sys.modules["torch"]._C._distributed_c10d, function):
+        raise RuntimeError(f"torch has no function {function} to read its flight recorder")
+    if not is_nccl and not any(dump["pg_config"] for dump in _dumps(entries=False)):
+        raise RuntimeError(f"torch's flight recorder does not record this process group ({backends})")
 
 
 def collective_counters() -> list[dict[str, Any]]:
@@ -151,7 +190,7 @@ def collective_counters() -> list[dict[str, Any]]:
 
     This call takes only microseconds.
     """
-    return [counters for dump in _dumps(entries=False) for counters in dump.get("pg_status", {}).values()]
+    return [counters for dump in _dumps(entries=False) for counters in dump["pg_status"].values()]
 
 
 def oldest_pending_collective() -> tuple[str, str] | None:
@@ -159,22 +198,29 @@ def oldest_pending_collective() -> tuple[str, str] | None:
 
     This call reads all entries of PyTorch's flight recorder, which is too slow to do in every step.
     """
-    entries = [entry for dump in _dumps(entries=True) for entry in dump.get("entries", ())]
-    pending = [entry for entry in entries if not entry["retired"] and not entry["is_p2p"]]
-    if not pending:
-        return None
-    entry = min(pending, key=lambda entry: entry["time_created_ns"])
+    # All entries are parsed, so that a change of their format is noticed before there is a hang.
+    entries = [
+        (entry["retired"] or entry["is_p2p"], entry["time_created_ns"], _describe(entry))
+        for dump in _dumps(entries=True)
+        for entry in dump.get("entries", ())
+    ]
+    pending = [(created, description) for ignored, created, description in entries if not ignored]
+    return min(pending)[1] if pending else None
+
+
+def _describe(entry: dict[str, Any]) -> tuple[str, str]:
     operation = entry["profiling_name"].partition(":")[2]
     description = f"{operation} #{entry['collective_seq_id']} in process group {entry['process_group'][0]}"
     return description, f"with shapes {entry['input_sizes']}" if entry["input_sizes"] else ""
 
 
 def default_group_timeout() -> datetime.timedelta | None:
-    """Return the timeout that the script passed to ``init_process_group``."""
-    if not _is_tested():
-        return None
+    """Return the timeout that the script passed to ``init_process_group``, or None if torch does not expose it."""
     world = sys.modules["torch.distributed"].group.WORLD
-    backends = [world._get_backend(device) for device in world._device_types]
+    try:
+        backends = [world._get_backend(device) for device in world._device_types]
+    except (AttributeError, TypeError):
+        return None
     timeouts = [getattr(getattr(backend, "options", None), "_timeout", None) for backend in backends]
     return max(filter(None, timeouts), default=None)
 
@@ -203,12 +249,14 @@ def set_backend_timeout(options: Any, timeout: datetime.timedelta) -> None:
     options._timeout = timeout
 
 
-def _is_tested() -> bool:
-    return tuple(int(part) for part in sys.modules["torch"].__version__.split(".")[:2]) in TESTED_VERSIONS
+def missing_nccl_apis() -> list[str]:
+    """Return the attributes that ``batch_send_recv`` and ``set_backend_timeout`` need and that NCCL's backend lacks."""
+    backend = sys.modules["torch.distributed"].ProcessGroupNCCL
+    needed = ((backend, "_start_coalescing"), (backend, "_end_coalescing"), (backend.Options, "_timeout"))
+    return [name for owner, name in needed if not hasattr(owner, name)]
 
 
 def _dumps(*, entries: bool) -> list[dict[str, Any]]:
-    if not _is_tested():
-        return []
     c10d = sys.modules["torch"]._C._distributed_c10d
-    return [json.loads(getattr(c10d, name)(entries, False)) for name in _DUMP_FUNCTIONS if hasattr(c10d, name)]
+    names = (_DUMP_FUNCTION, _NCCL_DUMP_FUNCTION)
+    return [json.loads(getattr(c10d, name)(entries, False)) for name in names if hasattr(c10d, name)]

@@ -15,6 +15,7 @@ from typer.testing import CliRunner, Result
 from reknit.cli.app import application
 from reknit.config.home import Home
 from reknit.events import WorkerStuck
+from reknit.launcher import doctor
 from reknit.runtime import msgpack_codec
 
 
@@ -300,6 +301,7 @@ def test_debug_decode_rejects_invalid_bytes() -> None:
     assert "3 bytes, starting with c1 ff 00" in result.stderr
 
 
+@pytest.mark.slow
 def test_doctor_runs_all_checks() -> None:
     result = call("doctor", "--json")
     findings = json.loads(result.stdout)
@@ -326,11 +328,11 @@ def test_doctor_recommends_matching_torch_build(
         device.touch()
     monkeypatch.setattr("reknit.launcher.doctor._GPUS", str(device).lstrip("/"))
     monkeypatch.setattr("importlib.metadata.version", lambda _: build)
-    (found,) = (f for f in json.loads(call("doctor", "--json").stdout) if f["what"] == "torch")
-    assert found["state"] == state
-    assert found["found"] == build + note
+    found = doctor._torch()
+    assert (found.state, found.found) == (state, build + note)
 
 
+@pytest.mark.slow
 def test_doctor_reports_unwritable_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REKNIT_HOME", "/proc/none")
     result = call("doctor")

@@ -83,7 +83,9 @@ def test_run_names_an_unreachable_broker_without_its_password(sandbox: Sandbox) 
     assert "hunter2" not in output
 
 
-@pytest.mark.parametrize(("arguments", "code"), [(("doctor",), 1), (("run", "s.py"), 2)])
+@pytest.mark.parametrize(
+    ("arguments", "code"), [pytest.param(("doctor",), 1, marks=pytest.mark.slow), (("run", "s.py"), 2)]
+)
 def test_command_fails_when_no_directory_can_hold_a_socket(
     sandbox: Sandbox, arguments: tuple[str, ...], code: int
 ) -> None:

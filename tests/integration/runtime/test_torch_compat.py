@@ -15,9 +15,44 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.distributed.fsdp._common_utils import FSDP_PREFIX
 from torch.utils.data import DataLoader, get_worker_info
 
+import reknit
 from reknit.checkpoint.formats.read_weights import read_weights
 from reknit.checkpoint.formats.weight_files import weight_files
-from reknit.runtime import _torch_compat
+from reknit.runtime import _torch_compat, torch_features
+from reknit.runtime.errors import UsageError
+from support.launchers import Sandbox
+
+
+def doctor_findings(sandbox: Sandbox) -> list[dict[str, str]]:
+    return [finding for finding in sandbox.json("doctor", code=None) if finding["what"] == "torch features"]
+
+
+@pytest.mark.slow
+def test_doctor_finds_all_features_available(sandbox: Sandbox) -> None:
+    findings = doctor_findings(sandbox)
+    assert [finding["state"] for finding in findings] == ["ok"], findings
+
+
+@pytest.mark.slow
+def test_doctor_reports_only_the_feature_that_is_unavailable(sandbox: Sandbox) -> None:
+    sandbox.env["TORCH_FR_BUFFER_SIZE"] = "0"
+    (finding,) = doctor_findings(sandbox)
+    assert finding["state"] == "warn"
+    assert finding["found"].startswith(torch_features.HANG_DETECTION.name)
+    assert "TORCH_FR_BUFFER_SIZE=0" in finding["found"]
+
+
+def test_ring_mode_probe_draws_no_random_numbers_and_ignores_the_grad_mode() -> None:
+    before = torch.get_rng_state()
+    with torch.inference_mode():
+        torch_features.RING_MODE.require()
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+def test_join_names_a_missing_api(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(torch, "_foreach_copy_")
+    with pytest.raises(UsageError, match=r"ring mode is unavailable .*_foreach_copy_"):
+        reknit.join()
 
 
 def test_dynamo_module_exists() -> None:

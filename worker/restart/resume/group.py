@@ -14,6 +14,7 @@ import torch.distributed as dist
 from reknit.runtime import msgpack_codec
 from reknit.runtime._torch_compat import default_group_timeout
 from reknit.runtime.errors import UsageError
+from reknit.runtime.torch_features import GROUP_TIMEOUT
 
 _MIN_TIMEOUT = datetime.timedelta(minutes=30)  # gloo's default. The ranks also wait here for checkpoints.
 
@@ -36,7 +37,9 @@ class Group:
         self._group: Any = None
         self._work: Any = None  # Kept so that no gloo thread frees its tensor while the interpreter exits.
         if self.size > 1:
-            timeout = max(default_group_timeout() or _MIN_TIMEOUT, _MIN_TIMEOUT)
+            if (timeout := default_group_timeout()) is None:
+                self.report(f"warning: {GROUP_TIMEOUT.name} failed, so {GROUP_TIMEOUT.without_it}")
+            timeout = max(timeout or _MIN_TIMEOUT, _MIN_TIMEOUT)
             self._group = dist.new_group(backend="gloo", timeout=timeout)
 
     def maximum(self, values: Sequence[float]) -> list[float]:

@@ -1,0 +1,172 @@
+"""The features of reknit that need private APIs of torch, and a probe for each of them.
+
+reknit accepts every new release of torch. Instead of comparing version numbers, it calls the functions of
+``_torch_compat`` on small inputs and checks the results, so that a change in torch affects only the feature that needs
+the API. Importing this module does not import torch. ``reknit doctor`` runs it as a program.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import importlib
+import json
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from . import _torch_compat
+from .errors import UsageError
+
+HINT = "correct the setting if one is named; otherwise upgrade reknit, or install an earlier version of torch"
+_TIMEOUT = datetime.timedelta(seconds=45)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Feature:
+    """A feature of reknit that needs private APIs of torch."""
+
+    name: str
+    without_it: str  # What happens if the probe fails.
+    probe: Callable[[], None]  # Raises an exception if an API is missing or behaves differently.
+
+    def problem(self) -> str:
+        """Run the probe. Return why the feature is unavailable, or an empty string if it is available."""
+        try:
+            self.probe()
+        except Exception as error:  # noqa: BLE001 - A changed API can raise anything.
+            return f"{type(error).__name__}: {error}"
+        return ""
+
+    def require(self) -> None:
+        """Run the probe of a feature that nothing can replace.
+
+        Raises:
+            UsageError: If the feature is unavailable.
+        """
+        if problem := self.problem():
+            version = sys.modules["torch"].__version__
+            raise UsageError(f"{self.name} is unavailable with torch {version} ({problem})", hint=HINT)
+
+
+def _expect(api: str, found: object, expected: object) -> None:
+    if found != expected:
+        raise RuntimeError(f"{api} gave {found!r} instead of {expected!r}")
+
+
+# These probes also run in the process of a script, so they must not draw random numbers or initialize a device.
+
+
+def _probe_ring_mode() -> None:
+    import torch
+
+    with torch.inference_mode(False), torch.enable_grad(), torch.device("cpu"):
+        tensor = torch.zeros(1, dtype=torch.float32)
+        version = _torch_compat.tensor_version(tensor)
+        _torch_compat.copy_all([tensor], [tensor + 1])
+        _expect("_foreach_copy_", tensor.tolist(), [1])
+        _expect("the version counter", _torch_compat.tensor_version(tensor.zero_()) > version, True)
+        loss = torch.nn.functional.mse_loss(torch.nn.Parameter(tensor), tensor, reduction="sum")
+        _expect("the saved reduction of a loss", _torch_compat.loss_reduction(loss.grad_fn), 2)
+        layer = torch.nn.BatchNorm1d(1)
+    layer.register_buffer("cache", None, persistent=False)
+    _expect("Module._parameters", _torch_compat.own_parameters(layer)["weight"] is layer.weight, True)
+    _expect("Module._buffers", _torch_compat.own_buffers(layer)["cache"], None)
+    _expect("Module._modules", _torch_compat.own_modules(torch.nn.Sequential(layer)), {"0": layer})
+    _expect("the persistence of a buffer", _torch_compat.is_persistent(layer, "cache"), False)
+    _expect("the base class of normalization layers", _torch_compat.is_norm_layer(layer), True)
+    _expect("the metadata of a state dict", list(_torch_compat.state_dict_metadata(layer.state_dict())), [""])
+    _expect("tree_map", _torch_compat.tree_map(str, {"a": [1]}), {"a": ["1"]})
+    _expect("ExceptionWrapper", hasattr(_torch_compat.exception_wrapper(), "reraise"), True)
+    _expect("the iterator of a DataLoader", _torch_compat.can_stop_loader_processes(), True)
+    with _torch_compat.worker_info(info := object()):
+        _expect("get_worker_info", torch.utils.data.get_worker_info(), info)
+
+
+def _probe_nccl_transport() -> None:
+    import torch.distributed as dist
+
+    if dist.is_nccl_available():  # Only a GPU could show how these APIs behave.
+        _expect("the list of missing NCCL APIs", _torch_compat.missing_nccl_apis(), [])
+
+
+# These probes create process groups or import large modules, so they need a process of their own. A rank checks the
+# script's process group instead.
+
+
+def _probe_group_timeout() -> None:
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=_TIMEOUT)
+    try:
+        _expect("the timeout of a process group", _torch_compat.default_group_timeout(), _TIMEOUT)
+    finally:
+        dist.destroy_process_group()
+
+
+def _probe_hang_detection() -> None:
+    """Let one of two ranks enter an all-reduce before the other, and check what the flight recorder shows."""
+    import torch
+    import torch.distributed as dist
+
+    store = dist.HashStore()
+    with ThreadPoolExecutor(2) as threads:
+        early, late = threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), range(2))
+    _torch_compat.check_flight_recorder("gloo")
+    before = _torch_compat.collective_counters()
+    work = early.allreduce([torch.ones(1)])
+    try:
+        _expect("a change of the flight recorder's counters", _torch_compat.collective_counters() != before, True)
+        description, shapes = _torch_compat.oldest_pending_collective() or ("", "")
+        _expect("the flight recorder", (description.partition(" ")[0], shapes), ("all_reduce", "with shapes [[1]]"))
+    finally:
+        late.allreduce([torch.ones(1)]).wait()
+        work.wait()
+    deadline = time.monotonic() + _TIMEOUT.total_seconds()
+    while _torch_compat.oldest_pending_collective() and time.monotonic() < deadline:
+        time.sleep(0.01)  # gloo updates the entry after it has completed the work.
+    _expect("the flight recorder after a collective", _torch_compat.oldest_pending_collective(), None)
+
+
+def _probe_wrapper_names() -> None:
+    import torch
+
+    layer = torch.nn.Linear(1, 1)
+    compiled = torch.compile(layer, backend="eager")
+    _expect("the module inside torch.compile", _torch_compat.uncompiled(compiled), layer)
+    _expect("the list of prefixes", _torch_compat.installed_wrapper_prefixes(), _torch_compat.WRAPPER_PREFIXES)
+
+
+def _probe_dcp_metadata() -> None:
+    for module, names in _torch_compat.DCP_METADATA_GLOBALS.items():
+        for name in names:
+            getattr(importlib.import_module(module), name)
+
+
+HANG_DETECTION = Feature(
+    "hang detection in restart mode",
+    "only torch's own timeout ends a hang, and --stuck-after and --hang-alert-after are errors",
+    _probe_hang_detection,
+)
+GROUP_TIMEOUT = Feature(
+    "reading the timeout of the script's process group",
+    "the collectives of reknit.State time out after 30 minutes",
+    _probe_group_timeout,
+)
+RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
+NCCL_TRANSPORT = Feature("the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport)
+FEATURES = (
+    HANG_DETECTION,
+    GROUP_TIMEOUT,
+    RING_MODE,
+    NCCL_TRANSPORT,
+    Feature("removing wrapper prefixes from weight names", "exported names may keep a prefix", _probe_wrapper_names),
+    Feature("reading distributed checkpoints", "--init-from may reject them", _probe_dcp_metadata),
+)
+
+if __name__ == "__main__":
+    importlib.import_module("torch")  # If this fails, no single feature is at fault.
+    print(json.dumps({feature.name: feature.problem() for feature in FEATURES}))  # noqa: T201

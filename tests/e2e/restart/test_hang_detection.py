@@ -1,0 +1,74 @@
+"""Hang detection works with the installed torch, and never silently does nothing if it cannot work."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.agents import until
+from support.launchers import Sandbox
+from support.restart_jobs import JOB, SCRIPT, RestartJob
+from support.timeouts import TIMEOUT
+
+WARNING = "hang detection in restart mode is disabled"
+DAMAGE = {
+    "missing": ("del c10d._dump_fr_trace_json", "no function _dump_fr_trace_json"),
+    "changed": (
+        (
+            "dump = c10d._dump_fr_trace_json\n"
+            "c10d._dump_fr_trace_json = lambda *args: dump(*args).replace(b'retired', b'finished')"
+        ),
+        "KeyError: 'retired'",
+    ),
+    "switched off": ("os.environ['TORCH_FR_BUFFER_SIZE'] = '0'", "TORCH_FR_BUFFER_SIZE=0"),
+}
+"""Code that makes the flight recorder of a rank unusable, and the cause that reknit should name."""
+
+
+def damaged_script(sandbox: Sandbox, damage: str) -> str:
+    prelude = f"import os, torch\nc10d = torch._C._distributed_c10d\n{DAMAGE[damage][0]}\n"
+    return str(sandbox.script("train.py", prelude + SCRIPT.read_text()))
+
+
+def test_hung_rank_is_named_and_restarted(sandbox: Sandbox) -> None:
+    job = RestartJob(sandbox)
+    node = job.start_node("--nproc-per-node", "2", "--stuck-after", "8")
+    job.ranks(0, 2)
+    job.command(1, "long_evaluation()")
+    job.ranks(1, 2)
+    failure = job.status()["failure"]
+    assert "rank 1 did not reach all_reduce" in failure["error"]
+    assert "in long_evaluation" in failure["traceback"]
+    job.finish(node)
+    assert WARNING not in node.shown
+
+
+def test_job_without_flight_recorder_warns_once_and_survives_a_failure(sandbox: Sandbox) -> None:
+    job = RestartJob(sandbox)
+    node = sandbox.start("run", "--job", JOB, "--nproc-per-node", "2", damaged_script(sandbox, "missing"))
+    job.ranks(0, 2)
+    until(lambda: WARNING in node.shown, "the warning", TIMEOUT)
+    job.command(1, "raise ValueError('bad batch')")
+    job.ranks(1, 2)
+    job.finish(node)
+    assert node.shown.count(WARNING) == 1
+    assert DAMAGE["missing"][1] in node.shown
+
+
+@pytest.mark.parametrize(
+    ("damage", "flag"),
+    [("missing", "--stuck-after"), ("changed", "--stuck-after"), ("switched off", "--hang-alert-after")],
+)
+def test_explicit_flag_without_flight_recorder_ends_job_without_restart(
+    sandbox: Sandbox, damage: str, flag: str
+) -> None:
+    script = damaged_script(sandbox, damage)
+    node = sandbox.call("run", "--job", JOB, "--nproc-per-node", "2", flag, "30", script, code=1)
+    assert "need hang detection" in node.shown
+    assert DAMAGE[damage][1] in node.shown
+    assert RestartJob(sandbox).status()["world"]["restarts"] == 0
+
+
+def test_explicit_flag_is_an_error_for_a_program_that_cannot_be_observed(sandbox: Sandbox) -> None:
+    node = sandbox.call("run", "--stuck-after", "30", "--no-python", "touch", "started", code=1)
+    assert "need hang detection" in node.shown
+    assert not (sandbox.directory / "started").exists()

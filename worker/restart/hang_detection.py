@@ -1,0 +1,78 @@
+"""A rank's access to torch's flight recorder, and its response if hangs cannot be detected."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections.abc import Callable
+from typing import Any, NoReturn, TypeVar
+
+from reknit.events import RankError
+from reknit.runtime import _torch_compat
+from reknit.runtime.errors import UsageError
+from reknit.runtime.torch_features import HANG_DETECTION
+
+from . import channel
+
+T = TypeVar("T")
+
+
+class FlightRecorder:
+    """Reads torch's flight recorder once the script has a process group, and reports if that is impossible.
+
+    Args:
+        agent: The socket to the agent.
+        required: Whether the user has asked for hang detection. If so, the rank exits instead of running without it.
+    """
+
+    def __init__(self, agent: socket.socket, *, required: bool) -> None:
+        self._agent, self._required = agent, required
+        self._available = True
+        self._checked = False  # The recorder has shown a collective in the expected format.
+
+    def counters(self) -> list[dict[str, Any]]:
+        """Return counters that change whenever a collective starts or completes."""
+        return self._read(self._checked_counters) or []
+
+    def oldest_pending(self) -> tuple[str, str] | None:
+        """Return the description and input shapes of the oldest incomplete collective, if there is one."""
+        return self._read(_torch_compat.oldest_pending_collective)
+
+    def _checked_counters(self) -> list[dict[str, Any]]:
+        counters = _torch_compat.collective_counters()
+        if not self._checked:
+            try:
+                backends = sys.modules["torch.distributed"].get_backend_config()
+            except ValueError:  # The script has just destroyed its process group.
+                return counters
+            _torch_compat.check_flight_recorder(backends)
+            _torch_compat.oldest_pending_collective()
+            self._checked = bool(counters)
+        return counters
+
+    def _read(self, function: Callable[[], T]) -> T | None:
+        if not self._available:
+            return None
+        try:
+            return function()
+        except Exception as error:  # noqa: BLE001 - A changed private API can raise anything.
+            self._available = False
+            reason = f"{type(error).__name__}: {error}"
+            if self._required:
+                fail(self._agent, reason)
+            warning = f"{HANG_DETECTION.name} is disabled, so only torch's own timeout ends a hang ({reason})"
+            channel.send(self._agent, channel.FeatureDisabled(warning))
+            return None
+
+
+def fail(agent: socket.socket, reason: str) -> NoReturn:
+    """End this rank, and the job without a restart, because the user has asked for hang detection that cannot work."""
+    summary = (
+        f"--stuck-after and --hang-alert-after need hang detection, which is unavailable ({reason}); "
+        "remove the cause, or run without these options"
+    )
+    channel.send(
+        agent, channel.Raised(RankError(summary=summary, traceback="", origin=HANG_DETECTION.name, fatal=True))
+    )
+    os._exit(UsageError.exit_code)
