@@ -23,7 +23,7 @@ from typing import NoReturn
 
 from reknit.config.child_process_env import RANK, WORKER, WorkerContext, from_env
 from reknit.events import RankError
-from reknit.runtime import process_title
+from reknit.runtime import _torch_compat, process_title
 from reknit.runtime.non_utf8_text import for_os
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
@@ -134,6 +134,7 @@ class _Rank:
         mode.on_select_ring(self._select_ring)
         channel.set_agent(self._agent)
         seed_generators(context)
+        _torch_compat.enable_flight_recorder()
         self._reporter.start()
         error = script_runner.run(self._order.script, args, module=self._order.module)
         if self._is_ring_worker:

@@ -164,6 +164,16 @@ def worker_info(info: Any) -> Iterator[None]:
 # The flight recorder keeps the latest collectives of a process. Its functions raise if its format has changed.
 
 
+def enable_flight_recorder() -> None:
+    """Switch the flight recorder on, unless the user has configured it. Call this before creating a process group.
+
+    Recent versions of torch use this size by default, but torch 2.9 records nothing. Only native code sees the
+    variable, so ``os.environ`` remains the same as with torchrun.
+    """
+    if not any(name in os.environ for name in _BUFFER_SIZE_VARIABLES):
+        os.putenv(_BUFFER_SIZE_VARIABLES[0], "2000")
+
+
 def check_flight_recorder(backends: str) -> None:
     """Check that the flight recorder records the collectives of a process group that already exists.
 

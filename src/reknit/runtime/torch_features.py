@@ -112,6 +112,7 @@ def _probe_hang_detection() -> None:
     import torch
     import torch.distributed as dist
 
+    _torch_compat.enable_flight_recorder()
     store = dist.HashStore()
     with ThreadPoolExecutor(2) as threads:
         early, late = threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), range(2))
@@ -159,7 +160,7 @@ GROUP_TIMEOUT = Feature(
 RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
 NCCL_TRANSPORT = Feature("the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport)
 FEATURES = (
-    HANG_DETECTION,
+    HANG_DETECTION,  # This is first, because torch configures its flight recorder with the first process group.
     GROUP_TIMEOUT,
     RING_MODE,
     NCCL_TRANSPORT,
