@@ -44,7 +44,7 @@ class FlightRecorder:
         if not self._checked:
             try:
                 backends = sys.modules["torch.distributed"].get_backend_config()
-            except ValueError:  # The script has just destroyed its process group.
+            except (TypeError, ValueError):  # The script has just destroyed its process group.
                 return counters
             _torch_compat.check_flight_recorder(backends)
             _torch_compat.oldest_pending_collective()
@@ -59,7 +59,7 @@ class FlightRecorder:
         except Exception as error:  # noqa: BLE001 - A changed private API can raise anything.
             self._available = False
             reason = f"{type(error).__name__}: {error}"
-            if self._required:
+            if self._required and not self._checked:  # A later error must not end a job that has been training.
                 fail(self._agent, reason)
             warning = f"{HANG_DETECTION.name} is disabled, so only torch's own timeout ends a hang ({reason})"
             channel.send(self._agent, channel.FeatureDisabled(warning))
