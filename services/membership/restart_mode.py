@@ -7,7 +7,8 @@ A run in restart mode is a sequence of attempts. Each attempt passes through the
 3. When a rank fails, a node is lost or the size must change, a paused ``world.changed`` stops all ranks.
 4. When all ranks have exited, ``worker.failed`` names the root cause. Waiting for all exits means that the order in
    which a failure and its consequences were reported does not matter.
-5. The run finishes, or continues at step 1.
+5. The run finishes, or continues at step 1. A run that fails first starts its ranks once more, without the script, to
+   write the latest snapshot of ``reknit.State`` as a checkpoint.
 
 See docs/design/restart-mode.md.
 """
@@ -19,6 +20,8 @@ import signal
 from collections.abc import Sequence
 from typing import Literal
 
+import msgspec
+
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -28,6 +31,7 @@ from reknit.events import (
     Member,
     ModeSelected,
     NodeReady,
+    ResumeChecked,
     WorkerExited,
     WorkerFailed,
     WorkerLeaving,
@@ -75,7 +79,7 @@ def apply(log_state: LogState, event: Event) -> LogState:
     if attempts is log_state.attempts:
         return log_state
     log_state, attempt = dataclasses.replace(log_state, attempts=attempts), attempts.latest
-    if before is None or attempt is None or attempt.running:
+    if before is None or attempt is None or attempt.running or attempt.saves_snapshot:
         return log_state
     if before.running:
         log_state = _record_progress(log_state, attempt)
@@ -108,6 +112,8 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
             running = event.status == "running"
             return _started(attempts, event, log_state.clock) if running else _stopping(attempts, event)
+        case ResumeChecked(run=log_state.run, verdict="differs"):
+            attempts = dataclasses.replace(attempts, resume_differed=True)
         case WorkerLeaving() | WorkerExited():
             return _worker_reported(attempts, event)
     return attempts
@@ -128,7 +134,14 @@ def _started(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
     # If a node's processes changed while this event was being published, its agent does not start them.
     outdated = {m.node: "its processes changed during the start" for m in members if m.node not in used}
     planned = next(iter(outdated.values()), "")
-    attempt = Attempt(world.generation, world.members, lost=outdated, planned=planned, started_at=at)
+    attempt = Attempt(
+        world.generation,
+        world.members,
+        lost=outdated,
+        planned=planned,
+        started_at=at,
+        saves_snapshot=world.saves_snapshot,
+    )
     ready = {node: report for node, report in attempts.ready.items() if node not in used}
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
 
@@ -215,6 +228,7 @@ def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed
         restarts_without_progress=attempts.restarts_without_progress + 1,
         last_node=node,
         fatal=fatal,
+        fatal_failure=failure if fatal else None,
     )
     return dataclasses.replace(log_state, attempts=attempts, dampers=dampers, restarts=log_state.restarts + (not fatal))
 
@@ -252,15 +266,32 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     attempt = log_state.attempts.latest
     if attempt is not None and attempt.running:
         return _supervise(state, attempt, now)
+    if attempt is not None and log_state.attempts.fatal_failure is not None:
+        return _give_up(state, attempt, log_state.attempts.fatal_failure, now)
     if attempt is not None and attempt.failure is None and not attempt.planned and log_state.stop is None:
         failure = root_cause(attempt)
         return failure or JobFinished(run=log_state.run, outcome="completed", reason="all ranks exited with code 0")
-    if attempt is not None and attempt.failure is not None and log_state.attempts.fatal:
-        reason = f"{attempt.failure.error}; {log_state.attempts.fatal}"
-        return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=attempt.failure.worker)
     if log_state.stop is not None:
         return JobFinished(run=log_state.run, outcome="stopped", reason=log_state.stop.reason or "a stop was requested")
     return _start(state, now)
+
+
+def _give_up(state: MembershipState, attempt: Attempt, failure: WorkerFailed, now: float) -> Proposal | None:
+    """Return the event that saves the latest snapshot of a failing run, and afterward the one that ends the run."""
+    log_state, attempts = state.log_state, state.log_state.attempts
+    has_snapshot = attempts.last_steps is not None and attempts.last_steps.fastest > 0
+    is_wanted = has_snapshot and not attempts.resume_differed and not attempt.saves_snapshot and log_state.stop is None
+    # Quarantined nodes take part too, because they hold parts of the snapshot.
+    live = _live_nodes(log_state, state.local, now) - attempt.lost.keys()
+    nodes = [node for node in dict.fromkeys(member.node for member in attempt.members) if node in live]
+    if not is_wanted or not nodes:
+        reason = f"{failure.error}; {attempts.fatal}"
+        return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker)
+    if not attempts.ready.keys() >= set(nodes):
+        return None
+    members = tuple(member for node in nodes for member in attempts.ready[node].members)
+    world = _world(state, "running", "saving the latest snapshot as a checkpoint before the job fails", members)
+    return msgspec.structs.replace(world, saves_snapshot=True, removed=())
 
 
 def root_cause(attempt: Attempt) -> WorkerFailed | None:
@@ -335,7 +366,8 @@ def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal
         return _world(state, "paused", attempt.planned, planned=True)
     if _has_failed(attempt):
         return _world(state, "paused", "a rank failed, so all ranks are being stopped")
-    return None if state.log_state.stop is not None else _hang_or_growth(state, attempt, now)
+    is_ending = state.log_state.stop is not None or attempt.saves_snapshot
+    return None if is_ending else _hang_or_growth(state, attempt, now)
 
 
 def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:

@@ -62,6 +62,7 @@ class Attempt:
     stopping: bool = False  # The agents have been asked to stop the ranks.
     failure: WorkerFailed | None = None  # The root cause, once it has been published.
     started_at: float = 0.0  # On the broker's clock.
+    saves_snapshot: bool = False  # The run has failed, and the ranks only write its latest snapshot as a checkpoint.
 
     @property
     def running(self) -> tuple[Member, ...]:
@@ -85,6 +86,8 @@ class Attempts:
     restarts_without_progress: int = 0
     last_node: str = ""  # Node of the latest failure.
     fatal: str = ""  # Why the latest failure ends the run; empty if the ranks are restarted.
+    fatal_failure: WorkerFailed | None = None  # That failure, if it ends the run.
+    resume_differed: bool = False  # A resume of this run has given different results, so its snapshots are suspect.
     awaiting: str = ""  # What the run is waiting for, according to the latest membership change.
     selections: tuple[ModeSelected, ...] = ()  # The first selection of each mode. Two entries fail the run.
 

@@ -34,6 +34,8 @@ class Start(msgspec.Struct, frozen=True, tag=True):
     streams: tuple[int, ...]  # The standard streams (0, 1, 2) to replace with the descriptors sent with this message.
     stall_after: float  # Seconds without a collective after which the rank reports a stall.
     imports_file: str = ""  # Where to record the script's imports; empty if another rank does that.
+    require_hang_detection: bool = False  # Whether the rank must fail if it cannot detect hangs.
+    saves_snapshot: bool = False  # Instead of running the script, write the latest snapshot as a checkpoint.
 
 
 class RingConfirmed(msgspec.Struct, frozen=True, tag=True):
@@ -52,6 +54,12 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
 
     stack: str  # Python stack of the main thread.
     stall: Stall | None = None
+
+
+class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):
+    """Message that asks the agent to warn that a feature does not work with the installed torch."""
+
+    warning: str
 
 
 class Raised(msgspec.Struct, frozen=True, tag=True):
@@ -159,7 +167,7 @@ class SignalSent(msgspec.Struct, frozen=True, tag=True):
 
 
 Message = (
-    Start | RingConfirmed | Select | Progress | Raised
+    Start | RingConfirmed | Select | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating
 )  # fmt: skip
@@ -180,6 +188,14 @@ def set_agent(channel: socket.socket | None) -> None:
 def to_agent() -> socket.socket | None:
     """Return the socket to this rank's agent, or ``None`` if this process is not a rank in restart mode."""
     return _to_agent.get(os.getpid())
+
+
+def attach(channel: socket.socket, step_counter: int) -> Attached:
+    """Tell the agent that this rank uses ``reknit.State``, pass it a step counter, and return its reply."""
+    send(channel, Attach(), [step_counter])
+    reply, _ = receive(channel)
+    assert isinstance(reply, Attached)
+    return reply
 
 
 def pair() -> tuple[socket.socket, socket.socket]:

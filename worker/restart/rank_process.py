@@ -6,6 +6,7 @@ If the script selects ring mode, the process becomes a ring worker by calling th
 from __future__ import annotations
 
 import ctypes
+import dataclasses
 import functools
 import io
 import os
@@ -16,14 +17,13 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
 
 from reknit.config.child_process_env import RANK, WORKER, WorkerContext, from_env
 from reknit.events import RankError
-from reknit.runtime import process_title
+from reknit.runtime import _torch_compat, process_title
 from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.non_utf8_text import for_os
 from reknit.runtime.prctl import die_with_parent
@@ -32,13 +32,14 @@ from reknit.worker.process.failure import is_communication_error
 from reknit.worker.process.initial_seed import seed_generators
 from reknit.worker.process.script_runner import WorkerSpec
 
+from . import hang_detection
 from .progress_reporter import ProgressReporter, process_group_exists
 
 _MAX_TRACEBACK_CHARACTERS = 16_000
 _THREAD_TIMEOUT = 1.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RingMode:
     """The callbacks that a rank process uses if its script selects ring mode.
 
@@ -92,11 +93,16 @@ def main(
     for descriptor in descriptors:
         os.close(descriptor)
     os.environ.update({name: for_os(value) for name, value in start.environment.items()})
+    if start.saves_snapshot:
+        order = dataclasses.replace(order, script="reknit.worker.state.save_after_failure", args=(), module=True)
     args = [argument.replace("${local_rank}", str(start.local_rank)) for argument in order.args]
     python_args = ["-u", *(["-m"] if order.module else []), order.script, *args]
+    python = os.environ.get("PYTHON_EXEC")
+    if start.require_hang_detection and (no_python or python):
+        hang_detection.fail(agent, "reknit cannot observe a program that --no-python or PYTHON_EXEC starts")
     if no_python:
         _execute([order.script, *args])
-    if python := os.environ.get("PYTHON_EXEC"):
+    if python:
         _execute([python, *python_args])
     sys.orig_argv = [sys.executable, *python_args]
     _Rank(order, start, agent, stdout, stderr, ring_mode=ring_mode).run(context, args)
@@ -122,7 +128,8 @@ class _Rank:
         self._is_ring_worker = False
         imports_file = for_os(start.imports_file)
         record = functools.partial(packages_to_preload.save_imports, Path(imports_file)) if imports_file else None
-        self._reporter = ProgressReporter(agent, start.stall_after, record)
+        recorder = hang_detection.FlightRecorder(agent, required=start.require_hang_detection)
+        self._reporter = ProgressReporter(agent, recorder, start.stall_after, record)
 
     def run(self, context: WorkerContext, args: list[str]) -> NoReturn:
         packages_to_preload.record_baseline()
@@ -131,6 +138,7 @@ class _Rank:
         mode.on_select_ring(self._select_ring)
         agent_channel.set_agent(self._agent)
         seed_generators(context)
+        _torch_compat.enable_flight_recorder()
         self._reporter.start()
         error = script_runner.run(self._order.script, args, module=self._order.module)
         if self._is_ring_worker:

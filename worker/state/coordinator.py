@@ -13,7 +13,7 @@ from typing import Any
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime import log
-from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
+from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.worker.process import agent_channel
 from reknit.worker.process.step_counter import StepCounter
@@ -65,9 +65,7 @@ class Coordinator:
         self._context = from_env(WORKER, WorkerContext)
         self.group = Group()
         self._step_counter = StepCounter()
-        agent_channel.send(agent, agent_channel.Attach(), [self._step_counter.descriptor])
-        attached, _ = agent_channel.receive(agent)
-        assert isinstance(attached, agent_channel.Attached)
+        attached = agent_channel.attach(agent, self._step_counter.descriptor)
         checkpoints = CheckpointSchedule(
             attached.checkpoint_steps, attached.checkpoint_seconds, attached.checkpoint_overhead
         )
@@ -112,7 +110,7 @@ class Coordinator:
         complete = complete_snapshots(self._memory.copies)
         for snapshot in resume_order(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps)):
             # A checkpoint after the end of a loop does not take precedence over the snapshot before its last step.
-            if self._checkpoint_is_newer(complete[max(complete)][0].part):
+            if self._checkpoints.has_newer(complete[max(complete)][0].part):
                 break
             if (saved := self._from_memory(complete[snapshot])) is not None:
                 return saved
@@ -171,19 +169,6 @@ class Coordinator:
             self._conclude_check()
         self._snapshot(locate, checkpoint=True, loop_ended=True)
         self._finish_saving()
-
-    def _checkpoint_is_newer(self, part: Part) -> bool:
-        """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale."""
-        latest = None
-        if self.group.rank == 0:
-            with suppress(StoreUnreachable):
-                latest = self._checkpoints.latest()
-        newer = (
-            latest is not None
-            and latest.run == self._context.run
-            and (latest.generation, latest.step) > (part.snapshot[0], part.step)
-        )
-        return bool(self.group.maximum([newer])[0])
 
     def _read(self, source: Source) -> SavedState:
         try:

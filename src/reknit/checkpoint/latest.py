@@ -9,7 +9,7 @@ from typing import TypeVar
 from reknit.runtime.errors import CheckpointError, ReknitError, StoreUnreachable
 
 from .lineage import ancestry
-from .local_cache import list_checkpoints
+from .local_cache import fetch, list_checkpoints
 from .manifest import Listed, parse_directory, run_of
 from .storage import StoragePath
 
@@ -49,13 +49,15 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
 def read_latest(
     checkpoint_dir: Path | str,
     job: str,
-    read: Callable[[StoragePath], T],
+    read: Callable[[Path], T],
     *,
     run: str = "",
     resume: bool = False,
     after: str = "",
 ) -> tuple[T | None, tuple[str, ...]]:
     """Load a job's latest usable checkpoint with the function `read`, falling back to older checkpoints on errors.
+
+    `read` receives a local directory. Checkpoints in an object store are downloaded first.
 
     Returns:
         The result of `read` (None if there are no checkpoints), and the reasons why newer checkpoints were skipped.
@@ -65,6 +67,12 @@ def read_latest(
             raised if the run `after` is to be resumed but has no checkpoint.
         StoreUnreachable: If the object store cannot be listed or read.
     """
+    return _read_latest(checkpoint_dir, job, lambda path: read(fetch(path)), run=run, resume=resume, after=after)
+
+
+def _read_latest(
+    checkpoint_dir: Path | str, job: str, read: Callable[[StoragePath], T], *, run: str, resume: bool, after: str
+) -> tuple[T | None, tuple[str, ...]]:
     listed = candidates(list_checkpoints(checkpoint_dir, job), run=run, resume=resume, after=after)
     skipped = [item.problem for item in listed if item.problem]  # Their age is unknown, so report them all.
     non_finite = [item for item in listed if item.manifest is not None and not item.manifest.finite]
@@ -109,6 +117,8 @@ def read_latest_on_all_ranks(
 ) -> tuple[T | None, tuple[str, ...]]:
     """Like `read_latest`, but load the latest checkpoint that every rank can read. All ranks must call this function.
 
+    Nothing is downloaded in advance, so that `read` can restrict itself to the files that its rank needs.
+
     If a file is damaged in an object store, the node that wrote it may still have an intact copy in its local cache.
     The ranks therefore compare their choices with `all_gather`, which returns the argument of each rank.
 
@@ -123,7 +133,7 @@ def read_latest_on_all_ranks(
         return path.name, read(path)
 
     while True:
-        found, skipped = read_latest(checkpoint_dir, job, read_unless_rejected, run=run, resume=resume, after=after)
+        found, skipped = _read_latest(checkpoint_dir, job, read_unless_rejected, run=run, resume=resume, after=after)
         names = set(all_gather(found[0] if found is not None else ""))
         if len(names) == 1:
             return found[1] if found is not None else None, skipped

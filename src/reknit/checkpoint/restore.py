@@ -14,7 +14,6 @@ import xxhash
 from reknit.runtime.errors import MALFORMED, CheckpointError, ReknitError
 
 from .latest import read_latest
-from .local_cache import fetch
 from .manifest import Manifest, StoredFile, check_file, read_manifest
 from .storage import StoragePath
 from .tensor_layout import Entry, Index, Layout
@@ -88,9 +87,7 @@ def latest_state(
     Raises:
         CheckpointError: If checkpoints exist but none is usable.
     """
-    return read_latest(
-        checkpoint_dir, job, lambda path: read_checkpoint(fetch(path)), run=run, resume=resume, after=after
-    )
+    return read_latest(checkpoint_dir, job, read_checkpoint, run=run, resume=resume, after=after)
 
 
 def _read(directory: StoragePath, stored: StoredFile) -> bytes:

@@ -318,8 +318,9 @@ class NodeSettings:
     )
     snapshot_memory: NonNegativeInt = _setting(
         0,
-        "Host memory in MiB that this node may keep for snapshots, which need three times the size of the training "
-        "state. If they need more, in-memory snapshots are disabled. 0 uses 10% of the memory. Ring mode only.",
+        "Host memory in MiB that this node may use for snapshots, which need three times its share of the training "
+        "state and of the replicas. If they need more, only checkpoints are saved. 0 uses 80% of the free memory in "
+        "restart mode, and 10% of the memory in ring mode.",
         metavar="MIB",
     )
     grace: NonNegativeFloat = _setting(
@@ -361,7 +362,7 @@ class CheckpointSettings:
     checkpoint_overhead: Overhead = _setting(
         0.0,
         "Save checkpoints as often as possible without spending more than this fraction of the training time on "
-        "them, such as 1%. 0 disables this schedule. Ring mode only.",
+        "them, such as 1%. 0 disables this schedule.",
         metavar="SHARE",
     )
     keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.")

@@ -6,7 +6,6 @@ import random
 from collections.abc import Collection
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 import torch
@@ -15,34 +14,31 @@ from torch.distributed.checkpoint import state_dict as dcp
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import reknit
-from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
-from reknit.worker.ring.training.serialization import raw
 from reknit.worker.state.capture import capture
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items
 from reknit.worker.state.restore import Restorer
 from reknit.worker.state.saved import SavedState
-from reknit.worker.state.snapshots.parts import Description, Part
+from reknit.worker.state.snapshots.contents import PartContents
+from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.verification import step_digests
 from reknit.worker.state.verification.restore_check import check_restored
 
 
 class InMemory:
-    """The snapshot of a single rank, as a byte string."""
+    """The snapshot of a single rank, in a buffer."""
+
+    copies = 1
 
     def __init__(self, values: dict[str, Any]) -> None:
-        captured, self.data, tensors = capture(Items(values), values), b"", []
-        for stored, tensor in zip(captured.stored, captured.tensors, strict=True):
-            tensors.append(msgspec.structs.replace(stored, offset=len(self.data)))
-            self.data += raw(tensor).tobytes()
-        offset = len(self.data)
-        description = Description(tensors=tuple(tensors), items=captured.items, position=b"", replicated_digest=0)
-        self.data += msgpack_codec.encode(description)
-        self.parts = [Part(step=1, rank=0, world_size=1, description_offset=offset, size=len(self.data))]
+        header = Part(step=1, rank=0, world_size=1)
+        contents = PartContents(capture(Items(values), values), b"", header, Group())
+        self.data = np.zeros(contents.part.size, np.uint8)
+        self.parts = [contents.write(self.data)[0].part]
 
-    def read(self, rank: int, offset: int, size: int) -> np.ndarray:
-        return np.frombuffer(self.data, np.uint8, size, offset).copy()
+    def read(self, rank: int, offset: int, size: int, copy: int) -> np.ndarray:
+        return self.data[offset : offset + size]
 
 
 def transfer(source: dict[str, Any], target: dict[str, Any], *, world_size: int = 1) -> None:

@@ -6,8 +6,9 @@ import dataclasses
 
 import pytest
 
-from reknit.worker.state.schedule import SNAPSHOT_SHARE, Intervals, Measurements, plan
-from reknit.worker.state.snapshots.parts import Copy, Part, choose, complete_snapshots, place_shared
+from reknit.checkpoint.policy import SNAPSHOT_SHARE, CheckpointSchedule
+from reknit.worker.state.schedule import Intervals, Measurements, plan
+from reknit.worker.state.snapshots.parts import Copy, Part, choose, complete_snapshots
 
 MEASURED = Measurements(
     step=7,
@@ -33,10 +34,16 @@ def test_snapshot_is_due_when_its_cost_is_within_the_budget() -> None:
     assert planned(Intervals(), snapshot_seconds=0).snapshot
 
 
+def test_checkpoint_is_due_when_its_cost_is_within_the_overhead() -> None:
+    intervals = Intervals(checkpoints=CheckpointSchedule(overhead=0.01))
+    assert not planned(intervals, checkpoint_seconds=2.0, since_checkpoint=199.0).checkpoint
+    assert planned(intervals, checkpoint_seconds=2.0, since_checkpoint=201.0).checkpoint
+
+
 def test_ranks_coordinate_at_multiples_of_the_intervals() -> None:
     assert planned(Intervals()).next_coordination == 107
     assert planned(Intervals(snapshot_steps=4)).next_coordination == 8
-    assert planned(Intervals(checkpoint_steps=10)).next_coordination == 10
+    assert planned(Intervals(checkpoints=CheckpointSchedule(10))).next_coordination == 10
     assert not planned(Intervals(snapshot_steps=4)).snapshot
     assert planned(Intervals(snapshot_steps=4), step=9).snapshot
 
@@ -46,14 +53,6 @@ def test_stop_saves_but_not_after_the_last_iteration_of_a_loop() -> None:
     assert (stop.snapshot, stop.checkpoint, stop.stop) == (True, True, True)
     postponed = planned(Intervals(), stop_requested=1, postpone=1)
     assert (postponed.snapshot, postponed.stop, postponed.next_coordination) == (False, False, 8)
-
-
-def test_replicated_tensors_are_stored_once_and_spread_over_the_ranks() -> None:
-    shared = [(f"weight{index}", index, 128) for index in range(6)]
-    places, sizes = place_shared([[*shared, ("own", 100 + rank, 64)] for rank in range(3)])
-    assert sizes == [2 * 128 + 64] * 3
-    assert len(set(places.values())) == 9
-    assert [places["own", 100 + rank, 64][0] for rank in range(3)] == [0, 1, 2]
 
 
 def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> list[Copy]:
@@ -85,7 +84,7 @@ def test_choice_of_snapshot(latest: list[Copy], fixed_interval: bool, world_size
 
 
 def test_resume_test_suspends_snapshots_but_not_a_stop() -> None:
-    assert not planned(Intervals(snapshot_steps=1, checkpoint_steps=1), testing=1).snapshot
+    assert not planned(Intervals(snapshot_steps=1, checkpoints=CheckpointSchedule(1)), testing=1).snapshot
     assert planned(Intervals(), testing=1, signaled=1).checkpoint
 
 

@@ -3,8 +3,8 @@
 To add a transport, implement `Transport`, add an entry to `TRANSPORTS`, and add its name to the ``transport`` setting.
 The handshake, the control message and state transfers always use the ring's own links.
 
-``python -m reknit.worker.ring.collective.transport NAME`` exits with status 0 if that transport can work on this machine.
-Otherwise it prints one line of JSON with the fields ``error`` and ``hint``, and exits with status 2.
+``python -m reknit.worker.ring.collective.transport NAME`` exits with status 0 if that transport can work on this
+machine. Otherwise it prints one line of JSON with the fields ``error`` and ``hint``, and exits with status 2.
 """
 
 from __future__ import annotations

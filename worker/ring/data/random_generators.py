@@ -2,8 +2,8 @@
 
 The global generators of torch, NumPy and ``random`` are always reseeded. Any other generator is reseeded only if it is
 referenced by the dataset, the sampler or the collate function, is an attribute of a tracked module, or was passed to
-``ring.track``. If the script uses a generator that is not reseeded, ``worker/ring/training/untracked_state.py`` prints a
-warning.
+``ring.track``. If the script uses a generator that is not reseeded, ``worker/ring/training/untracked_state.py``
+prints a warning.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten
 from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import CheckpointError, ReknitError
+from reknit.runtime.errors import CheckpointError, ReknitError, StoreUnreachable
 from reknit.worker.process import agent_channel
 from reknit.worker.state.description import Description
 from reknit.worker.state.group import Group
@@ -71,7 +71,7 @@ class _Pending:
 
 
 class Checkpoints:
-    """The checkpoints of one run. The methods that open, start or finish a checkpoint are collective."""
+    """The checkpoints of one run. The methods that find, start or finish a checkpoint are collective."""
 
     def __init__(self, group: Group, agent: socket.socket, context: WorkerContext) -> None:
         self._group, self._agent, self._context = group, agent, context
@@ -105,7 +105,7 @@ class Checkpoints:
         pending = self._pending
         return pending.parts[0].snapshot if pending is not None and pending.unwritten > 0 else None
 
-    def latest(self, *, timeout: float = 0.0) -> Manifest | None:
+    def _latest(self, *, timeout: float = 0.0) -> Manifest | None:
         """Return the manifest of the latest checkpoint that this run may resume from, without reading its files.
 
         Raises:
@@ -117,6 +117,19 @@ class Checkpoints:
         manifest = next((item.manifest for item in usable if not item.problem), None)
         self._parent = manifest.checkpoint if manifest is not None else ""
         return manifest
+
+    def has_newer(self, part: Part) -> bool:
+        """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale."""
+        latest = None
+        if self._group.rank == 0:
+            with suppress(StoreUnreachable):
+                latest = self._latest()
+        newer = (
+            latest is not None
+            and latest.run == self._context.run
+            and (latest.generation, latest.step) > (part.snapshot[0], part.step)
+        )
+        return bool(self._group.maximum([newer])[0])
 
     def open_latest(self, read: Callable[[Source], SavedState]) -> tuple[Manifest, SavedState] | None:
         """Return the latest checkpoint that all ranks can read, or ``None`` if there is no checkpoint at all.
@@ -253,7 +266,7 @@ class Checkpoints:
         root = storage_path(context.checkpoint_dir)
         if context.resume and not self._parent:
             # The ranks resumed from memory during a store outage. Retention needs the link to the resumed run.
-            self.latest(timeout=RETRY_TIMEOUT)
+            self._latest(timeout=RETRY_TIMEOUT)
         draft = draft_manifest(
             files,
             checkpoint=pending.checkpoint,

@@ -21,7 +21,7 @@ from . import sharing, staging
 from .parts import Part
 
 Stored = frozenset[tuple[int, int, int, int, int]]
-"""Identifies the bytes in a buffer: the checksum and size of each tensor, and the start, size and offset of its piece."""
+"""The contents of a buffer: the checksum and size of each tensor, and the start, size and offset of its piece."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
