@@ -66,10 +66,10 @@ class Outcome:
 
 
 def run_in_sequence(
-    directory: Path, launcher: list[str], scripts: Mapping[str, Mapping[str, str]]
+    directory: Path, launcher: list[str], scripts: Mapping[str, Mapping[str, str]], *, source: Path = SCRIPTS
 ) -> dict[str, Outcome]:
     """Run scripts one after the other in a single job. `scripts` maps each script to its environment variables."""
-    plan = {name: [str(SCRIPTS / f"{name}.py"), dict(variables)] for name, variables in scripts.items()}
+    plan = {name: [str(source / f"{name}.py"), dict(variables)] for name, variables in scripts.items()}
     sandbox = Sandbox(directory)
     try:
         command = start(sandbox, launcher, "run_in_sequence", "out", json.dumps(plan))

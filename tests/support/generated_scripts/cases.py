@@ -1,0 +1,102 @@
+"""The choices that define a generated training script, and the combinations of them that are tested."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+from .pairwise import Row, cover
+
+RANKS = {"ddp": 2, "fsdp": 2, "hsdp": 4, "tensor": 2, "pipeline": 2}
+EPOCHS, STEPS_PER_EPOCH, MAX_STEPS = 4, 5, 18
+ACCUMULATE = 2  # An accumulation across steps spans the end of every other epoch.
+EVALUATE_EVERY = 3
+
+CHOICES = {
+    "parallelism": tuple(RANKS),
+    "optimizer": ("sgd", "adamw", "flattened", "zero"),
+    "scheduler": ("none", "warmup_cosine", "per_epoch", "plateau"),
+    "loader": ("shuffle", "sampler", "workers", "persistent", "stateful", "stream", "random"),
+    "loop": ("epochs", "break", "prefetch", "iterator"),
+    "accumulation": ("none", "in_step", "across_steps", "across_steps_no_sync"),
+    "evaluation": ("none", "per_epoch", "periodic"),
+    "clear": ("before_forward", "after_update", "in_place"),
+    "declared_first": ("model", "optimizer"),
+    "snapshot_every": ("1", "3"),
+    "interruption": ("sigkill", "abort", "exception", "sigterm_one", "sigterm_all", "stop"),
+    "moment": ("first_step", "accumulation", "before_update", "epoch_end", "evaluation", "last_step"),
+}
+
+# Each rule reads: if this choice has one of these values, that choice must have one of those values.
+_RULES = (
+    ("optimizer", {"zero"}, "parallelism", {"ddp"}),
+    ("accumulation", {"across_steps_no_sync"}, "parallelism", {"ddp", "fsdp", "hsdp"}),
+    ("scheduler", {"plateau"}, "evaluation", {"per_epoch", "periodic"}),
+    ("loader", {"random"}, "loop", {"prefetch", "iterator"}),
+    ("loop", {"prefetch", "iterator"}, "loader", {"stateful", "random"}),
+    ("moment", {"accumulation"}, "accumulation", {"in_step", "across_steps", "across_steps_no_sync"}),
+    ("moment", {"evaluation"}, "evaluation", {"per_epoch", "periodic"}),
+)
+
+
+@dataclass(frozen=True)
+class Case:
+    """One value of each of `CHOICES`, and the step in which the interruption occurs. Steps count from 1."""
+
+    parallelism: str
+    optimizer: str
+    scheduler: str
+    loader: str
+    loop: str
+    accumulation: str
+    evaluation: str
+    clear: str
+    declared_first: str
+    snapshot_every: str
+    interruption: str
+    moment: str
+    step: int
+
+    @property
+    def name(self) -> str:
+        return "-".join(str(value) for value in vars(self).values())
+
+    @property
+    def ranks(self) -> int:
+        return RANKS[self.parallelism]
+
+    @property
+    def last_step(self) -> int:
+        return _last_step(self.loop)
+
+
+def is_allowed(row: Row) -> bool:
+    return all(
+        row.get(name) not in values or other not in row or row[other] in needed
+        for name, values, other, needed in _RULES
+    )
+
+
+def generate(seed: int) -> list[Case]:
+    """Return cases that contain every valid pair of choices."""
+    rng = random.Random(seed)
+    return [Case(**row, step=rng.choice(_possible_steps(row))) for row in cover(CHOICES, is_allowed, rng)]
+
+
+def _last_step(loop: str) -> int:
+    return EPOCHS * STEPS_PER_EPOCH if loop == "epochs" else MAX_STEPS
+
+
+def _possible_steps(row: Row) -> list[int]:
+    """Return the steps in which the row's moment occurs."""
+    steps = range(3, MAX_STEPS - 2)  # From step 3 on, all ranks have saved a snapshot.
+    steps_per_update = ACCUMULATE if row["accumulation"].startswith("across_steps") else 1
+    evaluate_every = EVALUATE_EVERY if row["evaluation"] == "periodic" else STEPS_PER_EPOCH
+    return {
+        "first_step": [1],
+        "accumulation": [step for step in steps if step % ACCUMULATE],
+        "before_update": [step for step in steps if step % steps_per_update == 0],
+        "epoch_end": [step for step in steps if step % STEPS_PER_EPOCH == 0],
+        "evaluation": [step for step in steps if step % evaluate_every == 0],
+        "last_step": [_last_step(row["loop"])],
+    }[row["moment"]]
