@@ -69,6 +69,10 @@ class Case:
     def last_step(self) -> int:
         return _last_step(self.loop)
 
+    @property
+    def is_graceful(self) -> bool:
+        return self.interruption in ("sigterm_one", "sigterm_all", "stop")
+
 
 def is_allowed(row: Row) -> bool:
     return all(

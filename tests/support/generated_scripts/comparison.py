@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,7 +23,6 @@ _TEMPLATE = jinja2.Template(
     keep_trailing_newline=True,
     undefined=jinja2.StrictUndefined,
 )
-_CRASHES = ("sigkill", "abort", "exception")
 
 
 def script_text(case: Case, *, with_state: bool) -> str:
@@ -60,9 +60,9 @@ def assert_resumes_exactly(sandbox: Sandbox, case: Case, reference: Outcome) -> 
     assert "differs" not in shown, shown
 
     steps = [int(step) for step in (sandbox.directory / "steps-1").read_text().split()]
-    if case.interruption not in _CRASHES:
+    if case.is_graceful:
         assert steps == list(range(1, case.last_step + 1)), f"a graceful stop must not repeat steps\n{shown}"
-    if case.interruption in _CRASHES and case.moment == "first_step":
+    if not case.is_graceful and case.moment == "first_step":
         assert steps == [1, *range(1, case.last_step + 1)], shown
     else:
         assert "resuming after step" in shown, shown
@@ -72,6 +72,8 @@ def assert_resumes_exactly(sandbox: Sandbox, case: Case, reference: Outcome) -> 
 
 def _start(sandbox: Sandbox, case: Case, script: Path, **variables: str) -> Command:
     flags = "--standalone", f"--nproc-per-node={case.ranks}", "--job=generated", "--checkpoint-dir=checkpoints"
-    return sandbox.start(
-        "run", *flags, str(script), env=sandbox.env | WITH_TORCH | {"OMP_NUM_THREADS": "1"} | variables
-    )
+    # Otherwise each rank of each attempt imports these large packages itself.
+    imported = re.findall(r"^from (torch[\w.]+) import", script.read_text(), re.MULTILINE)
+    preload = ",".join([WITH_TORCH["REKNIT_PRELOAD_MODULES"], *imported])
+    env = sandbox.env | {"REKNIT_PRELOAD_MODULES": preload, "OMP_NUM_THREADS": "1"} | variables
+    return sandbox.start("run", *flags, str(script), env=env)

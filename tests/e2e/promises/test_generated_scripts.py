@@ -12,6 +12,11 @@ from support.launcher_comparison import Outcome
 from support.launchers import Sandbox
 
 CASES = generate(int(os.environ.get("SCRIPT_SEED", "0")))
+SAMPLE = [
+    next(case for case in CASES if (case.parallelism, case.interruption) == pair)
+    for pair in (("ddp", "sigterm_one"), ("fsdp", "sigkill"), ("pipeline", "exception"))
+]
+"""The cases that `make test` runs."""
 
 
 @pytest.fixture(scope="module")
@@ -20,7 +25,9 @@ def references(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPath
     return run_references(tmp_path_factory.mktemp("torchrun"), selected)
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, id=case.name, marks=() if case in SAMPLE else pytest.mark.slow) for case in CASES]
+)
 def test_interrupted_script_gives_result_of_torchrun(
     sandbox: Sandbox, references: dict[str, Outcome], case: Case
 ) -> None:
