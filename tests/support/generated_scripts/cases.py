@@ -73,6 +73,11 @@ class Case:
     def is_graceful(self) -> bool:
         return self.interruption in ("sigterm_one", "sigterm_all", "stop")
 
+    @property
+    def saves_before_stopping(self) -> bool:
+        """`State` cannot save after a `break`, which it cannot distinguish from an exception on a single rank."""
+        return self.is_graceful and not (self.moment == "last_step" and self.loop in ("break", "prefetch"))
+
 
 def is_allowed(row: Row) -> bool:
     return all(

@@ -60,7 +60,7 @@ def assert_resumes_exactly(sandbox: Sandbox, case: Case, reference: Outcome) -> 
     assert "differs" not in shown, shown
 
     steps = [int(step) for step in (sandbox.directory / "steps-1").read_text().split()]
-    if case.is_graceful:
+    if case.saves_before_stopping:
         assert steps == list(range(1, case.last_step + 1)), f"a graceful stop must not repeat steps\n{shown}"
     if not case.is_graceful and case.moment == "first_step":
         assert steps == [1, *range(1, case.last_step + 1)], shown
@@ -72,6 +72,8 @@ def assert_resumes_exactly(sandbox: Sandbox, case: Case, reference: Outcome) -> 
 
 def _start(sandbox: Sandbox, case: Case, script: Path, **variables: str) -> Command:
     flags = "--standalone", f"--nproc-per-node={case.ranks}", "--job=generated", "--checkpoint-dir=checkpoints"
+    if case.interruption == "stop" and not case.saves_before_stopping:
+        flags += ("--checkpoint-every-steps=4",)
     # Otherwise each rank of each attempt imports these large packages itself.
     imported = re.findall(r"^from (torch[\w.]+) import", script.read_text(), re.MULTILINE)
     preload = ",".join([WITH_TORCH["REKNIT_PRELOAD_MODULES"], *imported])
