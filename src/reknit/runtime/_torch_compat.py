@@ -90,6 +90,26 @@ own_buffers: Callable[[torch.nn.Module], dict[str, torch.Tensor | None]] = opera
 own_modules: Callable[[torch.nn.Module], dict[str, torch.nn.Module | None]] = operator.attrgetter("_modules")
 
 
+def has_unreduced_gradients(module: torch.nn.Module) -> bool:
+    """Return whether FSDP2 holds gradients for a module that it has not yet added to the parameters' ``grad``.
+
+    They remain after a backward pass with ``set_requires_gradient_sync(False)`` or ``set_requires_all_reduce(False)``.
+    """
+    sharded_class: Any = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    states = [one._get_fsdp_state() for one in module.modules() if isinstance(one, sharded_class)]
+    # Earlier versions of torch have at most one group for each module.
+    lists = [
+        one._fsdp_param_groups if hasattr(one, "_fsdp_param_groups") else [one._fsdp_param_group] for one in states
+    ]
+    groups = [group for one in lists for group in one if group is not None]
+    return any(group._partial_reduce_output is not None for group in groups) or any(
+        parameter.unsharded_accumulated_grad is not None
+        or (hasattr(parameter, "_unsharded_param") and parameter._unsharded_param.grad is not None)
+        for group in groups
+        for parameter in group.fsdp_params
+    )
+
+
 def is_persistent(module: torch.nn.Module, buffer: str) -> bool:
     """Return whether ``state_dict`` includes the named buffer."""
     return buffer not in module._non_persistent_buffers_set

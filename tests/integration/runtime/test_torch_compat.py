@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed import fsdp
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.fsdp._common_utils import FSDP_PREFIX
 from torch.utils.data import DataLoader, get_worker_info
@@ -22,6 +23,23 @@ from reknit.runtime import _torch_compat
 
 def test_dynamo_module_exists() -> None:
     assert importlib.util.find_spec(_torch_compat.DYNAMO_MODULE) is not None
+
+
+@pytest.mark.parametrize("reduce_dtype", [None, torch.float64])
+def test_unreduced_gradients_are_found_until_fsdp_reduces_them(reduce_dtype: torch.dtype | None) -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.Sequential(nn.Linear(2, 2))
+        policy = fsdp.MixedPrecisionPolicy(param_dtype=torch.float32, reduce_dtype=reduce_dtype)
+        for module in (model[0], model):
+            fsdp.fully_shard(module, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)), mp_policy=policy)
+        assert not _torch_compat.has_unreduced_gradients(model)
+        for sync in (False, True):
+            model.set_requires_gradient_sync(sync)
+            model(torch.ones(1, 2)).sum().backward()
+            assert _torch_compat.has_unreduced_gradients(model) == (not sync)
+    finally:
+        dist.destroy_process_group()
 
 
 def test_tensor_functions() -> None:
