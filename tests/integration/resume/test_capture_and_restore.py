@@ -10,8 +10,10 @@ import msgspec
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.distributed.checkpoint import state_dict as dcp
+from torch.distributed.fsdp import fully_shard
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import reknit
@@ -97,6 +99,22 @@ def test_flattened_optimizer_is_restored_together_with_gradients(order: int, has
     for items in (source, target):
         items["optimizers"].inner.step()
     torch.testing.assert_close(target["model"].state_dict(), source["model"].state_dict(), rtol=0, atol=0)
+
+
+def test_flattened_optimizer_is_saved_before_a_sharded_model_that_was_just_evaluated() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.Linear(2, 2)
+        fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)))
+        optimizer = Flattened(model)
+        model(torch.ones(1, 2)).sum().backward()
+        optimizer.inner.step()
+        with torch.no_grad():
+            model(torch.ones(1, 2))
+        values = {"optimizer": optimizer, "model": model}
+        assert any("exp_avg" in stored.path for stored in capture(Items(values), values).stored)
+    finally:
+        dist.destroy_process_group()
 
 
 def test_tensors_in_containers_are_restored_in_any_order_of_the_keywords() -> None:

@@ -46,7 +46,9 @@ def capture(items: Items, values: Mapping[str, Any]) -> CapturedState:
     """
     encoder = _ItemEncoder(items, values)
     with random_state.preserved(items.accelerator()):  # A `state_dict()` may draw random numbers.
-        for name, item in values.items():
+        # Modules come first. After an evaluation, FSDP2 shows unsharded parameters until `state_dict()` is called, and
+        # `get_optimizer_state_dict` would not recognize them.
+        for name, item in sorted(values.items(), key=lambda entry: not isinstance(entry[1], nn.Module)):
             with _rejecting_optimizer_initialization(name):
                 try:
                     encoder.add(name, item)
