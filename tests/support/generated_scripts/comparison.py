@@ -60,7 +60,8 @@ def assert_resumes_exactly(sandbox: Sandbox, case: Case, reference: Outcome) -> 
     assert "differs" not in shown, shown
 
     steps = [int(step) for step in (sandbox.directory / "steps-1").read_text().split()]
-    if case.saves_before_stopping:
+    # A restart from memory repeats the last step, because the code after the loop may use its variables.
+    if case.is_graceful and case.moment != "last_step":
         assert steps == list(range(1, case.last_step + 1)), f"a graceful stop must not repeat steps\n{shown}"
     if not case.is_graceful and case.moment == "first_step":
         assert steps == [1, *range(1, case.last_step + 1)], shown
