@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.runtime import _torch_compat, log
+from reknit.runtime import log
 from reknit.runtime.errors import StoreUnreachable, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.worker.restart import channel
@@ -147,7 +147,7 @@ class Coordinator:
         if self._step == self._check.last_step:
             self._conclude_check()
         if first or self._step >= self._next_coordination or 0 < self._check.test_step <= self._step:
-            self._meet(locate, postpone=not resumable or self._has_unreduced_gradients())
+            self._meet(locate, postpone=not resumable or self._items.has_unreduced_gradients())
 
     def loop_ended(self, locate: Locate) -> None:
         """Write and commit a checkpoint after an outermost ``state.loop()`` has finished."""
@@ -158,18 +158,6 @@ class Coordinator:
             self._conclude_check()
         self._snapshot(locate, checkpoint=True, loop_ended=True)
         self._finish_saving()
-
-    def _has_unreduced_gradients(self) -> bool:
-        """Return whether FSDP2 is accumulating gradients in buffers of its own, which a snapshot would omit."""
-        try:
-            return any(map(_torch_compat.has_unreduced_gradients, self._items.modules().values()))
-        except AttributeError as error:
-            if not self._snapshot_seconds:
-                self.group.report(
-                    f"warning: State cannot detect an unfinished accumulation of FSDP2 in this version of torch "
-                    f"({error}); if you use set_requires_gradient_sync(False), make each step a complete accumulation"
-                )
-            return False
 
     def _checkpoint_is_newer(self, part: Part) -> bool:
         """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale."""

@@ -13,9 +13,11 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import StateError, UsageError
 
 from .dtensors import is_dtensor
+from .group import report
 
 _GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _MAX_NESTING = 8
@@ -81,6 +83,7 @@ class Items:
         self.declared = dict(values)
         """The objects that were passed to the constructor, even if the script has replaced them since."""
         self._contained = {name: list(_contained_tensors(item, 0)) for name, item in values.items()}
+        self._can_inspect_fsdp = True
 
     def assign(self, name: str, value: Any, *, in_loop: bool) -> None:
         """Replace an item, or add a new one.
@@ -112,6 +115,18 @@ class Items:
         """Return whether the ``State`` has trainable parameters but no object that could be or hold an optimizer."""
         others = (item for item in self.values.values() if not isinstance(item, nn.Module))
         return any(parameter.requires_grad for parameter in self.parameters()) and not any(map(has_state_dict, others))
+
+    def has_unreduced_gradients(self) -> bool:
+        """Return whether FSDP2 is accumulating gradients in buffers of its own, which a snapshot would omit."""
+        try:
+            return self._can_inspect_fsdp and any(map(_torch_compat.has_unreduced_gradients, self.modules().values()))
+        except AttributeError as error:
+            self._can_inspect_fsdp = False
+            report(
+                f"warning: State cannot detect an unfinished accumulation of FSDP2 in this version of torch ({error}); "
+                "if you use set_requires_gradient_sync(False), make each step a complete accumulation"
+            )
+            return False
 
     def generator_states(self) -> dict[str, Any]:
         """Return the states of the random generators in the ``State``, by name."""

@@ -194,7 +194,7 @@ class _Runner:
     def _run_unchanged(self, iterable: Iterable[T]) -> Iterator[T]:
         for item in iterable:
             yield item
-            if not self._checked:
+            if not self._checked and not self.items.has_unreduced_gradients():
                 self._checked = True
                 # The script should fail in the same way under every launcher.
                 capture(self.items, self.items.values)
