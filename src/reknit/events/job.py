@@ -41,6 +41,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
         False  # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
     )
     on_resume_mismatch: Literal["alert", "stop"] = "alert"  # Restart mode: the response to a resume that differs.
+    require_hang_detection: bool = False  # Restart mode: fail the run if the ranks cannot detect hangs.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
     resume: bool = False  # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
     resume_run: str = ""  # The earlier run to resume. Empty selects the run that wrote the job's latest checkpoint.
