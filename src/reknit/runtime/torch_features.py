@@ -132,6 +132,23 @@ def _probe_hang_detection() -> None:
     _expect("the flight recorder after a collective", _torch_compat.oldest_pending_collective(), None)
 
 
+def _probe_unreduced_gradients() -> None:
+    import torch
+    import torch.distributed as dist
+    from torch.distributed.fsdp import fully_shard
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=_TIMEOUT)
+    try:
+        layer = torch.nn.Linear(1, 1)
+        sharded = fully_shard(layer, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)))
+        for sync in (False, True):
+            sharded.set_requires_gradient_sync(sync)
+            layer(torch.ones(1, 1)).sum().backward()
+            _expect("the unreduced gradients of FSDP2", _torch_compat.has_unreduced_gradients(layer), not sync)
+    finally:
+        dist.destroy_process_group()
+
+
 def _probe_wrapper_names() -> None:
     import torch
 
@@ -165,6 +182,11 @@ FEATURES = (
     RING_MODE,
     NCCL_TRANSPORT,
     Feature("removing wrapper prefixes from weight names", "exported names may keep a prefix", _probe_wrapper_names),
+    Feature(
+        "detecting an unfinished accumulation of FSDP2",
+        "each step of reknit.State must be a complete accumulation",
+        _probe_unreduced_gradients,
+    ),
     Feature("reading distributed checkpoints", "--init-from may reject them", _probe_dcp_metadata),
 )
 
