@@ -158,7 +158,7 @@ class Coordinator:
         if self._step == self._check.last_step:
             self._conclude_check()
         if first or self._step >= self._next_coordination or 0 < self._check.test_step <= self._step:
-            self._meet(locate, postpone=not resumable)
+            self._meet(locate, postpone=not resumable or self._items.has_unreduced_gradients())
 
     def loop_ended(self, locate: Locate) -> None:
         """Write and commit a checkpoint after an outermost ``state.loop()`` has finished."""
