@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 from . import _torch_compat
 from .errors import UsageError
@@ -97,10 +98,14 @@ def _probe_nccl_transport() -> None:
 # script's process group instead.
 
 
+def _hash_store() -> Any:
+    return importlib.import_module("torch.distributed").HashStore()  # torch's annotations do not export this class.
+
+
 def _probe_group_timeout() -> None:
     import torch.distributed as dist
 
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=_TIMEOUT)
+    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
     try:
         _expect("the timeout of a process group", _torch_compat.default_group_timeout(), _TIMEOUT)
     finally:
@@ -113,9 +118,10 @@ def _probe_hang_detection() -> None:
     import torch.distributed as dist
 
     _torch_compat.enable_flight_recorder()
-    store = dist.HashStore()
+    store = _hash_store()
     with ThreadPoolExecutor(2) as threads:
-        early, late = threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), range(2))
+        groups: list[Any] = list(threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), range(2)))
+    early, late = groups
     _torch_compat.check_flight_recorder("gloo")
     before = _torch_compat.collective_counters()
     work = early.allreduce([torch.ones(1)])
@@ -137,7 +143,7 @@ def _probe_unreduced_gradients() -> None:
     import torch.distributed as dist
     from torch.distributed.fsdp import fully_shard
 
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=_TIMEOUT)
+    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
     try:
         layer = torch.nn.Linear(1, 1)
         sharded = fully_shard(layer, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)))
@@ -153,7 +159,7 @@ def _probe_wrapper_names() -> None:
     import torch
 
     layer = torch.nn.Linear(1, 1)
-    compiled = torch.compile(layer, backend="eager")
+    compiled: Any = torch.compile(layer, backend="eager")
     _expect("the module inside torch.compile", _torch_compat.uncompiled(compiled), layer)
     _expect("the list of prefixes", _torch_compat.installed_wrapper_prefixes(), _torch_compat.WRAPPER_PREFIXES)
 
