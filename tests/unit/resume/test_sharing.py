@@ -70,4 +70,6 @@ def test_every_rank_finds_its_own_bytes_in_the_checkpoint(sizes: list[int], vari
             checkpoint[plan.starts[chunk.number] :][: chunk.size] = buffer[chunk.offset :][: chunk.size]
     for state, tensors in zip(states, placed, strict=True):
         for one in (tensor for tensor in tensors if tensor.size):
-            assert np.array_equal(checkpoint[plan.segment_starts[one.segment] + one.offset :][: one.size], state[one.path])
+            assert np.array_equal(
+                checkpoint[plan.segment_starts[one.segment] + one.offset :][: one.size], state[one.path]
+            )

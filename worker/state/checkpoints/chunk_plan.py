@@ -29,7 +29,8 @@ class ChunkPlan:
     """
 
     def __init__(self, parts: Sequence[Part], chunk_bytes: int) -> None:
-        self.total, starts = 0, []
+        self.total = 0
+        starts: list[int] = []
         self.segment_starts: dict[int, int] = {}
         self.chunks: list[list[Chunk]] = [[] for _ in parts]
         for segment, slices in sorted(locate(parts).items()):

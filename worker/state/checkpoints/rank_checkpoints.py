@@ -49,6 +49,9 @@ from .layout import build_layout
 from .source import CheckpointSource, encode_parts
 from .writer import CHUNK_BYTES, Writer
 
+_Outcome = tuple[list[StoredFile], bool, str]
+"""The files that a rank has written, whether its parameters are finite, and its error, if any."""
+
 
 @dataclasses.dataclass(slots=True)
 class _Pending:
@@ -173,7 +176,7 @@ class Checkpoints:
         self.finish(wait=True)
         gathered = self._group.all_gather([one.part for one in written], list[Part])
         parts = sorted(itertools.chain.from_iterable(gathered), key=lambda part: part.rank)
-        descriptions = self._group.gather([(one.part.rank, one.encoded_description) for one in written])
+        descriptions = self._group.gather({one.part.rank: one.encoded_description for one in written})
         plan = ChunkPlan(parts, CHUNK_BYTES)
         generation, number = parts[0].snapshot
         checkpoint = f"{self._context.run}-g{generation}n{number}{'f' if after_failure else ''}"
@@ -231,8 +234,12 @@ class Checkpoints:
 
     def _write_index(self, empty: Snapshot, checkpoint: str, gathered: Sequence[bytes], plan: ChunkPlan) -> None:
         try:
-            encoded = dict(pair for data in gathered for pair in msgpack_codec.decode(data, list[tuple[int, bytes]]))
-            descriptions = [msgpack_codec.decode(encoded[rank], Description) for rank in sorted(encoded)]
+            encoded: dict[int, bytes] = {}
+            for data in gathered:
+                encoded |= msgpack_codec.decode(data, dict[int, bytes])
+            descriptions: list[Description] = [
+                msgpack_codec.decode(encoded[rank], Description) for rank in sorted(encoded)
+            ]
             layout = build_layout(descriptions, plan.segment_starts, plan.total)
             self._writer.write(dataclasses.replace(empty, layout=layout), checkpoint, [INDEX_NUMBER])
         except Exception as error:  # noqa: BLE001 - The training thread would otherwise wait for the index forever.
@@ -245,7 +252,7 @@ class Checkpoints:
                 self._remove_uncommitted(pending.step)
         if self._group.rank != 0:
             return False
-        outcomes = [msgpack_codec.decode(data, tuple[list[StoredFile], bool, str]) for data in gathered]
+        outcomes: list[_Outcome] = [msgpack_codec.decode(data, _Outcome) for data in gathered]
         error = next((error for *_, error in outcomes if error), "")
         if not error:
             files = [file for files, *_ in outcomes for file in files]
