@@ -25,7 +25,8 @@ def capture(device: torch.device | None) -> RandomState:
     """Return the states of the global random number generators, including that of ``device`` if it is given."""
     version, words, gauss = random.getstate()
     _, keys, position, has_gauss, cached = np.random.get_state()
-    accelerator = torch.get_device_module(device).get_rng_state(device) if device is not None else None
+    backend = torch.get_device_module(device) if device is not None else None
+    accelerator = backend.get_rng_state(device) if backend is not None and hasattr(backend, "get_rng_state") else None
     return RandomState(
         (version, array.array("I", words).tobytes(), gauss),
         (np.asarray(keys).tobytes(), int(position), int(has_gauss), float(cached)),

@@ -108,7 +108,7 @@ def test_flattened_optimizer_is_saved_before_a_sharded_model_that_was_just_evalu
         with torch.no_grad():
             model(torch.ones(1, 2))
         values = {"optimizer": optimizer, "model": model}
-        assert any("exp_avg" in stored.path for stored in capture(Items(values), values).stored)
+        assert any("exp_avg" in stored.path for stored in capture(Items(values), values).description.tensors)
     finally:
         dist.destroy_process_group()
 
