@@ -84,8 +84,6 @@ nav:
           - how-to/ring-recipes.md
           - how-to/leases.md
       - Frameworks:
-          - how-to/transformers.md
-          - how-to/lightning.md
           - how-to/horovod.md
           - how-to/frameworks.md
       - Operations:

@@ -27,7 +27,6 @@ WARM = (
     "rich.style",  # It draws a random number on import, so it cannot be preloaded after seeding.
     "reknit",
     "reknit.bus.bus_thread",
-    "reknit.worker.integrations.substitution",
     "reknit.worker.state.loops.nested_loops",
     "reknit.worker.state.api",
     "reknit.worker.ring.training.ring_api",

@@ -1,1 +1,1 @@
-"""Adapters for other training libraries: the ring mode Trainers of transformers and Lightning, and the Horovod API."""
+"""Adapters for other training libraries: the Horovod API."""

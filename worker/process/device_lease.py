@@ -29,17 +29,6 @@ def hide_other_gpus(lease: int) -> None:
     _when_torch_is_imported(functools.partial(_hide_other_gpus, lease))
 
 
-def hide_other_gpus_late(lease: int) -> None:
-    """Hide the other GPUs from a script that is already running. :func:`is_too_late` then tells whether this failed."""
-    torch = sys.modules.get("torch")
-    if torch is None:
-        hide_other_gpus(lease)
-    elif _hide_other_gpus(lease, torch) and torch.cuda.is_available():
-        # The driver reads the variable only once, and may have done so in a call such as `torch.cuda.is_available()`.
-        # torch reports the driver's device count only after it has initialized CUDA.
-        torch.cuda.init()
-
-
 def is_too_late() -> bool:
     """Return whether the script has already used one of several devices, which need not be the leased one."""
     torch = sys.modules.get("torch")

@@ -98,14 +98,3 @@ class CheckpointDeleted(Event, frozen=True, tag="checkpoint.deleted"):
 
     checkpoint: str
     reason: str = ""
-
-
-class TrainerSaveProgress(Event, frozen=True, tag="checkpoint.trainer_save"):
-    """A worker has started or finished writing a checkpoint of a transformers or Lightning Trainer."""
-
-    run: str
-    save: str  # The ID of the save, which is the same in all workers.
-    step: int  # The number of committed steps in the saved state.
-    worker: str
-    generation: int
-    finished: bool = False

@@ -42,13 +42,6 @@ def once(name: str, run: str) -> Iterator[bool]:
         file.flush()
 
 
-def is_done(name: str, run: str) -> bool:
-    """Return whether a ``ring.once`` block has completed. Calling this inside the block would release its lock."""
-    with _open(name, run) as file:
-        file.seek(0)
-        return file.read() == _DONE
-
-
 @contextlib.contextmanager
 def _open(name: str, run: str) -> Iterator[BufferedRandom]:
     try:

@@ -44,10 +44,7 @@ from reknit.worker.process.script_runner import WorkerSpec
 
 _REPORT_SECONDS = 3.0
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # Parameters of mallopt(3).
-_USE_RESTART_MODE = (
-    "restart mode runs any torchrun script: start it without --ring, and without importing reknit.transformers or "
-    "reknit.lightning"
-)
+_USE_RESTART_MODE = "restart mode runs any torchrun script: start it without --ring"
 _TERMINATED = 128 + signal.SIGTERM
 
 
@@ -70,8 +67,6 @@ def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
     seed_generators(context)
     _use_source_snapshot()
     packages_to_preload.record_baseline()
-    if context.ring:
-        importlib.import_module("reknit.worker.integrations.substitution").install()
     finish(script_runner.run(order.script, order.args, module=order.module), must_join=context.ring)
 
 

@@ -714,7 +714,7 @@ class StepLoop:
         self.overlap.close()
         self.replica.close()
 
-    # Work between micro-batch loops: clipping, evaluation and a Trainer's checkpoints.
+    # Work between micro-batch loops: clipping and evaluation.
 
     def parameters_with_gradients(self, parameters: Sequence[torch.nn.Parameter] | None) -> list[torch.nn.Parameter]:
         """Return those of the given parameters, or of all trained ones, that have a gradient from this step."""
@@ -747,11 +747,6 @@ class StepLoop:
         self.raise_if_ended()
         self._abandoned_slot, self.samples = -1, samples
         self.driver.enter("evaluate")
-
-    def report_waiting(self) -> None:
-        """Make heartbeats show that this worker waits for a peer, so that a hung peer is detected."""
-        self.raise_if_ended()
-        self.driver.enter("reduce")
 
     def report_back_in_script(self) -> None:
         """Make heartbeats show that this worker has returned to the script's own code after :meth:`report_busy`."""

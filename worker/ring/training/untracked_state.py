@@ -241,17 +241,6 @@ def is_check_due(steps_done: int) -> bool:
     return steps_done > 0 and steps_done.bit_count() == 1
 
 
-def warn_not_restored(names: Collection[str]) -> None:
-    """Warn that a checkpoint contains values that the script does not load."""
-    if names:
-        listed = ", ".join(sorted(names))
-        script_misuse.warn_once(
-            f"not restored {listed}",
-            f"the checkpoint contains values that are not restored: {listed}. "
-            "They keep the values that the script gives them",
-        )
-
-
 def _named(
     roots: Mapping[str, Any], max_depth: int, descend: Callable[[Any], bool] = lambda _value: True
 ) -> Iterator[tuple[str, Any]]:
