@@ -36,7 +36,6 @@ _loaded: frozenset[str] = frozenset()
 _loaded_unseeded: frozenset[str] = frozenset()  # Set by `stop_recording`.
 _ENVIRONMENT_EVENTS = frozenset({"os.putenv", "os.unsetenv"})
 _REKNIT_PREFIX = "reknit."
-_NEVER_PRELOADED = ("reknit.transformers", "reknit.lightning")  # Importing them configures the worker.
 
 
 class Imports(msgspec.Struct, frozen=True):
@@ -163,7 +162,6 @@ def save_imports(file: Path) -> None:
     names = tuple(
         name for name, module in list(sys.modules.items()) if name not in _loaded and is_installed(name, module)
     )
-    names = tuple(name for name in names if name not in _NEVER_PRELOADED)
     own = tuple(dict.fromkeys(name.partition(".")[0] for name in user_modules(dict(sys.modules))))
     new = [(name, sys.modules[name]) for name in names]
     taken = tuple(dict.fromkeys(name.partition(".")[0] for name, module in new if _references_reknit(module)))

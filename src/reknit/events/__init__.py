@@ -25,7 +25,6 @@ from .checkpoint import (
     CheckpointRequested,
     CheckpointRestored,
     CheckpointWritten,
-    TrainerSaveProgress,
 )
 from .common import (
     Content,

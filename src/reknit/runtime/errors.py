@@ -20,8 +20,8 @@ MALFORMED = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError
 """The exceptions that parsing code can raise on untrusted data that is malformed or nested too deeply."""
 
 RESTART_MODE_HINT = (
-    "Restart mode supports this script: start it without --ring, and use the library's own Trainer or torch's "
-    "DistributedDataParallel instead of reknit's Trainer or reknit.join()."
+    "Restart mode supports this script: start it without --ring, and use torch's DistributedDataParallel "
+    "instead of reknit.join()."
 )
 
 

@@ -15,7 +15,7 @@ _SERVICES = ("membership", "membership-standby", "shards", "checkpoint", "monito
 
 _EVENTS = {
     "worker": {
-        "checkpoint": "written held failed restored trainer_save",
+        "checkpoint": "written held failed restored",
         "evaluation": "part finished differs",
         "job": "inexact unverified",
         "reduction": "selected",

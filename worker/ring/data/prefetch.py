@@ -42,7 +42,7 @@ _MAX_OBJECTS = 500
 _SMALL = 1 << 16
 """Maximum size in bytes of an array that is hashed. In-place changes to larger arrays are not detected."""
 _PLAIN = (type(None), bool, int, float, complex, str, bytes)
-# Through a function or a method, the walk would reach objects that change in every step, such as a Trainer.
+# Through a function or a method, the walk would reach objects that change in every step, such as the model.
 _OPAQUE = (*_PLAIN, torch.Tensor, np.ndarray, ModuleType, type, FunctionType, MethodType, functools.partial)
 _original_iter: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
 """The original ``DataLoader.__iter__``, without the wrapper that observes the script's own loaders."""

@@ -263,7 +263,7 @@ def batch_seed(seed: int, name: str, number: int, step: int, batch: int) -> int:
 _log = log.get("evaluation")
 
 
-def find_run_start(
+def _find_run_start(
     bus: BusThread, job: str, run: str, raise_if_ended: Callable[[], None]
 ) -> tuple[int, JobSubmitted | None]:
     """Return the sequence number and the event that record the submission of a run.
@@ -299,7 +299,7 @@ class ScoreExchange:
         self._finished: set[str] = set()
         self._restored: list[tuple[int, int]] = []
         self._min_step = 0
-        start, submitted = find_run_start(bus, context.job, context.run, raise_if_ended)
+        start, submitted = _find_run_start(bus, context.job, context.run, raise_if_ended)
         self.hang_timeout = submitted.ring_stuck_after if submitted is not None else 0.0
         bus.follow(self._on_event, job=context.job, areas=("evaluation", "checkpoint"), from_seq=start)
 

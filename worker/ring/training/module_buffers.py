@@ -64,7 +64,7 @@ class UndeclaredBufferError(UnsupportedInRingMode):
             f"the buffer {name} changes in the forward pass, and the script has not declared how to combine the values "
             "of a step's micro-batches",
             hint=f'call ring.merge("{name}", "mean") for a running statistic or a memory bank, or pass a function '
-            "for a queue (see docs/how-to/ring-recipes.md). With a Trainer, use restart mode",
+            "for a queue (see docs/how-to/ring-recipes.md)",
         )
         self.name = name
 
