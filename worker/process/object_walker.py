@@ -9,23 +9,12 @@ import collections
 import contextlib
 import functools
 import itertools
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from .script_snapshot import is_user_file
-
 _MAX_OBJECTS = 2_000
 _MAX_ITEMS = 100  # Per container.
-
-
-def is_user_class(kind: type) -> bool:
-    """Return whether a class is defined by the script or its modules, rather than by an installed package."""
-    if kind.__module__ == "__main__":
-        return True
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    return isinstance(file, str) and is_user_file(file)
 
 
 def walk(

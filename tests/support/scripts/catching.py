@@ -15,11 +15,10 @@ STEPS = 18
 
 
 def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[str]:
-    """Train and return the weight sums. Sample 5 always fails, step 4 fails once on w0, and step 8 always on w1."""
+    """Train and return the weight sums. Sample 5 always fails, and step 8 always fails on w1."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     ring.track(model=model, optimizer=optimizer)
-    short = True
     for step in ring.steps(ROWS, micro_batch=8, slots=4, epochs=6, seed=0):
         for number, (x, y) in enumerate(step):
             gate.hold_if_requested(step.index, number)
@@ -27,13 +26,27 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[str]:
             try:
                 if any(torch.equal(row, ROWS[5][0]) for row in x):
                     raise ValueError("sample 5 is damaged")
-                if step.index == 4 and ring.id == "w0" and short:
-                    short = False
-                    raise RuntimeError("out of memory")
                 if step.index == 8 and ring.id == "w1":
                     raise MemoryError("no memory here")
                 step.backward(F.cross_entropy(model(x), y))
-            except (RuntimeError, ValueError, MemoryError):
+            except (ValueError, MemoryError):
                 step.skip()
         optimizer.step()
     return [float(p.double().sum()).hex() for p in nn.ModuleList([model]).parameters()]
+
+
+def count_skipped(ring: Any, *_: Any, **__: Any) -> int:
+    """Skip all micro-batches of step 11, which has no redundant computation, and return how many were received."""
+    model = net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    ring.track(model=model, optimizer=optimizer)
+    skipped = 0
+    for step in ring.steps([*ROWS[:32]], micro_batch=8, slots=4, steps=12, seed=0):
+        for x, y in step:
+            if step.index == 11:
+                skipped += 1
+                step.skip()
+            else:
+                step.backward(F.cross_entropy(model(x), y))
+        optimizer.step()
+    return skipped

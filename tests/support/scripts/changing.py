@@ -89,7 +89,7 @@ class BufferModule(nn.Module):
 def initial_model(case: str) -> Net:
     """Return the model as the case sets it up before training."""
     model = Net()
-    if case == "unfrozen":
+    if case.startswith("unfrozen"):
         model.requires_grad_(False)
         model.head.requires_grad_(True)
     if case == "masked":
@@ -97,18 +97,23 @@ def initial_model(case: str) -> Net:
     return model
 
 
+def unfreeze(at: int, model: Any, optimizer: torch.optim.Optimizer) -> None:
+    """Change the parameters that are trained from step `at` on."""
+    if at == CHANGES:
+        model.second.requires_grad_(True)
+        optimizer.add_param_group({"params": model.second.parameters(), "lr": 0.02})
+    if at == 2 * CHANGES:
+        model.first.requires_grad_(True)
+        model.norm.requires_grad_(True)
+        optimizer.add_param_group({"params": [*model.first.parameters(), *model.norm.parameters()]})
+    if at == 3 * CHANGES:
+        model.head.requires_grad_(False)
+
+
 def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, criterion: Any) -> None:
     """Apply the modification that the case makes before the micro-batches of step `at`."""
-    if case == "unfrozen":
-        if at == CHANGES:
-            model.second.requires_grad_(True)
-            optimizer.add_param_group({"params": model.second.parameters(), "lr": 0.02})
-        if at == 2 * CHANGES:
-            model.first.requires_grad_(True)
-            model.norm.requires_grad_(True)
-            optimizer.add_param_group({"params": [*model.first.parameters(), *model.norm.parameters()]})
-        if at == 3 * CHANGES:
-            model.head.requires_grad_(False)
+    if case == "unfrozen too early":
+        unfreeze(at, model, optimizer)
     elif case == "settings" and at == CHANGES:
         model.noise.p, model.sharpness, criterion.label_smoothing = 0.3, 0.5, 0.1
     elif case == "settings" and at == 2 * CHANGES:
@@ -156,8 +161,6 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
         ring.merge("*.most", "max")
     for step in ring.steps(data, micro_batch=MICRO_BATCH, slots=SLOTS, epochs=EPOCHS, seed=3):
         change(case, step.index, model, optimizer, criterion)
-        if gate.wanted("changed"):
-            gate.hold("changed")
         for number, (inputs, labels, ids) in enumerate(step):
             gate.hold_if_requested(step.index, number)
             time.sleep(pace)
@@ -176,6 +179,8 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
                     loss = loss + F.mse_loss(out, teacher(inputs).detach())
                 step.backward(loss)
         optimizer.step()
+        if case == "unfrozen":
+            unfreeze(step.index + 1, model, optimizer)
         if case == "counter":
             values.grown += 1
         if teacher is not None:

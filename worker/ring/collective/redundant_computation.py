@@ -251,13 +251,10 @@ _KERNELS_HINT = (
 )
 
 
-def describe(
-    verdict: Verdict, step: int, samples: Sequence[int], generators: Sequence[str] = (), *, compared: int = -1
-) -> str:
+def describe(verdict: Verdict, step: int, samples: Sequence[int], *, compared: int = -1) -> str:
     """Return a message for the user that explains why redundant computations of a micro-batch differed.
 
     Args:
-        generators: The names of the script's own random number generators.
         compared: The latest earlier step in which slots were compared, or -1.
     """
     ids = ", ".join(map(str, samples[:_SHOWN])) + (", …" if len(samples) > _SHOWN else "")
@@ -290,20 +287,19 @@ def describe(
             f"{wrong} compute different gradients from the same weights and data in {slot}, and no majority shows "
             "which is correct"
         )
-    return _describe_nondeterminism(verdict, slot, generators)
+    return _describe_nondeterminism(verdict, slot)
 
 
-def _describe_nondeterminism(verdict: Verdict, slot: str, generators: Sequence[str]) -> str:
+def _describe_nondeterminism(verdict: Verdict, slot: str) -> str:
     """Return the message for a difference that no worker is at fault for."""
     if verdict.cause == "kernels":
         return f"the same weights and data gave different gradients in {slot}. {_KERNELS_HINT}"
     in_batch = verdict.in_batch
     what = "micro-batches are" if in_batch else "gradients are"
-    kept = f": {', '.join(generators[:3])}" if generators else ""
     kernels = "" if in_batch else ". If the script does neither, one of its operations has a nondeterministic kernel"
     return (
         f"{what} not reproducible: {slot} differs each time it is computed. The script uses its own random "
-        f"generator or keeps its own state{kept}. Create the generator for each sample or micro-batch from the "
+        "generator or keeps its own state. Create the generator for each sample or micro-batch from the "
         f"slot's seed: numpy.random.default_rng(torch.initial_seed()){kernels}"
     )
 

@@ -2,8 +2,7 @@
 
 The global generators of torch, NumPy and ``random`` are always reseeded. Any other generator is reseeded only if it is
 referenced by the dataset, the sampler or the collate function, is an attribute of a tracked module, or was passed to
-``ring.track``. If the script uses a generator that is not reseeded, ``worker/ring/training/untracked_state.py``
-prints a warning.
+``ring.track``. Redundant computation detects a generator that affects the gradients and is not reseeded.
 """
 
 from __future__ import annotations
@@ -141,20 +140,6 @@ def kind_of(value: Any) -> str:
 def is_seedable(value: Any) -> bool:
     """Return whether ``value`` is a random number generator whose output is determined by a seed."""
     return bool(kind_of(value)) and not isinstance(value, random.SystemRandom)
-
-
-def state_digest(generator: Any) -> int:
-    """Return a hash of a random number generator's state."""
-    match generator:
-        case np.random.Generator():
-            state = repr(generator.bit_generator.state).encode()
-        case np.random.RandomState():
-            state = repr(generator.get_state()).encode()
-        case torch.Generator():
-            state = generator.get_state().numpy().tobytes()
-        case _:
-            state = repr(generator.getstate()).encode()
-    return xxhash.xxh3_64_intdigest(state)
 
 
 def _seed(generator: Any, seed: int) -> None:

@@ -1020,7 +1020,7 @@ class RingProtocol:
         if self.worker == verdict.right:
             self.audit.reported_inexact = True
             samples = self.data.samples(step, verdict.slot)
-            difference = redundant_computation.describe(verdict, step, samples, self.data.generators())
+            difference = redundant_computation.describe(verdict, step, samples)
             run, node = self.config.run, self.config.node
             self._publish(
                 JobInexact(run=run, worker="", incarnation=self.incarnation, node=node, difference=difference)

@@ -191,7 +191,6 @@ class DataQueries(NamedTuple):
     samples: Callable[[int, int], tuple[int, ...]] = lambda _step, _slot: ()  # The sample IDs, for error messages.
     order: Callable[[int], tuple[int, int] | None] = lambda _step: None  # The epoch and its custom sampler's digest.
     auditable: Callable[[int], bool] = lambda _step: True  # Whether other workers' slots of a step are cheap to fetch.
-    generators: Callable[[], Sequence[str]] = tuple  # The names of the script's own random number generators.
 
 
 class StepView(Protocol):

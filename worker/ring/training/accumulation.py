@@ -8,14 +8,13 @@ rounds are therefore part of the training state, and are saved and transferred l
 from __future__ import annotations
 
 import dataclasses
-import functools
 import math
-import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
 import msgspec
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.ring.collective.step_agreement import Settled
@@ -154,7 +153,9 @@ class Accumulation:
         self.gradients = GradientSum(measures_norm=self.measures_noise)
         self.noise = NoiseEstimate()
         self._factor, self._rule = 1.0, _RULES.get(lr_rule or "")
-        self._scaled: set[int] = set()  # The IDs of the parameter groups whose learning rate is scaled right now.
+        # For each running call of `step()`, outermost first: the groups that it has scaled, with their unscaled rates.
+        self._scaled: list[list[tuple[dict[str, Any], Any]]] = []
+        self._hooks: list[RemovableHandle] = []
         self._clear()
 
     def _clear(self) -> None:
@@ -214,7 +215,7 @@ class Accumulation:
         self._clear()
         return result
 
-    def wrap_optimizers(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
+    def register_hooks(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         """Make the optimizers scale their learning rate during ``step()``. Schedulers see the unscaled rate.
 
         Raises:
@@ -226,37 +227,44 @@ class Accumulation:
                     f"lr_rule cannot be used with {type(optimizer).__name__}, which chooses its own learning rate",
                     hint="omit lr_rule",
                 )
-            scaled_step = self._with_scaled_lr(type(optimizer).__name__, optimizer.step)
-            vars(optimizer)["step"] = types.MethodType(scaled_step, optimizer)
+            self._hooks.append(optimizer.register_step_pre_hook(self._scale_learning_rates))
+            self._hooks.append(optimizer.register_step_post_hook(self._restore_learning_rates))
 
-    def _with_scaled_lr(self, name: str, step: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(step)  # Schedulers check for an attribute that they have set on this method.
-        def scaled_step(optimizer: torch.optim.Optimizer, closure: Any = None, **options: Any) -> Any:
-            if closure is not None:
-                raise UsageError(
-                    f"lr_rule cannot be used with {name}.step(closure), because the batch size is unknown until "
-                    "the closure has run",
-                    hint="compute the gradient first and call step() without a closure, or omit lr_rule",
-                )
-            if self._factor == 1.0:
-                return step(**options)
-            # A wrapper can share its parameter groups with the optimizer inside it.
-            groups = [(group, group["lr"]) for group in optimizer.param_groups if id(group) not in self._scaled]
-            for group, lr in groups:
-                group["lr"] = lr * self._factor
-                self._scaled.add(id(group))
-            try:
-                return step(**options)
-            finally:
-                for group, lr in groups:
-                    group["lr"] = lr
-                    self._scaled.remove(id(group))
+    def _scale_learning_rates(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: dict[str, Any]) -> None:
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")  # The first argument is the optimizer.
+        if closure is not None:
+            raise UsageError(
+                f"lr_rule cannot be used with {type(optimizer).__name__}.step(closure), because the batch size is "
+                "unknown until the closure has run",
+                hint="compute the gradient first and call step() without a closure, or omit lr_rule",
+            )
+        # Calls are nested if an optimizer calls its base class, or shares its groups with an optimizer inside it.
+        scaled = {id(group) for call in self._scaled for group, _ in call}
+        groups = [group for group in optimizer.param_groups if id(group) not in scaled and self._factor != 1.0]
+        self._scaled.append([(group, group["lr"]) for group in groups])
+        for group in groups:
+            group["lr"] = group["lr"] * self._factor
 
-        return scaled_step
+    def _restore_learning_rates(self, *_: object) -> None:
+        for group, lr in self._scaled.pop():
+            group["lr"] = lr
+
+    def check_learning_rates(self) -> None:
+        """Raise ``UsageError`` if a learning rate is still scaled, because ``optimizer.step()`` raised an exception."""
+        if any(self._scaled):
+            raise UsageError(
+                "optimizer.step() raised an exception that the script caught, so lr_rule could not restore the "
+                "learning rate",
+                hint="do not catch exceptions from optimizer.step(), or omit lr_rule",
+            )
+        self._scaled.clear()
 
     def close(self) -> None:
-        """Stop scaling the learning rate."""
-        self._factor = 1.0
+        """Remove the hooks that scale the learning rate."""
+        while self._scaled:
+            self._restore_learning_rates()
+        while self._hooks:
+            self._hooks.pop().remove()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the gradients and metrics accumulated so far in this step, and the gradient noise estimate."""

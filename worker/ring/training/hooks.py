@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 from reknit.events import OrderDrawn, SlotNotFinite, StepNotFinite
 
 if TYPE_CHECKING:
+    import torch
+
     from reknit.worker.ring.collective.step_agreement import Committed
     from reknit.worker.ring.data.batches import Batches
     from reknit.worker.ring.protocol.tasks import Result
@@ -33,7 +35,7 @@ class StepHook:
     def before_slot(self, step: int, /) -> None:
         """Called before the script receives a micro-batch that is assigned to this worker."""
 
-    def after_backward(self, step: int, /) -> None:
+    def after_backward(self, step: int, scaler: torch.amp.GradScaler | None, /) -> None:
         """Called at the end of ``Step.backward``."""
 
     def after_slot(self) -> None:

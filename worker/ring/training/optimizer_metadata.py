@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import functools
-from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -34,28 +31,6 @@ def regroup(tracked: Tracked, name: str, optimizer: torch.optim.Optimizer, group
             optimizer.param_groups[number]["params"] = tensors
         else:
             optimizer.add_param_group({"params": tensors})
-
-
-@contextlib.contextmanager
-def skip_existing_groups(objects: Iterable[object]) -> Iterator[None]:
-    """Temporarily make ``add_param_group`` ignore existing groups, so that setup code can safely run again."""
-    optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
-    for optimizer in optimizers:
-        vars(optimizer)["add_param_group"] = functools.partial(_add_group_if_missing, optimizer)
-    try:
-        yield
-    finally:
-        for optimizer in optimizers:
-            vars(optimizer).pop("add_param_group", None)
-
-
-def _add_group_if_missing(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
-    given = group["params"]
-    group["params"] = given = [given] if isinstance(given, torch.Tensor) else list(given)
-    tensors = [one[1] if isinstance(one, tuple) else one for one in given]  # An entry can be a (name, tensor) pair.
-    there = {id(parameter) for one in optimizer.param_groups for parameter in one["params"]}
-    if not tensors or not there.issuperset(map(id, tensors)):
-        type(optimizer).add_param_group(optimizer, group)
 
 
 def has_same_groups(one: list[list[str]], other: list[list[str]]) -> bool:

@@ -33,40 +33,40 @@ from .restore import Restorer
 from .serializability_check import SerializabilityCheck
 from .serialization import differences
 from .tracked import Tracked
-from .untracked_state import UntrackedVariables
 
 _MAX_DIVERGENCES = 2
 """A worker is evicted when its script has updated the weights differently from its peers this many times."""
 _DIVERGENCE_HINT = (
     "code after the loop over the micro-batches may depend only on values that all workers share (step.loss, "
-    f"step.metrics and tracked state), not on the time, a file, ring.id or a local loss; {UPDATE_HINT}"
+    "step.metrics and tracked state), not on untracked variables, the time, a file, ring.id or a local loss; "
+    + UPDATE_HINT
 )
 
 
 class ScriptState:
-    """The extra state in a checkpoint: the position in an iterable dataset, and the names of untracked variables.
+    """The extra state in a checkpoint: the position in an iterable dataset.
 
-    The names are the keys of a map. That map is stored alone for a map-style dataset, and otherwise as the second item
-    of a pair. Earlier versions stored the variables' values in it.
+    Earlier versions also stored a map whose keys are the names of untracked variables. That map is stored alone for a
+    map-style dataset, and otherwise as the second item of a pair.
     """
 
-    def __init__(self, batches: Batches, untracked: UntrackedVariables) -> None:
-        self.untracked = untracked
+    def __init__(self, batches: Batches) -> None:
         self._batches = batches
 
     def export(self) -> bytes:
-        """Serialize the position in an iterable dataset and the names of the untracked variables that have changed."""
-        position, changed = self._batches.export(), self.untracked.check()
-        names = msgpack_codec.pack(dict.fromkeys(changed)) if changed else b""
-        return names if position is None else msgpack_codec.pack([position, names])
+        """Serialize the position in an iterable dataset."""
+        position = self._batches.export()
+        return b"" if position is None else msgpack_codec.pack([position, b""])
 
     def load(self, data: bytes, step: int) -> None:
-        """Restore the dataset position at ``step``, and warn about untracked variables that were not restored."""
+        """Restore the dataset position at ``step``, and warn about the variables that an old checkpoint names."""
         names = data
         if self._batches.export() is not None:
             position, names = msgpack_codec.unpack(data) if data else (None, b"")
             self._batches.restore(position, step)
-        self.untracked.resumed(step, list(msgpack_codec.unpack(names)) if names else [])
+        if names:
+            listed = ", ".join(msgpack_codec.unpack(names))
+            print_notice(f"the checkpoint names untracked variables, whose values are not restored: {listed}")
 
 
 class StateDigests:
@@ -114,7 +114,7 @@ class Replica:
         restorer: Restorer,
     ) -> None:
         self.tracked = tracked
-        self.script_state = script_state
+        self._script_state = script_state
         self.checkpointer = checkpointer
         self.restorer = restorer
         self._driver = driver
@@ -218,7 +218,6 @@ class Replica:
             RefusedByJob: If the state does not match the tracked objects, or if this worker's weights have
                 repeatedly differed from those of the other workers.
         """
-        self.script_state.untracked.check()
         self.checkpointer.wait()
         layout = Layout.decode(copy.layout)
         if self._driver.state.weights.script_mismatches > self._divergences:
@@ -248,7 +247,7 @@ class Replica:
         self._catching_up_since = time.monotonic()
 
     def _load_script_state(self, data: bytes) -> None:
-        self.script_state.load(data, self.position)
+        self._script_state.load(data, self.position)
         if self._batches.over():
             self._driver.send(ev.DataExhausted(self.position))
 
@@ -260,12 +259,9 @@ class Replica:
             later = f", {step - self.position} step{'s' * (step - self.position > 1)} later"
             found = [f"{difference}{later}" for difference in found if ".param_groups." in difference]
         self._differences = found[:3] or self._differences
-        details = [*self._differences]
-        if changed := self.script_state.untracked.names():
-            details.append(f"these untracked variables change between steps: {changed}")
         reason = (
             f"the script on {self._driver.worker} updated the weights differently than the other workers in step "
-            f"{self.position - 1}" + "".join(f"; {detail}" for detail in details)
+            f"{self.position - 1}" + "".join(f"; {detail}" for detail in self._differences)
         )
         if self._divergences < _MAX_DIVERGENCES:
             print_notice(f"{reason}. If this happens again, the worker is evicted; {_DIVERGENCE_HINT}")

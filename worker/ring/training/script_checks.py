@@ -7,23 +7,20 @@ and warnings later (see ``script_misuse``).
 
 from __future__ import annotations
 
-import inspect
-import sys
-import weakref
-from collections.abc import Iterable, Iterator, Mapping
-from types import FrameType, TracebackType
-from typing import Any, Self
+from collections.abc import Iterable, Iterator
 
 import torch
+from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
-from reknit.worker.process.failure import one_line
-from reknit.worker.process.script_snapshot import is_user_file
+from reknit.worker.process.object_walker import walk
 
 from .flat_buffer import FlatLayout, StepSummary
 from .hooks import StepHook
+from .serializability_check import is_tracked
 from .step_api import Step
 from .tracked import Tracked
 
@@ -34,10 +31,10 @@ class ScriptChecks(StepHook):
     Args:
         tracked: The tracked objects.
         flat: The layout of the trained parameters.
-        untracked: The parameters, by name, that one of the script's optimizers updates but that are not tracked.
     """
 
-    def __init__(self, tracked: Tracked, flat: FlatLayout, untracked: Mapping[str, torch.Tensor]) -> None:
+    def __init__(self, tracked: Tracked, flat: FlatLayout) -> None:
+        self._tracked = tracked
         self._flat = flat
         self._optimizers = {n: x for n, x in tracked.others.items() if isinstance(x, torch.optim.Optimizer)}
         self._hooks = [
@@ -52,10 +49,7 @@ class ScriptChecks(StepHook):
         self._unused_since: dict[int, int] = {}
         # By optimizer ID: that step, and the later step in which the optimizer stepped without that gradient.
         self._stepped_without: dict[int, tuple[int, int]] = {}
-        self._calls_zero_grad: set[int] = set()
-        if len(self._optimizers) > 1:
-            for optimizer in self._optimizers.values():
-                self._wrap_zero_grad(optimizer)
+        self._clears_gradients: set[int] = set()
         self._optimizer_stepped = self._optimizer_ever_stepped = False
         self._no_contribution = False
         self._nonfinite = False
@@ -63,15 +57,26 @@ class ScriptChecks(StepHook):
         self._probes: list[bytes] = []
         self._versions: list[int] = []
         self._versions_after_backward: list[int] = []
-        self._untracked = dict(untracked)
+        self._untracked: dict[int, tuple[str, torch.Tensor]] = {}  # By ID: the description and the parameter.
+        self._global_hook = register_optimizer_step_post_hook(self._note_untracked_parameters)
         self._untracked_gradients: list[tuple[int, int]] = []
+        for name, optimizer in self._optimizers.items():
+            _warn_about_untracked_scheduler(name, optimizer, tracked)
 
     def close(self) -> None:
         """Remove the hooks from the optimizers."""
         while self._hooks:
             self._hooks.pop().remove()
-        for optimizer in self._optimizers.values():
-            vars(optimizer).pop("zero_grad", None)
+        self._global_hook.remove()
+
+    def _note_untracked_parameters(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Record the parameters of an untracked optimizer, which must not receive gradients in later micro-batches."""
+        if self._applied_step >= script_misuse.EARLY or optimizer in self._optimizers.values():
+            return
+        known = {id(parameter) for _, parameter in self._tracked.parameters()}
+        for number, parameter in enumerate(_parameters(optimizer)):
+            if id(parameter) not in known:
+                self._untracked[id(parameter)] = f"parameter {number} of the {type(optimizer).__name__}", parameter
 
     def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._optimizer_stepped = self._optimizer_ever_stepped = True
@@ -83,17 +88,17 @@ class ScriptChecks(StepHook):
             self._stepped_without[id(optimizer)] = since, self._applied_step
             self._check_lost_gradients(optimizer)
 
-    def _on_zero_grad(self, optimizer: torch.optim.Optimizer) -> None:
+    def _on_gradients_cleared(self, optimizer: torch.optim.Optimizer) -> None:
         self._unused_since.pop(id(optimizer), None)
-        self._calls_zero_grad.add(id(optimizer))
+        self._clears_gradients.add(id(optimizer))
         self._check_lost_gradients(optimizer)
 
     def _check_lost_gradients(self, optimizer: torch.optim.Optimizer) -> None:
         """Reject a script that skips optimizer steps and expects the gradients to accumulate in the meantime.
 
-        A script that calls the optimizer's ``zero_grad`` assumes that gradients are kept until that call.
+        A script that clears the gradients after the optimizer's step assumes that they are kept until then.
         """
-        if id(optimizer) not in self._calls_zero_grad or id(optimizer) not in self._stepped_without:
+        if id(optimizer) not in self._clears_gradients or id(optimizer) not in self._stepped_without:
             return
         since, at = self._stepped_without.pop(id(optimizer))
         name = next(name for name, candidate in self._optimizers.items() if candidate is optimizer)
@@ -104,18 +109,6 @@ class ScriptChecks(StepHook):
             "not accumulate gradients across steps",
             hint=f"call {name}.step() in every step, or call {name}.zero_grad() to discard the gradient",
         )
-
-    def _wrap_zero_grad(self, optimizer: torch.optim.Optimizer) -> None:
-        """Wrap an optimizer's ``zero_grad`` to detect calls, since reknit clears the gradients itself anyway."""
-        zero, weak_self = type(optimizer).zero_grad, weakref.ref(self)
-
-        def zero_grad(set_to_none: bool = True) -> None:
-            zero(optimizer, set_to_none)
-            check = weak_self()
-            if check is not None:
-                check._on_zero_grad(optimizer)  # noqa: SLF001 - It is this class.
-
-        vars(optimizer)["zero_grad"] = zero_grad
 
     def before_micro_batches(self, step: int) -> None:
         """Record which optimizers have not used their gradients, which this step is about to overwrite."""
@@ -134,35 +127,41 @@ class ScriptChecks(StepHook):
                 self._unused_since.pop(id(optimizer), None)
             elif bool(torch.isfinite(gradient).all()):
                 self._unused_since.setdefault(id(optimizer), self._applied_step)
-        for optimizer in stepped if step < script_misuse.EARLY else ():
-            if _first_nonzero_gradient(_parameters(optimizer)) is None:  # For example, after `model.zero_grad()`.
-                self._on_zero_grad(optimizer)
+        for optimizer in stepped:
+            is_relevant = step < script_misuse.EARLY or id(optimizer) in self._stepped_without
+            if is_relevant and _first_nonzero_gradient(_parameters(optimizer)) is None:
+                self._on_gradients_cleared(optimizer)
 
     def _untracked_gradient_versions(self) -> list[tuple[int, int]]:
-        return [(id(p.grad), _version(p.grad)) for p in self._untracked.values()]
+        return [(id(p.grad), _version(p.grad)) for _, p in self._untracked.values()]
 
     def _check_untracked(self, step: int) -> None:
         """Reject the script if the micro-batches left a gradient in an untracked parameter."""
         before, self._untracked_gradients = self._untracked_gradients, []
         now = self._untracked_gradient_versions() if before else []
-        for (name, parameter), old, new in zip(self._untracked.items(), before, now, strict=False):
+        for (name, parameter), old, new in zip(self._untracked.values(), before, now, strict=False):
             if old != new and _first_nonzero_gradient([parameter]) is not None:
-                module = "loss" if " " in name else name.partition(".")[0]  # As in "parameter 0 of self.optimizer".
                 script_misuse.refuse(
                     step,
-                    f"stranger {name}",
+                    f"untracked {name}",
                     f"{name} is trained but belongs to no tracked module, so each worker would train a separate copy",
-                    hint=f"track the module that contains it, and its optimizer: ring.track({module}={module}, …)",
+                    hint="track the module that contains it, and its optimizer",
                 )
 
     def before_slot(self, step: int) -> None:
         """In the first steps of a run, record one element of each parameter to detect changes during a micro-batch."""
         self._probes = self._probe() if step < script_misuse.EARLY else []
 
-    def after_backward(self, step: int) -> None:
-        """In the first steps of a run, record the gradients' version counters to detect later in-place changes."""
-        if step < script_misuse.EARLY:
-            self._versions_after_backward = self._grad_versions()
+    def after_backward(self, step: int, scaler: torch.amp.GradScaler | None) -> None:
+        """In the first steps of a run, check the scaler, and record the gradients' versions to detect later changes."""
+        if step >= script_misuse.EARLY:
+            return
+        self._versions_after_backward = self._grad_versions()
+        if scaler is not None and scaler.is_enabled() and not is_tracked(scaler, self._tracked.others.values()):
+            raise UsageError(
+                "the GradScaler is not tracked, so joining workers and resumed runs would start with a different scale",
+                hint="track it together with the model and the optimizer",
+            )
 
     def after_slot(self) -> None:
         """Reject changes to parameters, and warn about changes to gradients, inside the micro-batch loop."""
@@ -175,7 +174,8 @@ class ScriptChecks(StepHook):
                     "of its iterations depends on the number of workers",
                 )
         versions, self._versions_after_backward = self._versions_after_backward, []
-        if versions and any(old != -1 != now != old for old, now in zip(versions, self._grad_versions(), strict=False)):
+        pairs = zip(versions, self._grad_versions() if versions else (), strict=False)
+        if any(old != now and -1 not in (old, now) for old, now in pairs):
             script_misuse.warn_once(
                 "changed gradients",
                 "the script modifies gradients inside the loop over the micro-batches, for example by clipping. "
@@ -247,6 +247,20 @@ class ScriptChecks(StepHook):
             )
 
 
+def _warn_about_untracked_scheduler(name: str, optimizer: torch.optim.Optimizer, tracked: Tracked) -> None:
+    """Warn if no scheduler is tracked for an optimizer that has one. Schedulers store ``initial_lr`` in its groups."""
+    if not any("initial_lr" in group for group in optimizer.param_groups):
+        return
+    objects = walk(tracked.others, 4, lambda one: not isinstance(one, torch.Tensor | torch.nn.Module))
+    groups = optimizer.param_groups  # A wrapper shares them with the optimizer inside it.
+    if not any(isinstance(one, LRScheduler) and one.optimizer.param_groups is groups for _, _, one in objects):
+        script_misuse.warn_once(
+            f"scheduler of {name}",
+            f"warning: the parameter groups of {name} have an initial_lr, but no scheduler of {name} is tracked. If "
+            "the script has one, track it, because joining workers and resumed runs would restart its schedule",
+        )
+
+
 def _middle_element(values: torch.Tensor) -> bytes:
     """Return the bytes of a tensor's middle element. Unlike its value, they compare equal for NaN."""
     if not values.numel() or values.layout is not torch.strided:
@@ -264,55 +278,3 @@ def _first_nonzero_gradient(parameters: Iterable[torch.Tensor]) -> torch.Tensor 
 
 def _version(gradient: torch.Tensor | None) -> int:
     return -1 if gradient is None else _torch_compat.tensor_version(gradient)
-
-
-class ExceptionTracer:
-    """Records the exceptions that reach the script's own functions on this thread, even if they are caught.
-
-    ``except RuntimeError: step.skip()`` drops a micro-batch for a reason that may be specific to one worker, such as a
-    lack of memory. Python does not report caught exceptions, so the step loop computes a dropped micro-batch again
-    inside this context manager. It does nothing if a debugger has installed a trace function.
-    """
-
-    def __init__(self) -> None:
-        self.error = ""  # A one-line description of the latest exception, or empty if there was none.
-        self._traced: list[FrameType] = []
-
-    def __enter__(self) -> Self:
-        """Install a trace function that records the exceptions raised in the script's code."""
-        if sys.gettrace() is None:
-            frame = inspect.currentframe()
-            while frame is not None:
-                if _is_user_code(frame):
-                    frame.f_trace, frame.f_trace_lines = self._trace, False
-                    self._traced.append(frame)
-                frame = frame.f_back
-            sys.settrace(self._trace_call)
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        """Remove the trace function that records the script's exceptions."""
-        if sys.gettrace() == self._trace_call:
-            sys.settrace(None)
-        while self._traced:
-            frame = self._traced.pop()
-            frame.f_trace, frame.f_trace_lines = None, True
-
-    def _trace_call(self, frame: FrameType, _event: str, _value: Any) -> Any:
-        if not _is_user_code(frame):
-            return None
-        frame.f_trace_lines = False
-        return self._trace
-
-    def _trace(self, _frame: FrameType, event: str, value: Any) -> Any:
-        if event == "exception" and not issubclass(value[0], StopIteration | GeneratorExit):
-            error = value[1] if isinstance(value[1], BaseException) else value[0](value[1])
-            self.error = one_line(error)
-        return self._trace
-
-
-def _is_user_code(frame: FrameType) -> bool:
-    file = frame.f_code.co_filename
-    return not file.startswith("<") and is_user_file(file)  # Not frozen modules or generated code.

@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor
-from reknit.runtime.errors import StateError
+from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.process.object_walker import walk
 
 from .tracked import Stateful, Tracked
@@ -68,14 +68,16 @@ class SerializabilityCheck:
         names = [here.get(id(p), "") for group in optimizer.param_groups for p in group["params"]]
         name = next(filter(None, names), "")
         late = self._steps > self._first
-        if (
-            not name
-            or not (late or any(optimizer.state.values()))
-            or is_tracked(optimizer, self._tracked.others.values())
-        ):
+        has_state = any(optimizer.state.values()) or any("initial_lr" in group for group in optimizer.param_groups)
+        if not name or not (late or has_state) or is_tracked(optimizer, self._tracked.others.values()):
             return
-        updates = "has started to update" if late else "updates"
-        self._tracked.obstacle = f"the {type(optimizer).__name__} that {updates} {name} is not tracked"
+        if not late:
+            raise UsageError(
+                f"the {type(optimizer).__name__} that updates {name} is not tracked, so joining workers and resumed "
+                "runs would start with a different state",
+                hint="track the optimizer and its scheduler together with the model",
+            )
+        self._tracked.obstacle = f"the {type(optimizer).__name__} that has started to update {name} is not tracked"
         self._warn(
             f"{self._tracked.obstacle}, {_CONSEQUENCE}. Create the optimizer before ring.steps and pass it to "
             "ring.track. It may contain frozen parameters, or you can add them later with add_param_group"

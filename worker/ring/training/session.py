@@ -36,7 +36,7 @@ from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from reknit.worker.ring.runtime.ring_thread import RingThread
 from reknit.worker.ring.runtime.step_timeline import Timeline
 
-from . import serialization, untracked_state
+from . import serialization
 from .accumulation import Accumulation
 from .checkpointing import Checkpointer
 from .evaluation import Evaluator
@@ -175,8 +175,7 @@ class Session:
         optimizers = [value for value in tracked.others.values() if isinstance(value, torch.optim.Optimizer)]
 
         # The training state.
-        untracked_parameters = untracked_state.check_script(tracked, init_from=bool(context.init_from))
-        accumulation.wrap_optimizers(optimizers)
+        accumulation.register_hooks(optimizers)
         if accumulation.schedule:
             tracked.add(**{ROUNDS: accumulation})
             tracked.optional.add(ROUNDS)  # A checkpoint from a run without accumulation does not contain it.
@@ -188,17 +187,14 @@ class Session:
             self._generators, tracked.submodules(), tracked.others
         )
         tracked.reseeded = batches.generators()
-        untracked = untracked_state.UntrackedVariables(tracked)
-        script_state = ScriptState(batches, untracked)
+        script_state = ScriptState(batches)
         flat = FlatLayout(tracked, slots=schedule.slots, gradient_dtype=context.gradient_dtype)
         digests = StateDigests(tracked, flat)
         snapshotter = Snapshotter(tracked, warm_up_to=largest_resident_state(total_memory(), context.snapshot_memory))
 
         # The ring protocol.
         transport = TransportChoice(context.transport, [parameter for _, parameter in tracked.trained()])
-        data = DataQueries(
-            schedule.used, batches.samples, batches.order_of, batches.auditable, untracked.generator_names
-        )
+        data = DataQueries(schedule.used, batches.samples, batches.order_of, batches.auditable)
         driver = RingDriver(
             context,
             self._sink,
@@ -285,8 +281,7 @@ class Session:
             meter=meter,
             timeline=Timeline(self._sink.step, optimizers),
             hooks=(
-                ScriptChecks(tracked, flat, untracked_parameters),
-                untracked,
+                ScriptChecks(tracked, flat),
                 SampleOrderReporter(driver, batches, driver.ledger),
                 NonFiniteReporter(driver),
                 *([faults] if context.chaos else []),

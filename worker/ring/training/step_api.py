@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import numbers
+import sys
 import weakref
 from collections.abc import Generator, Iterator, Mapping
 from typing import Any, Protocol
@@ -34,7 +35,7 @@ class _Loop(Protocol):
     downloads: Downloads
     timeline: Timeline
 
-    def after_backward(self, index: int) -> None:
+    def after_backward(self, index: int, scaler: torch.amp.GradScaler | None) -> None:
         """Notify the step loop's hooks that a backward pass has ended."""
 
     def micro_batches(self, step: Step) -> Generator[Any]:
@@ -181,11 +182,12 @@ class Step:
         timeline.mark("step.forward")
         try:
             (scaled if scaler is None else scaler.scale(scaled)).backward(**options)
-        except Exception:
-            self._recorder("step.backward").broken = True
+        except Exception as error:
+            recorder = self._recorder("step.backward")
+            recorder.broken, recorder.error = True, one_line(error)
             raise
         timeline.mark("step.backward")
-        self._loop.after_backward(self.index)
+        self._loop.after_backward(self.index, scaler)
 
     def log(self, **metrics: Any) -> None:
         """Record metrics of the current micro-batch. When the step is complete, ``metrics`` has their global means.
@@ -210,8 +212,8 @@ class Step:
         """Exclude the current micro-batch from the step's gradient and loss, which become means over the other ones.
 
         Any gradients and losses of the micro-batch are discarded. Its metrics and its changes to module buffers still
-        count. Under the launcher, the script receives a skipped micro-batch a second time, so that reknit can detect
-        an error that only this worker has.
+        count. The decision must be the same on every worker. To skip a micro-batch because of an exception, call this
+        inside the ``except`` block: the other workers then check that they cannot compute the micro-batch either.
 
         Raises:
             UsageError: If called outside the micro-batch loop.
@@ -225,7 +227,10 @@ class Step:
                 else:
                     step.skip()
         """
-        self._recorder("step.skip").skip()
+        recorder = self._recorder("step.skip")
+        recorder.skip()
+        if (error := sys.exception()) is not None:
+            recorder.error = one_line(error)
 
     def _recorder(self, call: str) -> SlotRecorder:
         if self._slot is None:
@@ -315,6 +320,7 @@ class SlotRecorder:
         self._zero_weight = False
         self.broken = False  # A backward pass raised, so nothing from this micro-batch may be used.
         self.skipped = False
+        self.error = ""  # The exception because of which the micro-batch has no gradient.
 
     def skip(self) -> None:
         """Discard the losses that were recorded, and ignore further ones."""

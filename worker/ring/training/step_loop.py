@@ -43,7 +43,7 @@ import torch
 from reknit.events import WorkerFinished
 from reknit.reduction.block_sum import Blocks
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.worker.process import script_misuse, sigterm
+from reknit.worker.process import sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
@@ -79,10 +79,8 @@ from .accumulation import SQUARED_NORM, Accumulation, squared_norm
 from .flat_buffer import FlatLayout
 from .hooks import StepHook
 from .job_client import JobClient
-from .optimizer_metadata import skip_existing_groups
 from .overlap import BackwardOverlap
 from .replica import Replica
-from .script_checks import ExceptionTracer
 from .slot_sums import GradientBuffer, SlotSums
 from .step_api import SlotRecorder, Step
 
@@ -173,13 +171,10 @@ class StepLoop:
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps of the run. See :meth:`Ring.steps`."""
-        untracked = self.replica.script_state.untracked
-        untracked.start()
         first = self._next_task(None)
         assert isinstance(first, Begin), f"a run must start with {first}"
         self.index = first.step
         self.driver.send(ev.LoopEntered(first.step))
-        untracked.resumed(first.step)
 
         while self.index < self.driver.state.total:
             sigterm.reinstall_handler()
@@ -193,19 +188,18 @@ class StepLoop:
             step = self.current = Step(self, first_round)
             self.stage = "before"
             try:
-                with skip_existing_groups(() if self._received is None else self.replica.tracked.others.values()):
-                    yield step  # The script runs `micro_batches`, and then steps its optimizer.
+                yield step  # The script runs `micro_batches`, and then steps its optimizer.
             except GeneratorExit:  # Whether this was a `break` or an exception is only known later.
                 self.left_early = True
                 raise
 
             step.check_finished()
+            self._accumulation.check_learning_rates()
             self._abandoned_slot, self.samples = -1, ()
             for hook in self.hooks:
                 hook.after_step(step.index)
             self.index = step.index + 1
 
-        untracked.check()
         self.current = None
         self._finish_after_last_step()
 
@@ -300,35 +294,21 @@ class StepLoop:
         """Compute one micro-batch and submit its gradient. ``orphan`` means that its original owner has failed."""
         started = time.monotonic()
         yield from self._run_slot(step, index, slot)
-
-        caught = ""
-        if step.has_skipped_slot() and self.job.bus is not None:
-            # The script may have caught an error that only this worker has. A second attempt shows that error.
-            with ExceptionTracer() as tracer:
-                yield from self._run_slot(step, index, slot, is_retry=True)
-            if step.has_skipped_slot():
-                caught = tracer.error
-            else:
-                script_misuse.warn_once(
-                    "caught", "the script caught an exception in a micro-batch, so the micro-batch was recomputed"
-                )
-
-        self._finish_slot(step, index, slot, caught)
+        self._finish_slot(step, index, slot)
         seconds = time.monotonic() - started
         self._slot_seconds.append(seconds)
         if orphan:
             trace = self.driver.state.trace
             self.driver.sink.span("step.recompute", started, started + seconds, trace, step=index, slot=slot)
 
-    def _run_slot(self, step: Step, index: int, slot: int, *, is_retry: bool = False) -> Generator[Any]:
+    def _run_slot(self, step: Step, index: int, slot: int) -> Generator[Any]:
         """Yield one micro-batch to the script, which runs the forward and backward passes."""
-        batch = self._begin_slot(step, index, slot, compare=is_retry)
+        batch = self._begin_slot(step, index, slot)
         self._follow_layout(index)
-        if not is_retry:  # The first attempt may have sent gradients, which `overlap.end` must still check.
-            is_last = self.overlap.enabled and not self.driver.has_free_slot()
-            if is_last:
-                self._submit_sums()
-            self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch, last=is_last)
+        is_last = self.overlap.enabled and not self.driver.has_free_slot()
+        if is_last:
+            self._submit_sums()
+        self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch, last=is_last)
         self.timeline.fetched(slot)
         for hook in self.hooks:
             hook.before_slot(index)
@@ -345,14 +325,18 @@ class StepLoop:
             raise _unprocessed_slot_error(index)
         self.timeline.computed()
 
-    def after_backward(self, index: int) -> None:
+    def after_backward(self, index: int, scaler: torch.amp.GradScaler | None) -> None:
         """Notify the hooks that a backward pass of the script has ended."""
         for hook in self.hooks:
-            hook.after_backward(index)
+            hook.after_backward(index, scaler)
 
-    def _finish_slot(self, step: Step, index: int, slot: int, caught: str) -> None:
+    def _finish_slot(self, step: Step, index: int, slot: int) -> None:
         """Add a micro-batch's gradients to this worker's sums, and note what the ring needs to know about it."""
         recorder = self._end_slot(step, index)
+        # The other workers must confirm that they cannot compute a micro-batch that an exception made the script skip.
+        caught = recorder.error if self.job.bus is not None else ""
+        if caught and self._batch_digest is None:  # The script may have modified its copy of the batch.
+            self._batch_digest = content_digest.digest(self.batches.fetch(index, slot))
         if caught or (self._batch_digest is not None and self.driver.is_audited(index, slot)):
             self._submit_digests(index, slot, recorder, caught)
         ends_epoch = index + 1 >= self.driver.state.total or self.batches.ends_epoch(index)
@@ -420,7 +404,7 @@ class StepLoop:
 
     # The parts that all kinds of slots share.
 
-    def _begin_slot(self, step: Step, index: int, slot: int, *, compare: bool = False) -> Any:
+    def _begin_slot(self, step: Step, index: int, slot: int) -> Any:
         """Reset the gradients and module buffers, seed the random generators, and return the next micro-batch."""
         self._flat.begin_slot()
         self.index, self.slot, self.samples = index, slot, self.batches.samples(index, slot)
@@ -432,8 +416,7 @@ class StepLoop:
             self.driver.enter("compute")
         self.samples = self.batches.samples(index, slot)  # The samples of a stream are known only now.
         # The script can modify the batch, so a slot that is selected for comparison later must be computed again.
-        compare = compare or self.driver.is_audited(index, slot)
-        self._batch_digest = content_digest.digest(batch) if compare else None
+        self._batch_digest = content_digest.digest(batch) if self.driver.is_audited(index, slot) else None
         step.begin_slot(self.batches.size, self.batches.size_warning)
         return batch
 

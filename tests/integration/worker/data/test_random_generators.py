@@ -17,7 +17,6 @@ import torch
 import reknit
 from reknit.sampling.dataset_content import find_differences
 from reknit.sampling.sample_order import SampleSchedule
-from reknit.worker.process import script_misuse
 from reknit.worker.ring.data import dataset_fingerprint, random_generators
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.state import content_digest
@@ -188,14 +187,10 @@ def test_tracked_generators_do_not_depend_on_earlier_draws(capsys: pytest.Captur
     assert one == other
     assert len(set(one[0])) == len(one[0])
     assert one[1] == np.random.default_rng(0).random()
-    assert "random generator" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_untracked_generator_is_not_reseeded_and_warns(
-    kind: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(script_misuse, "_warned", set())
+def test_untracked_generator_is_not_reseeded(kind: str) -> None:
     make, draw = KINDS[kind]
     forgotten, reference, dataset = make(), make(), Noisy(make, draw)
     expected, found = [draw(reference) for _ in range(4)], []
@@ -206,5 +201,3 @@ def test_untracked_generator_is_not_reseeded_and_warns(
                 step.skip()
             found.append(draw(forgotten))
     assert found == expected
-    (warning,) = capsys.readouterr().err.splitlines()
-    assert "random generator forgotten," in warning

@@ -119,22 +119,26 @@ def test_lr_rule_scales_rate_without_affecting_scheduler(rule: Any, factor: floa
             assert first.get_last_lr() == [rate / 2]
 
 
-def test_learning_rate_is_restored_when_optimizer_raises() -> None:
+def test_lr_rule_rejects_a_script_that_catches_errors_of_the_optimizer() -> None:
     class Fails(torch.optim.SGD):
         def step(self, closure: Any = None) -> None:
             raise RuntimeError("no")
 
     model = nn.Linear(5, 1)
     optimizer = Fails(model.parameters(), lr=0.5)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
-        for step in ring.steps(DATA, micro_batch=11, slots=2, accumulate=2, lr_rule="linear"):
-            for x, y in step:
-                step.backward(F.mse_loss(model(x), y))
-            with pytest.raises(RuntimeError, match="no"):
-                optimizer.step()
-            assert optimizer.param_groups[0]["lr"] == 0.5
-            optimizer.zero_grad()
+
+    def catch() -> None:
+        with reknit.join() as ring:
+            ring.track(model=model, optimizer=optimizer)
+            for step in ring.steps(DATA, micro_batch=11, slots=2, accumulate=2, lr_rule="linear"):
+                for x, y in step:
+                    step.backward(F.mse_loss(model(x), y))
+                with pytest.raises(RuntimeError, match="no"):
+                    optimizer.step()
+
+    with pytest.raises(UsageError, match="lr_rule could not restore"):
+        catch()
+    assert optimizer.param_groups[0]["lr"] == 0.5
 
 
 # Invalid usage

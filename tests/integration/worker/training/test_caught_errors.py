@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,8 +10,7 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFailed
 from reknit.launcher.embedded_broker import Broker
-from reknit.worker.ring.training.script_checks import ExceptionTracer
-from support.scripts.catching import train
+from support.scripts.catching import count_skipped, train
 from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
@@ -41,8 +39,8 @@ def test_micro_batch_is_skipped_only_if_all_workers_raise(endpoint: Endpoint, tm
         assert group.finish("w0", "w2") == {"w0": expected, "w2": expected}
 
 
-def test_exception_tracer_restores_trace_function() -> None:
-    before = sys.gettrace()
-    with ExceptionTracer():
-        pass
-    assert sys.gettrace() is before
+def test_micro_batch_that_is_skipped_without_an_exception_runs_once(endpoint: Endpoint, tmp_path: Path) -> None:
+    with WorkerGroup(endpoint, tmp_path, f"{count_skipped.__module__}:{count_skipped.__name__}") as group:
+        group.start("w0", "w1")
+        group.world("w0", "w1")
+        assert group.finish("w0", "w1") == {"w0": 2, "w1": 2}

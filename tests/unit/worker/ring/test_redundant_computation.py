@@ -130,11 +130,10 @@ def test_inexact_gradients_do_not_hide_different_data_in_the_same_step() -> None
 
 def test_description_of_inexact_gradients_names_kernels_and_not_random_numbers() -> None:
     verdict = evaluate(attempts(a="x1", b="x2"), ("a", "b"), exact_gradients=False)
-    description = describe(verdict, 7, (1, 2), ["the script's rng"])
+    description = describe(verdict, 7, (1, 2))
     for expected in ("slot 2 of step 7", "nondeterministic kernels", "use_deterministic_algorithms(True)", "benchmark"):
         assert expected in description
     assert "random" not in description
-    assert "rng" not in description
 
 
 @pytest.mark.parametrize(
