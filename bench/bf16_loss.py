@@ -38,7 +38,7 @@ def train(dtype: str, slots: int, epochs: int) -> list[float]:
         ProcessTracker() as offspring,
     ):
         script, args = str(ROOT / "examples" / "charlm.py"), [f"--epochs={epochs}", "--log-steps"]
-        flags = ["--ring", "--slots", str(slots), "--gradient-dtype", dtype]
+        flags = ["--slots", str(slots), "--gradient-dtype", dtype]
         job = Job(offspring, Path(path), script, args, workers=2, flags=flags)
         job.start()
         code = job.wait(TIMEOUT)

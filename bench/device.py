@@ -43,7 +43,7 @@ def results(directory: Path) -> list[Result]:
 def make_job(offspring: ProcessTracker, directory: Path, transport: str, *args: str) -> Job:
     (directory / "home").mkdir(exist_ok=True)
     # Snapshots are limited to a share of the training time, rather than to a number of bytes per step.
-    flags = ("--ring", "--transport", transport, "--last-call", "60", *(() if args else ("--snapshot-memory", "1")))
+    flags = ("--transport", transport, "--last-call", "60", *(() if args else ("--snapshot-memory", "1")))
     return Job(
         offspring, directory / "home", SCRIPT, [str(directory), "--device", "fake", *args], workers=2, flags=flags
     )

@@ -234,7 +234,7 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
             [*workers.script_args, *options],
             nodes=WORKERS,
             min_nodes=WORKERS,
-            flags=["--ring", *TRAINING_FLAGS[system]],
+            flags=[*TRAINING_FLAGS[system]],
             hosts=network,
         )
         servers = {f"rs{number}": network.add() for number in range(0 if system == "ring" else SERVERS)}
@@ -315,7 +315,7 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
             "steps_reknit.py",
             [*workers.script_args, f"--slots={RECOVERY_SIZE}"],
             nodes=RECOVERY_SIZE,  # Workers on one node would add their gradients before they upload them.
-            flags=["--ring", "--reduction", "servers", "--max-restarts", "1000000"],
+            flags=["--reduction", "servers", "--max-restarts", "1000000"],
         )
         job.start()
         servers = {f"rs{number}": job.start_server(f"rs{number}") for number in range(RECOVERY_SIZE)}

@@ -1,6 +1,6 @@
 """Trains a small character-level transformer on the Python documentation that ships with `pydoc`.
 
-    reknit run --nproc-per-node 2 examples/charlm.py
+    reknit run --ring --nproc-per-node 2 examples/charlm.py
 
 The example needs no downloads and no packages other than torch and reknit.
 """

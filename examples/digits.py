@@ -1,6 +1,6 @@
 """Trains a small CNN on scikit-learn's handwritten digits (1,797 images of 8 x 8) to over 97% test accuracy.
 
-    reknit run --nproc-per-node 3 examples/digits.py
+    reknit run --ring --nproc-per-node 3 examples/digits.py
     OMP_NUM_THREADS=1 python examples/digits.py
 
 The second command trains in a single process without a launcher. With the same number of threads, both commands produce

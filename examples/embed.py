@@ -1,6 +1,6 @@
 """Computes an embedding for each file of Python's standard library, using leased shards instead of a ring.
 
-Run it in one process with `python examples/embed.py`, or with four workers with `reknit run --nproc-per-node 4
+Run it in one process with `python examples/embed.py`, or with four workers with `reknit run --ring --nproc-per-node 4
 examples/embed.py`.
 """
 

@@ -95,6 +95,7 @@ class Job:
         workers: int = 1,
         nodes: int = 1,
         min_nodes: int = 1,
+        ring: bool = True,
         flags: Sequence[str] = (),
         env: Mapping[str, str] | None = None,
         hosts: Hosts | None = None,
@@ -109,6 +110,7 @@ class Job:
             workers: The number of workers per node.
             nodes: The number of nodes. With more than one, `reknit up` provides the control plane.
             min_nodes: The number of nodes that training waits for.
+            ring: Whether the job runs in ring mode.
             flags: Additional flags for `reknit run`.
             env: Additional environment variables for all processes.
             hosts: If given, each node runs on its own simulated host.
@@ -124,7 +126,7 @@ class Job:
         self._named = nodes
         self._hosts = hosts
         self.host_of: dict[str, Host] = {}
-        self._flags = tuple(flags)
+        self._flags = ("--ring", *flags) if ring else tuple(flags)
         self._env = {"REKNIT_HOME": str(home), "OMP_NUM_THREADS": "1", **(env or {})}
         self._up: subprocess.Popen[bytes] | None = None
         self.launchers: dict[str, subprocess.Popen[bytes]] = {}

@@ -34,14 +34,13 @@ class SpotRing(Reknit):
     """`reknit run` in ring mode."""
 
     loop = "ring"
-    flags: tuple[str, ...] = ("--ring",)
     settings = "defaults"
 
     def __init__(self, offspring: ProcessTracker, directory: Path, trace: Trace) -> None:
         super().__init__(offspring, directory, "kill-node", trace.nodes)
-        flags = [*self.flags, "--max-restarts", "1000000", "--checkpoint-dir", str(directory / "checkpoints")]
+        flags = ["--max-restarts", "1000000", "--checkpoint-dir", str(directory / "checkpoints")]
         args = script_args(self.loop, self.steps, trace)
-        self.job = Job(offspring, directory, SCRIPT, args, nodes=trace.nodes, flags=flags)
+        self.job = Job(offspring, directory, SCRIPT, args, nodes=trace.nodes, ring=self.loop == "ring", flags=flags)
 
     @property
     def nodes(self) -> list[str]:
@@ -58,7 +57,6 @@ class SpotRestart(SpotRing):
     """`reknit run` in restart mode, with `reknit.State`."""
 
     loop = "state"
-    flags = ()
 
 
 class SpotTorchrun(Torchrun):

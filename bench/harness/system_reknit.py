@@ -64,7 +64,7 @@ class Reknit(Processes):
             self.script_args,
             workers=1 if by_node else workers,
             nodes=workers if by_node else 1,
-            flags=["--ring", "--max-restarts", "1000000"],
+            flags=["--max-restarts", "1000000"],
             hosts=self._hosts,
         )
 
@@ -161,7 +161,9 @@ class Restarted(Reknit):
     def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:
         super().__init__(offspring, directory, event, workers)
         flags = ["--max-restarts", "1000000"]
-        self.job = Job(offspring, directory, "steps_torchrun.py", self.script_args, workers=workers, flags=flags)
+        self.job = Job(
+            offspring, directory, "steps_torchrun.py", self.script_args, workers=workers, ring=False, flags=flags
+        )
 
     def recovered_at(self, before: set[int], _survivors: set[int], at: float) -> float | None:
         """Return the time at which a restarted process first completed a step."""

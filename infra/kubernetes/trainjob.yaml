@@ -67,4 +67,4 @@ spec:
   trainer:
     numNodes: 2
     numProcPerNode: 1
-    args: [--checkpoint-every-seconds=300, /app/examples/digits.py, --epochs=200]
+    args: [--ring, --checkpoint-every-seconds=300, /app/examples/digits.py, --epochs=200]

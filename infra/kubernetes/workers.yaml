@@ -36,6 +36,8 @@ spec:
           args:
             - run
             - --job=digits
+            # The example calls reknit.join(). Remove this flag for a torchrun script.
+            - --ring
             # Trains with two to four pods. Use --nnodes=4 if the script needs a fixed world size.
             - --nnodes=2:4
             - --nproc-per-node=1

@@ -174,8 +174,6 @@ def _conclude(state: MembershipState, now: float) -> Decision[MembershipState]:
         return _request_publications(
             state, [_world_event(state, last, verdict=None)] if last else [], now, "the run has ended"
         )
-    if (mixed := restart_mode.check_mixed_modes(log_state)) is not None:
-        return _request_publications(state, [_finished_event(state, mixed)], now, mixed.reason)
     if log_state.mode != "ring":
         return _conclude_restart_mode(state, now)
     return _conclude_ring_mode(state, now)

@@ -29,7 +29,6 @@ from reknit.events import (
     Evidence,
     JobFinished,
     Member,
-    ModeSelected,
     NodeReady,
     ResumeChecked,
     WorkerExited,
@@ -65,11 +64,7 @@ Proposal = WorldChanged | WorkerFailed | JobFinished
 
 def apply(log_state: LogState, event: Event) -> LogState:
     """Update the restart-mode state of a job with one event. Return the same object if the event has no effect."""
-    if not log_state.open:
-        return log_state
-    if isinstance(event, ModeSelected) and event.run == log_state.run:
-        return _mode_selected(log_state, event)
-    if log_state.mode == "ring":
+    if not log_state.open or log_state.mode == "ring":
         return log_state
     before = log_state.attempts.latest
     if isinstance(event, WorkerFailed) and event.rank >= 0:
@@ -87,15 +82,6 @@ def apply(log_state: LogState, event: Event) -> LogState:
     if attempt.failure is not None and (before.running or before.failure is None):
         log_state = _handle_failure(log_state, attempt, attempt.failure)
     return log_state
-
-
-def _mode_selected(log_state: LogState, event: ModeSelected) -> LogState:
-    selections = log_state.attempts.selections
-    if any(earlier.mode == event.mode for earlier in selections):
-        return log_state
-    attempts = dataclasses.replace(log_state.attempts, selections=(*selections, event))
-    mode = event.mode if log_state.mode == "undecided" else log_state.mode
-    return dataclasses.replace(log_state, mode=mode, attempts=attempts)
 
 
 def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
@@ -234,15 +220,6 @@ def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed
 
 
 # --------------------------------------------------------------------------------------------------------- decisions
-
-
-def check_mixed_modes(log_state: LogState) -> JobFinished | None:
-    """Return an event that fails the run if some workers use ring mode and others restart mode, or ``None``."""
-    if len(log_state.attempts.selections) < 2:
-        return None
-    first, second = (f"{s.worker} {s.reason}, which selects {s.mode} mode" for s in log_state.attempts.selections)
-    reason = f"all workers of a job must use the same mode, but {first}, and {second}"
-    return JobFinished(run=log_state.run, outcome="failed", reason=reason)
 
 
 def available_nodes(log_state: LogState, local: LocalObservations, now: float) -> list[NodeReady]:

@@ -22,7 +22,6 @@ from reknit.events import (
     ListedHost,
     Member,
     Mode,
-    ModeSelected,
     NodeHeartbeat,
     NodeReady,
     RingBroken,
@@ -89,7 +88,6 @@ class Attempts:
     fatal_failure: WorkerFailed | None = None  # That failure, if it ends the run.
     resume_differed: bool = False  # A resume of this run has given different results, so its snapshots are suspect.
     awaiting: str = ""  # What the run is waiting for, according to the latest membership change.
-    selections: tuple[ModeSelected, ...] = ()  # The first selection of each mode. Two entries fail the run.
 
 
 # --------------------------------------------------------------------------------------------- Connectivity of the ring
@@ -253,7 +251,7 @@ class LogState:
 
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
-    attempts: Attempts = dataclasses.field(default_factory=Attempts)  # Only used outside ring mode.
+    attempts: Attempts = dataclasses.field(default_factory=Attempts)  # Only used in restart mode.
     over: JobFinished | None = None
     terms: Terms | None = None  # Run configuration of the first accepted worker, which all others must match.
     content: Content = dataclasses.field(default_factory=Content)

@@ -291,7 +291,7 @@ class History:
     checkpoints: tuple[tuple[float, CheckpointCommitted], ...] = ()
     earlier: tuple[Run, ...] = ()
 
-    def apply(  # noqa: PLR0911 - One case per event type.
+    def apply(
         self, event: Event, before: Status, after: Status, *, time: float, trace: str = "", source: str = ""
     ) -> History:
         """Return the job's history updated with one event, given the job status before and after that event."""
@@ -299,10 +299,6 @@ class History:
         if after.run != before.run:
             earlier = (*self.earlier, self.summary(before))[-MAX_RUNS:] if before.run else self.earlier
             history = History(started=time, earlier=earlier, checkpoints=self.checkpoints)
-        if before.mode != after.mode == "ring":  # The ranks that were started before never trained.
-            history = History(started=history.started, earlier=history.earlier, checkpoints=history.checkpoints)
-        if isinstance(event, WorldChanged) and event.mode == "restart" and after.mode == "ring":
-            return history
         changes = history.changes.apply(event, time, trace, source, after.committed)
         history = dataclasses.replace(history, latest=max(history.latest, time), changes=changes)
         match event:

@@ -348,7 +348,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         rss=2**31,
         current=True,
     ),
-    events.ModeSelected(run="r1", mode="ring", worker="n1-0", reason="called reknit.join()"),
     events.ImportsRecorded(run="r1", imports=b"\x80"),
     events.NodeReady(node="n1", run="r1", members=_MEMBERS, node_rank=2),
     events.NodeHeartbeat(node="n1", workers={"n1-0": "S", "n1-1": "T"}, load=1.5, memory_free=2**34),

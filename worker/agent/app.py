@@ -112,12 +112,11 @@ class Agent:
         self._store: ForkServerProcess | None = None
         self._imports_file = packages_to_preload.imports_path(forkserver.sources)
         self._recorded_imports = self._imports_file.with_suffix(".recorded")
-        spares = context.spares if context.mode != "ring" else 0
         state = initial_state(
             context.node,
             context.job,
             context.run,
-            context.nproc - spares,
+            context.nproc,
             grace=context.grace,
             evict_grace=context.evict_grace,
             host=context.host,
@@ -126,7 +125,6 @@ class Agent:
         self._state = replace(
             state,
             training_mode=context.mode,
-            spares=spares,
             node_rank=context.ranks.node_rank,
             allow_remote=context.ranks.allow_remote_ranks,
         )
@@ -234,10 +232,6 @@ class Agent:
             self._do(action)
         if not self._state.healthy:
             self._ranks.stop_waiting()
-        if self._state.training_mode == "ring":
-            for record in self._state.records:
-                if record.phase == "alive":
-                    self._ranks.confirm_ring(record.worker)
 
     def _on_event(self, received: Received) -> None:
         event = received.event
@@ -311,8 +305,7 @@ class Agent:
         if self._recorded_imports.exists() and self._bus is not None:
             recorded = ImportsRecorded(run=self._context.run, imports=self._recorded_imports.read_bytes())
             self._recorded_imports.unlink()
-            if self._state.training_mode != "ring":
-                self._bus.post(self._context.job, recorded, id=f"imports/{self._context.run}")
+            self._bus.post(self._context.job, recorded, id=f"imports/{self._context.run}")
         if message := preloader.poll():
             self._report(message)
         if preloader.address and not self._forkserver.uses_preloader:
@@ -452,7 +445,7 @@ class Agent:
                 await asyncio.to_thread(self._forkserver.ended, 10.0)
                 self._forkserver.recover()
             is_rank = self._state.training_mode != "ring"
-            if not self._state.attempt or not is_rank:
+            if not self._state.attempt:
                 await self._stop_store()
             incarnation = next_incarnation(time.time_ns() // 1_000_000, action.attempt, action.last_incarnation)
             oom_kills = procfs.oom_kills(), procfs.machine_oom_kills()
@@ -596,11 +589,11 @@ def _prepare_environment(context: AgentContext, display: Console) -> int:
 
 
 def _prepare_rank_environment(context: AgentContext) -> int:
-    """Set `OMP_NUM_THREADS` as torchrun does, and return the thread count to use if the job selects ring mode."""
+    """Set `OMP_NUM_THREADS` as torchrun does, and return the number of threads per rank."""
     threads = choose_threads(context.threads, os.environ).number
     if context.threads:
         os.environ["OMP_NUM_THREADS"] = str(threads)
-    elif context.nproc - context.spares > 1:
+    elif context.nproc > 1:
         os.environ.setdefault("OMP_NUM_THREADS", "1")
     os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(signal.Signals(n).name for n in context.ranks.stop_signals)
     return threads

@@ -35,9 +35,6 @@ from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
 from .preload import PRELOAD, TEMPORARY
 
 _PRELOAD = "reknit.worker.agent.preload"
-_RING_MODE = rank_process.RingMode(
-    enter=process_main.become_ring_worker, finish=functools.partial(process_main.finish, must_join=True)
-)
 
 
 @dataclass(slots=True)
@@ -86,7 +83,7 @@ class Forkserver:
         }
         if not self._preload_torch and PRELOAD not in os.environ:
             # A script may set environment variables before it imports torch, so its first start imports torch itself.
-            variables[PRELOAD] = f"{rank_process.__name__},{store.__name__},{process_main.__name__}"
+            variables[PRELOAD] = f"{rank_process.__name__},{store.__name__}"
         if "PYTHONHASHSEED" not in os.environ:
             # Make `hash()` of strings, and thus set order, identical on all nodes and after a resume.
             variables["PYTHONHASHSEED"] = "0"
@@ -113,7 +110,7 @@ class Forkserver:
             if channel is None:
                 process = self._context.Process(target=process_main.main, args=(spec, out_end, err_end))
             else:
-                target = functools.partial(rank_process.main, no_python=no_python, ring_mode=_RING_MODE)
+                target = functools.partial(rank_process.main, no_python=no_python)
                 process = self._context.Process(target=target, args=(spec, out_end, err_end, channel))
             process.start()
         except BaseException:

@@ -279,11 +279,6 @@ class Output:
                 self.forward(data)
             self._split(data)
 
-    def stop_forwarding(self) -> None:
-        """Drain the worker's pipe into the `forward` callback, and send all later output to the console instead."""
-        self.finish()
-        self.forward = None
-
     def finish(self) -> None:
         """Read the worker's remaining output, including a final line without a newline."""
         with suppress(OSError):

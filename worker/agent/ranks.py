@@ -34,7 +34,7 @@ from reknit.worker.restart import output
 from reknit.worker.restart.environment import rank_environment, uses_agent_store
 
 from . import procfs
-from .decision.state import Exited, Input, Post, RestartRequested, Selected
+from .decision.state import Connecting, Exited, Input, Post, RestartRequested
 from .snapshot_store import SnapshotStore
 from .worker_process import WorkerProcess
 
@@ -59,7 +59,6 @@ class RankProcess:
     awaits_kill: bool = False  # A resume test has asked for a restart, which must resemble a failure.
     ready_to_stop: bool = False  # It has saved, and waits for the signal.
     deferred_signal: int = 0  # Sent once the rank has saved.
-    awaits_ring: bool = False  # The script has selected ring mode and waits for the confirmation.
 
     @property
     def address(self) -> str:
@@ -266,25 +265,11 @@ class Ranks:
             with suppress(ConnectionError):
                 agent_channel.send(process.channel, agent_channel.SignalSent())
 
-    def confirm_ring(self, worker: str) -> None:
-        """Let a process that has selected ring mode continue as a ring worker. Does nothing for other processes."""
-        process = self._processes.get(worker)
-        if process is None or not process.awaits_ring:
-            return
-        running = self._running[worker]
-        for pipe in (running.out, running.err):
-            pipe.stop_forwarding()
-        with suppress(ConnectionError):
-            agent_channel.send(process.channel, agent_channel.RingConfirmed())
-        self._remove(worker)
-
     def exited(self, exited: Exited) -> Exited:
         """Close the sockets of a rank process that has exited, and add its error and last step to ``exited``."""
         self._receive_all(exited.worker)
         step = step_counter.read(self._processes[exited.worker].step_counter)
         process = self._remove(exited.worker)
-        if exited.code == 0 and process.started_at is not None and not process.stop_requested:
-            self._feed(Selected(exited.worker, "restart", "exited without joining the ring", exited.now))
         stack = process.progress.stack if process.progress is not None else ""
         return dataclasses.replace(exited, error=process.error, stack=stack, step=step)
 
@@ -350,9 +335,8 @@ class Ranks:
                 self._writer.write(self._console[2], f"reknit: warning: {warning}\n".encode())
             case agent_channel.Raised() if not process.stop_requested:
                 process.error = message.error
-            case agent_channel.Select(mode=mode, reason=reason):
-                process.awaits_ring = mode == "ring"
-                self._feed_soon(Selected(worker, mode, reason, time.monotonic(), uses_network=True))
+            case agent_channel.Connecting():
+                self._feed_soon(Connecting(worker, time.monotonic()))
             case agent_channel.Attach():
                 process.step_counter = descriptors[0]
                 self._attach(worker)
@@ -395,7 +379,6 @@ class Ranks:
         asyncio.get_running_loop().call_soon(self._feed, trigger)
 
     def _attach(self, worker: str) -> None:
-        self._feed_soon(Selected(worker, "restart", "used reknit.State", time.monotonic()))
         attached = agent_channel.Attached(
             self._generation,
             self._snapshots.paths(),

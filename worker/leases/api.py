@@ -28,7 +28,7 @@ from reknit.events.subjects import valid_name
 from reknit.leases.state import READ, results_of
 from reknit.runtime.errors import ControlPlaneUnreachable, ShardsFailed, StateError, UsageError
 from reknit.runtime.formatting import format_count
-from reknit.worker.process import current_session, mode, packages_to_preload, sigterm
+from reknit.worker.process import current_session, packages_to_preload, sigterm
 from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession
 from reknit.worker.process.failure import Left, failure
 
@@ -114,10 +114,11 @@ class Lease:
 
         Raises:
             ShardsFailed: At the end, if any shard has failed too often.
-            UsageError: If another worker opened a lease with this name and a different source.
+            UsageError: If ``reknit run`` has no ``--ring`` flag, or if another worker opened a lease with this name and
+                a different source.
             StateError: If a result is not serializable or is too large.
         """
-        mode.select_ring("called reknit.lease()")
+        current_session.require_ring_mode("reknit.lease()")
         if not os.environ.get(WORKER):
             return self._local_shards()
         return self._leased_shards(from_env(WORKER, WorkerContext))

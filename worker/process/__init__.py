@@ -1,4 +1,4 @@
 """Process-level support for the agent and for the workers of both modes.
 
-It covers running the script, selecting the mode, signals, failure reports, liveness locks, CPU priority and memory.
+It covers running the script, signals, failure reports, liveness locks, CPU priority and memory.
 """

@@ -38,15 +38,8 @@ class Start(msgspec.Struct, frozen=True, tag=True):
     saves_snapshot: bool = False  # Instead of running the script, write the latest snapshot as a checkpoint.
 
 
-class RingConfirmed(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that confirms to a rank that the job runs in ring mode."""
-
-
-class Select(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent which training mode (ring or restart) a rank's script has selected."""
-
-    mode: Literal["restart", "ring"]
-    reason: str
+class Connecting(msgspec.Struct, frozen=True, tag=True):
+    """Message that tells the agent that a rank's script has called ``init_process_group()``."""
 
 
 class Progress(msgspec.Struct, frozen=True, tag=True):
@@ -167,7 +160,7 @@ class SignalSent(msgspec.Struct, frozen=True, tag=True):
 
 
 Message = (
-    Start | RingConfirmed | Select | Progress | FeatureDisabled | Raised
+    Start | Connecting | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating
 )  # fmt: skip

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import os
+import shlex
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
+
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.runtime.errors import UsageError
 
 if TYPE_CHECKING:
     from reknit.bus.bus_thread import BusThread
@@ -35,6 +40,15 @@ class ActiveSession(Protocol):
 
 _current: ActiveSession | None = None
 _joined = _trained = _left = _asked_to_leave = False
+
+
+def require_ring_mode(call: str) -> None:
+    """Raise ``UsageError`` if ``reknit run`` started this process, or one of its ancestors, in restart mode."""
+    if os.environ.get(WORKER) and from_env(WORKER, WorkerContext).mode != "ring":
+        raise UsageError(
+            f"{call} needs ring mode; start the script with `reknit run --ring [FLAGS] {shlex.join(sys.argv)}`",
+            hint="add --ring on every node, or set REKNIT_RING=1",
+        )
 
 
 def current() -> ActiveSession | None:

@@ -23,18 +23,9 @@ def make_current(lease: int) -> None:
 def hide_other_gpus(lease: int) -> None:
     """Make the leased GPU the only one that CUDA sees. This takes effect once torch is imported.
 
-    The Trainers of transformers and Lightning need this, because they ignore the current device and use either the
-    first visible GPU or all of them.
+    Some libraries ignore the current device, and use either the first visible GPU or all of them.
     """
     _when_torch_is_imported(functools.partial(_hide_other_gpus, lease))
-
-
-def is_too_late() -> bool:
-    """Return whether the script has already used one of several devices, which need not be the leased one."""
-    torch = sys.modules.get("torch")
-    if torch is None or torch.accelerator.device_count() < 2:
-        return False
-    return bool(torch.get_device_module(torch.accelerator.current_accelerator()).is_initialized())
 
 
 def _when_torch_is_imported(hook: Callable[[ModuleType], object]) -> None:
@@ -50,12 +41,10 @@ def _make_current(lease: int, torch: ModuleType) -> None:
         torch.accelerator.set_device_index(lease % count)
 
 
-def _hide_other_gpus(lease: int, torch: ModuleType) -> bool:
-    """Set ``CUDA_VISIBLE_DEVICES`` if several GPUs are visible, and return whether it was set."""
+def _hide_other_gpus(lease: int, torch: ModuleType) -> None:
     count = torch.cuda.device_count()  # This call queries NVML and does not initialize CUDA.
     if count < 2 or torch.cuda.is_initialized():
-        return False
+        return
     visible = os.environ.get(_VISIBLE_GPUS)
     gpus = visible.split(",")[:count] if visible else [str(index) for index in range(count)]
     os.environ[_VISIBLE_GPUS] = gpus[lease % len(gpus)].strip()
-    return True

@@ -21,4 +21,4 @@ def seed_generators(context: WorkerContext) -> None:
     else:
         return
     seed = hashlib.sha256(root.encode()).digest()[:8]
-    importlib.import_module("reknit.worker.ring.data.random_generators").seed_all(int.from_bytes(seed) >> 1)
+    importlib.import_module("reknit.worker.process.global_generators").seed_all(int.from_bytes(seed) >> 1)

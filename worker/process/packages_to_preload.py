@@ -16,8 +16,8 @@ import os
 import random
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -33,7 +33,6 @@ from .script_snapshot import is_user_file
 
 _before: dict[str, str] = {}
 _loaded: frozenset[str] = frozenset()
-_loaded_unseeded: frozenset[str] = frozenset()  # Set by `stop_recording`.
 _ENVIRONMENT_EVENTS = frozenset({"os.putenv", "os.unsetenv"})
 _REKNIT_PREFIX = "reknit."
 
@@ -64,7 +63,6 @@ class _ImportRecorder:
         self.startup_packages: set[str] = set()
         self.first_change: tuple[int, str] | None = None  # Number of modules at that time, and the variable.
         self.seeded_at: int | None = None  # Number of modules when `random` was first found seeded.
-        self.loaded_unseeded: frozenset[str] = frozenset()  # Unlike `modules`, it omits those only looked up by then.
         self._is_distributed = is_distributed
         random.random()  # The first draw after a seeding changes the key.
         self._random_key = random_key()
@@ -73,7 +71,7 @@ class _ImportRecorder:
         if not _importing_library():
             self.roots.add(len(self.modules))
             if self.seeded_at is None and random_key() != self._random_key:
-                self.seeded_at, self.loaded_unseeded = len(self.modules), frozenset(sys.modules)
+                self.seeded_at = len(self.modules)
         self.modules.append(name)
         if "." not in name and not self._is_distributed():
             self.startup_packages.add(name)
@@ -122,10 +120,8 @@ def record_import_order(rank_variables: Iterable[str], is_distributed: Callable[
 
 
 def stop_recording() -> None:
-    """Stop recording the order of the script's imports, and remember which ones preceded the seeding of `random`."""
-    global _recorder, _loaded_unseeded  # noqa: PLW0603 - A process runs one script.
-    if _recorder is not None:
-        _loaded_unseeded = _recorder.loaded_unseeded or frozenset(sys.modules)
+    """Stop recording the order of the script's imports."""
+    global _recorder  # noqa: PLW0603 - A process runs one script.
     # Another thread may be iterating over the list, so it is replaced rather than changed.
     sys.meta_path = [finder for finder in sys.meta_path if finder is not _recorder]
     _recorder = None
@@ -135,16 +131,6 @@ def record_baseline() -> None:
     """Record the loaded modules and the environment before the script starts."""
     global _before, _loaded  # This state is process-wide.
     _before, _loaded = dict(os.environ), frozenset(sys.modules)
-
-
-@contextmanager
-def launcher_changes() -> Iterator[None]:
-    """Context manager whose changes to environment variables are not recorded as changes made by the script."""
-    earlier = dict(os.environ)
-    yield
-    for name in earlier.keys() - os.environ.keys():
-        _before.pop(name, None)
-    _before.update({name: value for name, value in os.environ.items() if earlier.get(name) != value})
 
 
 def save_sources_and_imports(sources: str) -> dict[str, str]:
@@ -169,8 +155,7 @@ def save_imports(file: Path) -> None:
     changed = {
         name: digest(now.get(name)) for name in _before.keys() | now.keys() if _before.get(name) != now.get(name)
     }
-    unseeded = max((index + 1 for index, name in enumerate(names) if name in _loaded_unseeded), default=0)
-    imports = Imports(names, own, taken, tuple(sys.argv), changed, unseeded=unseeded)
+    imports = Imports(names, own, taken, tuple(sys.argv), changed)
     if _recorder is not None:
         imports = _as_recorded(imports, _recorder)
         stop_recording()

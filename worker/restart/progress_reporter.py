@@ -64,7 +64,7 @@ class ProgressReporter:
         self._main_thread = threading.get_ident()
         self._reporting = threading.Lock()
         self._stopped = False
-        self._selected = False
+        self._is_connecting = False
         self._activity: object = None
         self._active_at = time.monotonic()
         self._pending: tuple[str, str] | None = None
@@ -99,11 +99,9 @@ class ProgressReporter:
         frames = _script_frames(_stdlib_compat.thread_stack(self._main_thread))
         initializing = _is_initializing(frames)
         initialized = process_group_exists()
-        if (initializing or initialized) and not self._selected:
-            self._selected = True
-            agent_channel.send(
-                self._agent, agent_channel.Select("restart", "called torch.distributed.init_process_group()")
-            )
+        if (initializing or initialized) and not self._is_connecting:
+            self._is_connecting = True
+            agent_channel.send(self._agent, agent_channel.Connecting())
         activity = initializing, self._recorder.counters() if initialized else []
         active = activity != self._activity
         if active:

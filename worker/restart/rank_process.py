@@ -1,7 +1,4 @@
-"""The entry point of a rank process, which waits to be assigned a rank and then runs the script as torchrun would.
-
-If the script selects ring mode, the process becomes a ring worker by calling the callbacks in ``RingMode``.
-"""
+"""The entry point of a rank process, which waits to be assigned a rank and then runs the script as torchrun would."""
 
 from __future__ import annotations
 
@@ -15,19 +12,18 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
 
-from reknit.config.child_process_env import RANK, WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import RankError
 from reknit.runtime import _torch_compat, process_title
 from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.non_utf8_text import for_os
 from reknit.runtime.prctl import die_with_parent
-from reknit.worker.process import agent_channel, device_lease, mode, packages_to_preload, script_runner
+from reknit.worker.process import agent_channel, packages_to_preload, script_runner
 from reknit.worker.process.failure import is_communication_error
 from reknit.worker.process.initial_seed import seed_generators
 from reknit.worker.process.script_runner import WorkerSpec
@@ -39,19 +35,6 @@ _MAX_TRACEBACK_CHARACTERS = 16_000
 _THREAD_TIMEOUT = 1.0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RingMode:
-    """The callbacks that a rank process uses if its script selects ring mode.
-
-    Attributes:
-        enter: Sets up the process as a ring worker. Receives the pipes for standard output and standard error.
-        finish: Reports the exception that ended the script, if any, and exits.
-    """
-
-    enter: Callable[[WorkerSpec, Connection, Connection], None]
-    finish: Callable[[BaseException | None], NoReturn]
-
-
 def main(
     order: WorkerSpec,
     stdout: Connection,
@@ -59,7 +42,6 @@ def main(
     agent: socket.socket,
     *,
     no_python: bool,
-    ring_mode: RingMode,
 ) -> NoReturn:
     """Wait for the agent's ``Start`` message, run the script, and exit with its exit code.
 
@@ -69,13 +51,11 @@ def main(
         stderr: Pipe to the agent for standard error.
         agent: The channel to the agent.
         no_python: Whether the script is a program to execute directly.
-        ring_mode: The functions to call if the script selects ring mode.
     """
     os.setsid()
     die_with_parent(os.getppid())
     _restore_default_signal_handlers()
     os.environ[WORKER] = order.context
-    os.environ[RANK] = order.worker
     context = from_env(WORKER, WorkerContext)
     process_title.set_title(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
     script_runner.become_main_process()
@@ -105,79 +85,38 @@ def main(
     if python:
         _execute([python, *python_args])
     sys.orig_argv = [sys.executable, *python_args]
-    _Rank(order, start, agent, stdout, stderr, ring_mode=ring_mode).run(context, args)
+    _run_script(order, args, start, agent)
 
 
-class _Rank:
-    """Runs the training script in a rank process, and switches to ring mode if the script selects it."""
-
-    def __init__(
-        self,
-        order: WorkerSpec,
-        start: agent_channel.Start,
-        agent: socket.socket,
-        stdout: Connection,
-        stderr: Connection,
-        *,
-        ring_mode: RingMode,
-    ) -> None:
-        self._ring_mode = ring_mode
-        self._order, self._start, self._agent = order, start, agent
-        self._pipes = stdout, stderr
-        self._pid = os.getpid()
-        self._is_ring_worker = False
-        imports_file = for_os(start.imports_file)
-        record = functools.partial(packages_to_preload.save_imports, Path(imports_file)) if imports_file else None
-        recorder = hang_detection.FlightRecorder(agent, required=start.require_hang_detection)
-        self._reporter = ProgressReporter(agent, recorder, start.stall_after, record)
-
-    def run(self, context: WorkerContext, args: list[str]) -> NoReturn:
-        packages_to_preload.record_baseline()
-        if self._start.imports_file:
-            packages_to_preload.record_import_order(self._start.environment, process_group_exists)
-        mode.on_select_ring(self._select_ring)
-        agent_channel.set_agent(self._agent)
-        seed_generators(context)
-        _torch_compat.enable_flight_recorder()
-        self._reporter.start()
-        error = script_runner.run(self._order.script, args, module=self._order.module)
-        if self._is_ring_worker:
-            self._ring_mode.finish(error)
-        if os.getpid() == self._pid:  # A child that the script forked with os.fork() also returns here.
-            self._reporter.stop()
-            if error is not None and not isinstance(error, SystemExit):
-                with suppress(OSError):
-                    agent_channel.send(self._agent, agent_channel.Raised(describe(error)))
-        if isinstance(error, KeyboardInterrupt) and agent_channel.planned_stop.is_set():
-            error.__traceback__ = None  # It would only show where `State` waited. The script's excepthook still runs.
-        code = script_runner.report(error)
-        del error  # Its traceback keeps the script's objects alive, and they must be finalized.
-        if code == 0 and "torch.distributed" in sys.modules:
-            _wait_for_running_threads()
-        # Finalize the interpreter: join threads, run exit handlers, and flush files that the script left open.
-        # Returning would reach the `os._exit` with which multiprocessing ends its children.
-        ctypes.pythonapi.Py_Exit(code)
-        raise AssertionError("Py_Exit should have terminated the process, but it returned")
-
-    def _select_ring(self, reason: str) -> None:
-        if process_group_exists():
-            raise mode.MixedModesError(
-                f"the script {reason} after torch.distributed.init_process_group(), but a job cannot use both modes",
-                hint="remove the process group to use ring mode, or remove the ring API to use restart mode",
-            )
-        mode.check_devices_are_unused(reason)
-        self._reporter.stop()
-        agent_channel.send(self._agent, agent_channel.Select("ring", reason))
-        agent_channel.receive(self._agent)  # If the job is in restart mode, it fails, and the agent stops this process.
-        self._agent.close()
-        agent_channel.set_agent(None)
-        packages_to_preload.stop_recording()
-        self._is_ring_worker = True
-        with packages_to_preload.launcher_changes():
-            for name in (*self._start.environment, RANK):
-                os.environ.pop(name, None)
-            self._ring_mode.enter(self._order, *self._pipes)
-        device_lease.make_current(from_env(WORKER, WorkerContext).device)
+def _run_script(order: WorkerSpec, args: list[str], start: agent_channel.Start, agent: socket.socket) -> NoReturn:
+    """Run the training script, report its progress and its exception to the agent, and exit."""
+    pid, imports_file = os.getpid(), for_os(start.imports_file)
+    record = functools.partial(packages_to_preload.save_imports, Path(imports_file)) if imports_file else None
+    recorder = hang_detection.FlightRecorder(agent, required=start.require_hang_detection)
+    reporter = ProgressReporter(agent, recorder, start.stall_after, record)
+    packages_to_preload.record_baseline()
+    if imports_file:
+        packages_to_preload.record_import_order(start.environment, process_group_exists)
+    agent_channel.set_agent(agent)
+    seed_generators(from_env(WORKER, WorkerContext))
+    _torch_compat.enable_flight_recorder()
+    reporter.start()
+    error = script_runner.run(order.script, args, module=order.module)
+    if os.getpid() == pid:  # A child that the script forked with os.fork() also returns here.
+        reporter.stop()
+        if error is not None and not isinstance(error, SystemExit):
+            with suppress(OSError):
+                agent_channel.send(agent, agent_channel.Raised(describe(error)))
+    if isinstance(error, KeyboardInterrupt) and agent_channel.planned_stop.is_set():
+        error.__traceback__ = None  # It would only show where `State` waited. The script's excepthook still runs.
+    code = script_runner.report(error)
+    del error  # Its traceback keeps the script's objects alive, and they must be finalized.
+    if code == 0 and "torch.distributed" in sys.modules:
+        _wait_for_running_threads()
+    # Finalize the interpreter: join threads, run exit handlers, and flush files that the script left open.
+    # Returning would reach the `os._exit` with which multiprocessing ends its children.
+    ctypes.pythonapi.Py_Exit(code)
+    raise AssertionError("Py_Exit should have terminated the process, but it returned")
 
 
 def _wait_for_running_threads() -> None:

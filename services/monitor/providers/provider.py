@@ -26,7 +26,8 @@ class ProviderRequest:
     def arguments(self) -> list[str]:
         """The `reknit run` arguments for an additional node, except `--job` and `--node`."""
         spec = self.spec
-        flags = ["--nnodes", f"{spec.min_nodes}:{spec.max_nodes}", "--nproc-per-node", str(spec.nproc_per_node)]
+        flags = ["--ring"] if spec.mode == "ring" else []
+        flags += ["--nnodes", f"{spec.min_nodes}:{spec.max_nodes}", "--nproc-per-node", str(spec.nproc_per_node)]
         flags += ["--run-id", spec.run]  # Prevents a late node from starting a new run.
         flags += ["--threads", str(self.threads)] if self.threads else []
         flags += ["--slots", str(spec.slots)] if spec.slots else []

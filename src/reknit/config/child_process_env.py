@@ -22,8 +22,6 @@ ENDPOINT = "REKNIT_ENDPOINT"
 AGENT = "REKNIT_AGENT"
 WORKER = "REKNIT_WORKER"
 REDUCTION_SERVER = "REKNIT_SERVER"
-RANK = "REKNIT_RANK_WORKER"
-"""The environment variable that holds the worker's name in a torchrun-style rank process (restart mode)."""
 
 
 class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -94,8 +92,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     verify_weights: bool = False
     """Whether the workers compare their weights at every step. The value is the same on all workers."""
     numerics: Literal["strict", "relaxed"] = "strict"  # With `relaxed`, different gradients do not evict a worker.
-    mode: Mode = "ring"  # The mode at submission.
-    ring: bool = False  # `--ring` was given: substitute the ring Trainers, and fail if nothing joins the ring.
+    mode: Mode = "ring"
     max_restarts: int = 0  # Maximum number of worker restarts after failures, across the whole job.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
     chaos: bool = False  # Whether workers act on `job.chaos` fault injection requests.
@@ -154,7 +151,6 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     identity: str = ""  # The scheduler's ID for the run.
     labels: dict[str, str] = {}  # The node's labels, such as rack and zone.
     gossip: str = "off"  # Timing preset for the gossip protocol: `train`, `fast` or `off`.
-    spares: int = 0  # How many of the `nproc` workers are spares. Only ring mode starts them.
     preload: bool = True  # Restart ranks from a process that has the script's imports loaded.
     ranks: RankOptions = RankOptions()
 

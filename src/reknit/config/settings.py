@@ -145,8 +145,8 @@ class JobSettings:
     )
     ring: bool = _setting(
         False,
-        "Run in ring mode, in which training continues without a restart when a worker fails. Also replaces the "
-        "Trainer classes of transformers and Lightning with reknit's fault-tolerant versions.",
+        "Run in ring mode, in which training continues without a restart when a worker fails. Scripts that call "
+        "`reknit.join()` or `reknit.lease()` need this flag.",
     )
     tf_config: bool = _setting(False, "Set TF_CONFIG in every rank, for TensorFlow's MultiWorkerMirroredStrategy.")
     max_restarts: NonNegativeInt = _setting(

@@ -57,7 +57,6 @@ from .job import (
     JobStopRequested,
     JobSubmitted,
     JobUnverified,
-    ModeSelected,
     ResumeChecked,
 )
 from .lease import (

@@ -11,11 +11,8 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", omit_de
     """Base class of all events in the event log. The tag `<area>.<name>` is the suffix of the NATS subject."""
 
 
-Mode: TypeAlias = Literal["undecided", "restart", "ring"]
-"""How a run recovers from failures: by restarting all ranks (`restart`), or by continuing with the others (`ring`).
-
-The mode is `undecided` until the script selects one. In that state, failures are handled as in restart mode.
-"""
+Mode: TypeAlias = Literal["restart", "ring"]
+"""How a run recovers from failures: by restarting all ranks (`restart`), or by continuing with the others (`ring`)."""
 ReductionMethod: TypeAlias = Literal["auto", "ring", "servers"]
 """Who adds the gradients: the workers (`ring`), reduction servers (`servers`), or whichever is faster (`auto`)."""
 GradientDtype: TypeAlias = Literal["fp32", "bf16"]

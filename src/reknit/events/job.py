@@ -31,7 +31,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     checkpoint_overhead: float = 0.0  # Fraction of training time that checkpoints may cost. 0 disables this policy.
     checkpoint_keep: int = 3  # Number of recent checkpoints to retain.
     keep_best: str = ""  # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
-    mode: Mode = "ring"  # The mode at submission. If it is undecided, `job.mode` follows.
+    mode: Mode | Literal["undecided"] = "ring"  # Only version 0.2 wrote `undecided`. See `training_mode`.
     max_restarts: int = 100  # Maximum number of worker restarts after failures, across the whole job.
     stop_on_repeat: bool = True
     """Restart mode: count only failures without progress in between, and fail the run if two in a row are the same."""
@@ -70,17 +70,10 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
         """The timeout in seconds for an unresponsive worker in ring mode: ``stuck_after``, or 120 if that is 0."""
         return self.stuck_after or 120.0
 
-
-class ModeSelected(Event, frozen=True, tag="job.mode"):
-    """Reports that a worker's script selected ring mode or restart mode.
-
-    The first such event sets the mode of the run. If another worker selects a different mode, the run fails.
-    """
-
-    run: str
-    mode: Literal["restart", "ring"]
-    worker: str
-    reason: str  # What the script did, such as "called reknit.join()".
+    @property
+    def training_mode(self) -> Mode:
+        """The mode of the run. A run that version 0.2 submitted without ``--ring`` counts as restart mode."""
+        return "ring" if self.mode == "ring" else "restart"
 
 
 class ImportsRecorded(Event, frozen=True, tag="job.imports"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .common import Event, Evidence, Member
+from .common import Event, Evidence, Member, Mode
 
 
 class WorldChanged(Event, frozen=True, tag="world.changed"):
@@ -35,7 +35,7 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     """
     partitioned: tuple[str, ...] = ()
     """The workers in `removed` that are alive, but were evicted because the ring could not connect to them."""
-    mode: Literal["restart", "ring"] = "ring"
+    mode: Mode = "ring"
     """The recovery mode of the run.
 
     In restart mode, the status `running` starts all ranks in the order of `members`, and `paused` stops them.

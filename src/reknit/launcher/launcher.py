@@ -23,12 +23,11 @@ import uuid
 
 import psutil
 
-from reknit.bus.bus import Bus, Received
+from reknit.bus.bus import Bus
 from reknit.config import socket_directory
 from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import Settings, usable_cores
-from reknit.events import DrainRequested, JobFinished, ModeSelected
-from reknit.run.lifecycle import first_difference
+from reknit.events import DrainRequested, JobFinished
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, RunFailed, Unauthorized, UsageError
 from reknit.runtime.telemetry import environment
@@ -202,7 +201,7 @@ class Launch:
         await bus.serve(run_service(self._order.job), ACTIVE_RUN, self._reply_with_run)
         if entry.needs_record:  # The launcher already replies, so other nodes do not replace the run if this is slow.
             await record_start(self._spec, self._order.job, lambda: latest_run(bus, self._order.job))
-        await bus.follow(self._received, job=self._order.job)
+        await bus.follow(self._observer.on_event, job=self._order.job)
         self._observer.live = True
         await self._observer.subscribe_heartbeats(bus)
         await self._plane.serve(bus)
@@ -261,21 +260,6 @@ class Launch:
                 secret=self._order.secret,
             )
             await self._supervisor.start(program, reduction_servers.has_drained)
-
-    def _received(self, received: Received) -> None:
-        """Handle an event from the job's event log by updating the displayed status.
-
-        If the event selects ring mode and this node's command differs from the submitted one, the run is marked as
-        failed.
-        """
-        self._observer.on_event(received)
-        event, run = received.event, self._spec.run
-        if not isinstance(event, ModeSelected) or (event.run, event.mode) != (run, "ring"):
-            return
-        if difference := first_difference(self._spec, self._order.spec):
-            assert self._bus is not None
-            reason = f"ring mode needs the same command on all nodes, but node {self._node} differs in the {difference}"
-            self._bus.post(self._order.job, JobFinished(run=run, outcome="failed", reason=reason))
 
     async def _report_finished_run(self, bus: Bus, end: JobFinished) -> None:
         """Print the outcome of a run that finished before this node joined it."""
@@ -505,10 +489,7 @@ class Launch:
     # ---------------------------------------------------------------------------------------------------- callbacks
 
     def _on_signal(self, number: int) -> None:
-        if (
-            number == signal.SIGHUP
-            and (self._observer.status.mode if self._observer.status.run else self._spec.mode) == "ring"
-        ):
+        if number == signal.SIGHUP and self._spec.mode == "ring":
             return
         if number not in self._order.ranks.stop_signals:
             if self._observer.has_joined:

@@ -67,7 +67,7 @@ class Observer:
         self._moved = False  # Whether a step was committed after this launcher started.
         self._dashboard = ""
         self._mode_shown = False
-        self._started_modes: set[str] = set()  # The modes in which this launcher has seen the workers start.
+        self._has_started = False  # Whether this launcher has seen the workers start.
         self._next_line_at = time.monotonic() + _STARTUP_NOTICE_DELAY
         self._logged_progress: tuple[object, ...] = ()
         self._logged_throughput = False
@@ -83,8 +83,6 @@ class Observer:
         if not self.live:
             return
         self._show_mode()
-        if isinstance(event, WorldChanged) and event.mode == "restart" and self.status.mode == "ring":
-            return  # Ring mode was selected in the meantime.
         self._moved = self._moved or isinstance(event, StepsCommitted)
         if isinstance(event, AgentJoined) and event.node == self.node:
             self.has_joined = True
@@ -106,14 +104,13 @@ class Observer:
         """Return whether an event occurs in every healthy run, and therefore does not need to be printed."""
         if isinstance(event, CheckpointCommitted):
             return not before.saving.failures
-        if not isinstance(event, WorldChanged) or event.mode in self._started_modes:
+        if not isinstance(event, WorldChanged) or self._has_started:
             return False
-        if event.status == "running":
-            self._started_modes.add(event.mode)
+        self._has_started = event.status == "running"
         return self.spec.max_nodes == 1 and not event.removed and not event.restarts
 
     def _show_mode(self) -> None:
-        if not self._mode_shown and self.status.run == self.spec.run and self.status.mode in MODE_LINES:
+        if not self._mode_shown and self.status.run == self.spec.run:
             self._mode_shown = True
             self._screen.note(MODE_LINES[self.status.mode])
 

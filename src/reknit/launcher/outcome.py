@@ -141,7 +141,7 @@ def finish_event(
         reason = lifecycle.describe_nan_weights(failures.nan_parameter)
         return JobFinished(run=run, outcome="failed", reason=reason, step=status.committed)
     signaled = code > 128  # A stop signal made the agent exit without a grace period.
-    # Outside ring mode, only the membership service knows if all ranks finished.
+    # In restart mode, only the membership service knows if all ranks finished.
     if not fatal and (signaled or (code == 0 and status.mode != "ring")):
         detail = f": {agent_left.reason}" if agent_left is not None else ""
         return JobFinished(run=run, outcome="stopped", reason=f"the last node has left{detail}")

@@ -72,7 +72,6 @@ class LaunchSpec:
     rendezvous: bool  # The nodes meet through torchrun's rendezvous flags.
     named: bool = False  # `--job` was given, so the command resumes the job's unfinished run.
     secured: bool = False
-    ring: bool = False  # `--ring` was given.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -178,7 +177,6 @@ def build_launch_spec(
         hosts=source_of(node.discover) if node.discover else None,
         secret=secret,
         secured=key is not None,
-        ring=job_settings.ring,
         module=bool(script.module),
         script=script.typed,
         ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=key is None or node.trust_network),
@@ -297,8 +295,8 @@ def _warn_of_loopback(settings: Settings) -> None:
 
 
 def count_node_workers(spec: JobSubmitted, nproc: int) -> int:
-    """Return the number of workers that a node starts. In a single-node job, this includes the standby workers."""
-    return nproc + (spec.spares if spec.max_nodes == 1 else 0)
+    """Return the number of workers that a node starts. In a single-node ring job, this includes the spares."""
+    return nproc + (spec.spares if spec.mode == "ring" and spec.max_nodes == 1 else 0)
 
 
 def agent_program(
@@ -308,18 +306,17 @@ def agent_program(
     here, console = order.here, _console()
     # Only the services use the broker's system account, and the script can read whatever the agent receives.
     endpoint = msgspec.structs.replace(endpoint, system_user="", system_password="")
-    converted = ("node", "host", "data_dir", "spares", "script", "args", "labels")
+    converted = ("node", "host", "data_dir", "mode", "script", "args", "labels")
     context = AgentContext(
         **child_process_env.matching_fields(AgentContext, spec, here, without=converted),
         endpoint=endpoint.acting_as("agent", order.job, node),
         job=order.job,
-        ring=order.ring,
+        mode=spec.training_mode,
         node=node,
         secret=order.secret,
         host=host,
         data_dir=str(Path(here.data_dir or directory.home / "data").expanduser().absolute()),
         nproc=count_node_workers(spec, order.spec.nproc_per_node),
-        spares=count_node_workers(spec, 0),
         script=order.script,
         args=order.spec.args,
         module=order.module,

@@ -146,7 +146,7 @@ def _mode(settings: Settings, *, no_python: bool) -> Mode:
             f"--ring cannot be combined with {restart_flag}, which needs restart mode",
             hint="remove one of the two flags",
         )
-    return "ring" if settings.job.ring else "restart" if restart_flag else "undecided"
+    return "ring" if settings.job.ring else "restart"
 
 
 def _address(settings: Settings) -> tuple[str, int] | None:

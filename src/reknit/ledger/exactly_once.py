@@ -33,7 +33,6 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     Logged,
-    ModeSelected,
     StepsCommitted,
     Terms,
     WorkerRegistered,
@@ -91,8 +90,6 @@ class Ledger:
         match event:
             case JobSubmitted(run=run):
                 self._of(run).restart = event.mode != "ring"
-            case ModeSelected(run=run, mode="ring"):
-                self._of(run).restart = False
             case WorkerRegistered():
                 self._terms[event.worker, event.incarnation] = event.terms
                 self._adopt(self._of(event.run), event.terms)

@@ -24,7 +24,6 @@ from reknit.events import (
     JobSubmitted,
     Logged,
     Mode,
-    ModeSelected,
 )
 from reknit.runtime.errors import Unauthorized, UsageError
 
@@ -123,15 +122,13 @@ class RunState:
         return "resumed" if self.pauses else "started"
 
 
-def read(run_state: RunState, event: Event, seq: int) -> RunState:  # noqa: PLR0911
+def read(run_state: RunState, event: Event, seq: int) -> RunState:
     """Return the run's state after one event. Events of other runs have no effect."""
     match event:
         case JobSubmitted():
             # Even an ignored submission advances the sequence that the next compare-and-set must expect.
             new = is_run_start(event, run_state.run, over=run_state.end is not None)
-            return RunState(event, seq, mode=event.mode) if new else dataclasses.replace(run_state, seq=seq)
-        case ModeSelected() if event.run == run_state.run and run_state.mode == "undecided":
-            return dataclasses.replace(run_state, mode=event.mode)
+            return RunState(event, seq, mode=event.training_mode) if new else dataclasses.replace(run_state, seq=seq)
         case JobFinished() if is_run_end(event, run_state.run, over=run_state.end is not None):
             return dataclasses.replace(run_state, end=event)
         case AgentJoined() if run_state.spec is not None and event.run == run_state.spec.run:
@@ -223,7 +220,7 @@ def decide_join(
     submitted, spec = joining.spec, run_state.spec
     if spec is None:
         return StartDecision(submitted, run_state.seq)
-    same = not first_difference(spec, submitted)
+    same = not _command_difference(spec, submitted)
     # If the scheduler repeats the command that started the run, its `--resume` option has already been applied.
     repeated = same and joining.identity in run_state.identities and submitted.fresh == spec.fresh
     has_resume_option = not repeated and (submitted.fresh or submitted.resume)
@@ -248,7 +245,7 @@ def decide_join(
         )
     if ring and has_resume_option and run_state.parts and not alive:
         return StartDecision(submitted, run_state.seq, gives_up=spec.run)
-    like_torchrun = joining.rendezvous and not ring
+    like_torchrun = joining.rendezvous and not ring and submitted.mode != "ring"
     if not same and not like_torchrun:
         raise _conflict_error(job, run_state, submitted, alive)
     interrupted = ring and (run_state.phase == "interrupted" or (not alive and bool(run_state.parts)))
@@ -269,7 +266,7 @@ def _was_cut_off(run_state: RunState, node: str) -> bool:
 
 def _conflict_error(job: str, run_state: RunState, submitted: JobSubmitted, alive: Collection[str]) -> UsageError:
     assert run_state.spec is not None
-    different = first_difference(run_state.spec, submitted)
+    different = _command_difference(run_state.spec, submitted)
     if alive:
         return UsageError(
             f"job {job!r} is already running on {', '.join(sorted(alive))} with a different {different}",
@@ -304,6 +301,12 @@ def _check_capacity(job: str, spec: JobSubmitted, alive: Collection[str]) -> Non
             f"job {job!r} is full: {len(alive)} of {limit} nodes have joined ({', '.join(sorted(alive))})",
             hint="to allow more nodes, start the job with a larger MAX in --nnodes MIN:MAX",
         )
+
+
+def _command_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
+    if existing.training_mode != submitted.training_mode:
+        return f"mode (--ring): {existing.training_mode} in the job, {submitted.training_mode} in this command"
+    return first_difference(existing, submitted)
 
 
 def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:

@@ -29,7 +29,6 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
     Member,
-    ModeSelected,
     NodeHeartbeat,
     NodeQuarantined,
     NodeReady,
@@ -107,7 +106,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
 ) -> Status:
     change, over = dataclasses.replace, status.finished is not None
     match event:
-        case ModeSelected() | NodeReady() | WorldChanged(mode="restart"):
+        case NodeReady() | WorldChanged(mode="restart"):
             return _apply_restart_mode_event(status, event, now, wall) if event.run == status.run else status
         case WorkerFailed() if event.rank >= 0:
             return change(_apply_worker_event(status, event, now), failure=event, restarted=False)
@@ -204,7 +203,7 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
         status.job,
         run=event.run,
         spec=event,
-        mode=event.mode,
+        mode=event.training_mode,
         changed=now,
         nodes={
             name: Node(
@@ -449,31 +448,15 @@ def _update_joining_workers(status: Status) -> Status:
     return dataclasses.replace(status, workers=workers)
 
 
-def _apply_restart_mode_event(
-    status: Status, event: ModeSelected | NodeReady | WorldChanged, now: float, wall: float
-) -> Status:
+def _apply_restart_mode_event(status: Status, event: NodeReady | WorldChanged, now: float, wall: float) -> Status:
     """Update the job status with an event that is specific to restart mode, such as a restart of all ranks."""
-    if status.mode == "ring":
-        return status
     match event:
-        case ModeSelected():
-            return _mode_selected(status, event)
         case NodeReady():
             running = status.world is not None and status.world.status == "running"
             idle = {(member.worker, member.incarnation): "" for member in event.members}
             return _with_state(status, idle, "spare" if running else "ready")
         case WorldChanged():
             return _apply_restart_membership_change(status, event, now, wall)
-
-
-def _mode_selected(status: Status, event: ModeSelected) -> Status:
-    if status.mode != "undecided":
-        return status
-    if event.mode == "restart":
-        return dataclasses.replace(status, mode="restart")
-    # The ranks are about to register as ring workers, and the attempt that started them is of no further interest.
-    processes = {(w.worker, w.incarnation): "" for w in status.workers.values()}
-    return dataclasses.replace(_with_state(status, processes, "starting"), mode="ring", world=None, worlds=(), lost={})
 
 
 def _apply_restart_membership_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:

@@ -43,18 +43,18 @@ def attempts(sandbox: Sandbox) -> dict[str, int]:
 
 
 def test_all_shards_complete_when_the_launcher_and_later_a_worker_are_killed(sandbox: Sandbox, script: Path) -> None:
-    first = sandbox.start("run", "--job", "j", "--nproc-per-node", "2", "s.py")
+    first = sandbox.start("run", "--ring", "--job", "j", "--nproc-per-node", "2", "s.py")
     until(lambda: len(attempts(sandbox)) == 2, "both workers to start a shard", TIMEOUT)
     poll(lambda: sandbox.json("status")["leases"][0]["held"] == 2, "two leased shards")
     first.signal(signal.SIGKILL)
     first.wait()
     sandbox.assert_no_processes()
     assert sandbox.json("status")["state"] == "interrupted"
-    assert "--resume" in sandbox.call("run", "--job", "j", "s.py", "other", code=2).shown
+    assert "--resume" in sandbox.call("run", "--ring", "--job", "j", "s.py", "other", code=2).shown
 
     sandbox.open("gate")
     sandbox.open("kill")
-    sandbox.call("run", "--job", "j", "--nproc-per-node", "3", "s.py")
+    sandbox.call("run", "--ring", "--job", "j", "--nproc-per-node", "3", "s.py")
     assert len(attempts(sandbox)) == 10
     assert not (sandbox.directory / "kill").exists()
     assert attempts(sandbox)["f4"] >= 2
@@ -68,7 +68,7 @@ def test_all_shards_complete_when_the_launcher_and_later_a_worker_are_killed(san
 def test_next_run_processes_only_the_failed_shard(sandbox: Sandbox) -> None:
     sandbox.open("gate")
     sandbox.open("raise")
-    command = ("run", "--job", "j", "--nproc-per-node", "2", "s.py")
+    command = ("run", "--ring", "--job", "j", "--nproc-per-node", "2", "s.py")
     run = sandbox.call(*command, code=1)
     assert "ValueError: f4 is damaged" in run.shown
     (row,) = sandbox.json("shards", "show", "files")

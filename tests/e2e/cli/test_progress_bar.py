@@ -53,7 +53,7 @@ def run_on_terminal(sandbox: Sandbox, *args: str) -> str:
 
 
 def test_script_output_scrolls_above_one_progress_bar(sandbox: Sandbox) -> None:
-    written = run_on_terminal(sandbox, "--nproc-per-node", "2", str(sandbox.script("train.py", RING_SCRIPT)))
+    written = run_on_terminal(sandbox, "--ring", "--nproc-per-node", "2", str(sandbox.script("train.py", RING_SCRIPT)))
     rows = [row.split(ERASE_LINE) for row in written.split("\r\n")]
     erased, visible = [text for row in rows for text in row[:-1]], [row[-1] for row in rows]
 
@@ -74,7 +74,7 @@ def test_restart_mode_draws_no_progress_bar(sandbox: Sandbox) -> None:
 
 def test_healthy_run_logs_only_a_few_lines(sandbox: Sandbox) -> None:
     script = str(sandbox.script("train.py", RING_SCRIPT))
-    run = sandbox.call("run", "--nproc-per-node", "2", "--checkpoint-every-steps", "10", script)
+    run = sandbox.call("run", "--ring", "--nproc-per-node", "2", "--checkpoint-every-steps", "10", script)
     notices = [line for line in run.err if line.startswith("reknit: ")]
     assert any("samples/s" in line for line in notices), run.shown
     assert len(notices) <= 9, run.shown  # A slow machine adds progress lines to the usual seven.

@@ -54,7 +54,8 @@ def start_subscriber(sandbox: Sandbox, env: dict[str, str], *args: str) -> Comma
 def test_program_completes(cluster: Sandbox, block: CodeBlock, tmp_path: Path) -> None:
     script = tmp_path / block.title
     script.write_text(block.code)
-    cluster.call("run", "--nproc-per-node", "2", str(script))
+    flags = ["--ring"] if "reknit.join(" in block.code or "reknit.lease(" in block.code else []
+    cluster.call("run", *flags, "--nproc-per-node", "2", str(script))
 
 
 def test_subscriber_receives_only_the_latest_run_without_credentials(cluster: Sandbox) -> None:

@@ -43,9 +43,9 @@ def test_restart_demo_matches_torchrun(sandbox: Sandbox) -> None:
     assert "SIGKILL" in run_python(sandbox, "demo_restart.py")
 
 
-@pytest.mark.parametrize("script", ["level1_unchanged.py", "level3_ring.py"])
-def test_example_reduces_its_loss(sandbox: Sandbox, script: str) -> None:
-    run = sandbox.call("run", "--nproc-per-node", "2", str(EXAMPLES / script))
+@pytest.mark.parametrize(("script", "flags"), [("level1_unchanged.py", ()), ("level3_ring.py", ("--ring",))])
+def test_example_reduces_its_loss(sandbox: Sandbox, script: str, flags: tuple[str, ...]) -> None:
+    run = sandbox.call("run", *flags, "--nproc-per-node", "2", str(EXAMPLES / script))
     assert float(re.findall(r"loss (\d+\.\d+)", "\n".join(run.out))[-1]) < 1.0
 
 
@@ -54,7 +54,7 @@ def test_embed_gives_the_same_vectors_with_one_and_two_workers(sandbox: Sandbox)
     run_python(sandbox, "embed.py")
     expected = torch.load(result)
     result.unlink()
-    sandbox.call("run", "--nproc-per-node", "2", str(EXAMPLES / "embed.py"))
+    sandbox.call("run", "--ring", "--nproc-per-node", "2", str(EXAMPLES / "embed.py"))
     actual = torch.load(result)
     assert actual["files"] == expected["files"]
     assert torch.equal(actual["vectors"], expected["vectors"])

@@ -86,7 +86,9 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(sandbox:
         env = sandbox.env | clock.env | {"REKNIT_HOME": str(sandbox.home / name), "AHEAD": str(AHEAD[name])}
         env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p2"
         flags = (f"--node={name}", "--nnodes=2:3", "--last-call=120", "--secret-file=secret")
-        sandbox.start("run", *log, *flags, "train.py", "steps", "0.02", "100000", "-1", env=env, wrap=host.wrap)
+        sandbox.start(
+            "run", "--ring", *log, *flags, "train.py", "steps", "0.02", "100000", "-1", env=env, wrap=host.wrap
+        )
         until(lambda: submitted(hosts.hosts["a"]), "the job is submitted", 120)
     notes, near = StepLog(sandbox.directory / "steps"), hosts.hosts["a"].wrap
 

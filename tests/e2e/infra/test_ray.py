@@ -85,7 +85,7 @@ def start(sandbox: Sandbox) -> Iterator[Start]:
 
 
 def train(start: Start, epochs: int) -> Command:
-    run = ["--last-call=120", "train.py", "steps", 0.15, epochs, -1]
+    run = ["--ring", "--last-call=120", "train.py", "steps", 0.15, epochs, -1]
     return start(sys.executable, PROGRAM, "--job=t", "--nnodes=1:2", "--", *run)
 
 

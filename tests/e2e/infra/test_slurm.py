@@ -22,8 +22,7 @@ from support.servers.slurm import ADDRESS, Slurm, cluster
 
 FILES = Path(__file__).parents[3] / "infra" / "slurm"
 PREEMPTIONS = int(os.environ.get("REKNIT_PREEMPTIONS", "2"))
-# Without --ring, the first generation would be a start of ranks, and the first ring would count as an unplanned change.
-ELASTIC_RING = ("--array=1-3", FILES / "elastic.sbatch", "--ring", "--last-call=120")
+ELASTIC_RING = ("--array=1-3", FILES / "elastic.sbatch", "--last-call=120")
 
 
 @pytest.fixture
@@ -36,7 +35,7 @@ def slurm() -> Iterator[Slurm]:
 def script(slurm: Slurm, epochs: int, name: str = "steps", pace: float = 0.04) -> tuple[StepLog, list[object]]:
     (slurm.directory / name).mkdir()
     (slurm.directory / name).chmod(0o777)
-    return StepLog(slurm.directory / name), ["train.py", name, pace, epochs, -1]
+    return StepLog(slurm.directory / name), ["--ring", "train.py", name, pace, epochs, -1]
 
 
 def events(slurm: Slurm, kind: str) -> list[dict[str, Any]]:

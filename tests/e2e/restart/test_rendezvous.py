@@ -169,9 +169,10 @@ def test_occupied_port_is_reported(sandbox: Sandbox, port: int) -> None:
     assert "--rdzv-endpoint" in node.shown
 
 
-def test_ring_mode_fails_when_arguments_differ(sandbox: Sandbox, port: int) -> None:
+def test_ring_mode_rejects_a_node_whose_arguments_differ(sandbox: Sandbox, port: int) -> None:
     sandbox.script("gated.py", "import reknit, signal\nfor _ in reknit.lease('work', range(4)):\n    signal.pause()\n")
-    nodes = [on_loopback(sandbox, port, argument) for argument in ("x", "y")]
-    for node in nodes:
-        assert node.wait(120) == 1, node.shown
-        assert "same command" in node.shown
+    first = on_loopback(sandbox, port, "x", "--ring")
+    first.until("ring mode", 120)
+    second = on_loopback(sandbox, port, "y", "--ring")
+    assert second.wait(120) == 2, second.shown
+    assert "argument 1" in second.shown

@@ -99,7 +99,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredJob]:
     sandbox.script("train.py", SCRIPT)
     flags = (f"--job={JOB}", "--node=n", "--nproc-per-node=2", f"--checkpoint-dir={sandbox.home / 'shared'}")
     try:
-        launcher = sandbox.start("run", *flags, "train.py", ".", "0.05", "100000", "-1")
+        launcher = sandbox.start("run", "--ring", *flags, "train.py", ".", "0.05", "100000", "-1")
         wait_until_training_together(StepLog(sandbox.directory), 2)
         yield SecuredJob(sandbox, keys, launcher)
     finally:

@@ -251,7 +251,7 @@ def service_flags() -> set[str]:
 
 
 def flags_of(container: dict[str, Any]) -> dict[str, str]:
-    return dict(arg.split("=", 1) for arg in container["args"] if arg.startswith("--"))
+    return dict(arg.split("=", 1) for arg in container["args"] if arg.startswith("--") and "=" in arg)
 
 
 def test_kubernetes_reduction_servers_are_optional_and_match_the_schema() -> None:

@@ -120,7 +120,19 @@ async def test_local_provider_starts_missing_nodes_and_returns_surplus(monkeypat
 
 def test_local_node_command_line() -> None:
     argv = command(wanted(2), "local-1")
-    flags = ["--job", "digits", "--node", "local-1", "--nnodes", "1:4", "--nproc-per-node", "2", "--run-id", "r1"]
+    flags = [
+        "--job",
+        "digits",
+        "--node",
+        "local-1",
+        "--ring",
+        "--nnodes",
+        "1:4",
+        "--nproc-per-node",
+        "2",
+        "--run-id",
+        "r1",
+    ]
     assert argv[argv.index("run") + 1 :] == [*flags, "/w/train.py", "--lr", "1"]
     module = JobSubmitted(run="r1", script="pack.train")
     assert command(wanted(2, spec=module), "local-1")[-2:] == ["-m", "pack.train"]

@@ -4,7 +4,7 @@ Example:
     job = Job(sandbox, "j")
     job.up()
     for name in "abc":
-        job.node(name, "--nnodes", "3")
+        job.node(name, "--ring", "--nnodes", "3")
     job.wait_until_training({"a-0", "b-0", "c-0"})
     job.stop()
     job.check()

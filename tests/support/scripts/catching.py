@@ -41,7 +41,7 @@ def count_skipped(ring: Any, *_: Any, **__: Any) -> int:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     ring.track(model=model, optimizer=optimizer)
     skipped = 0
-    for step in ring.steps([*ROWS[:32]], micro_batch=8, slots=4, steps=12, seed=0):
+    for step in ring.steps([ROWS[index] for index in range(32)], micro_batch=8, slots=4, steps=12, seed=0):
         for x, y in step:
             if step.index == 11:
                 skipped += 1

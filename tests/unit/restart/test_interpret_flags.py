@@ -8,6 +8,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import typer.main
 from torch.distributed.argparse_util import check_env, env
@@ -18,7 +19,7 @@ from reknit.cli.app import application
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.settings import NAMES, Settings, env_names
-from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobSubmitted, ModeSelected
+from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobSubmitted
 from reknit.events.subjects import valid_name
 from reknit.launcher import local_addresses, rendezvous
 from reknit.launcher.torchrun_flags import Rendezvous, TorchrunConfig, interpret, name_from, parse_endpoint
@@ -164,11 +165,11 @@ def test_shutdown_timeout_sets_the_grace_period() -> None:
 @pytest.mark.parametrize(
     ("command", "mode"),
     [
-        ("", "undecided"),
+        ("", "restart"),
         ("--ring", "ring"),
         ("--no-python", "restart"),
         ("--tf-config", "restart"),
-        ("--no-python --run-path", "undecided"),
+        ("--no-python --run-path", "restart"),
     ],
 )
 def test_mode_at_submission(command: str, mode: str) -> None:
@@ -188,15 +189,17 @@ def test_host_advertises_external_address_when_its_name_resolves_to_loopback(
     assert (meeting.may_host, meeting.address) == (True, local_addresses.external_address())
 
 
-SUBMITTED = JobSubmitted(run="old", script="a.py", mode="undecided", min_nodes=2, max_nodes=2)
-OTHER_COMMAND = JobSubmitted(run="new", script="a.py", args=("--other",), mode="undecided")
+SUBMITTED = JobSubmitted(run="old", script="a.py", mode="restart", min_nodes=2, max_nodes=2)
+OTHER_COMMAND = JobSubmitted(run="new", script="a.py", args=("--other",), mode="restart")
 JOINED = AgentJoined(node="a", run="old", host="h", pid=1, nproc=1, identity="job-uid")
-RING = ModeSelected(run="old", mode="ring", worker="a-0", reason="called reknit.join()")
+RING = msgspec.structs.replace(SUBMITTED, mode="ring")
 
 
-def decide(joining_node: JoiningNode, *events: Event, alive: str = "") -> StartDecision | JoinDecision | ExitDecision:
+def decide(
+    joining_node: JoiningNode, *events: Event, alive: str = "", spec: JobSubmitted = SUBMITTED
+) -> StartDecision | JoinDecision | ExitDecision:
     run_state = lifecycle.RunState()
-    for seq, event in enumerate((SUBMITTED, JOINED, *events), 1):
+    for seq, event in enumerate((spec, JOINED, *events), 1):
         run_state = lifecycle.read(run_state, event, seq)
     return lifecycle.decide_join("j", run_state, joining_node, alive.split(), attended=bool(alive))
 
@@ -205,16 +208,16 @@ def test_abandoned_run_is_replaced_unless_it_is_in_ring_mode() -> None:
     assert decide(JoiningNode(OTHER_COMMAND, "a"), AgentLeft(node="a")) == StartDecision(
         OTHER_COMMAND, 1, gives_up="old"
     )
-    assert decide(JoiningNode(SUBMITTED, "a"), RING, AgentLeft(node="a")) == JoinDecision(
-        SUBMITTED, "a", interrupted=True
-    )
+    assert decide(JoiningNode(RING, "a"), AgentLeft(node="a"), spec=RING) == JoinDecision(RING, "a", interrupted=True)
 
 
 def test_rendezvous_admits_spares_and_other_arguments_unless_run_is_in_ring_mode() -> None:
     joining_node = JoiningNode(OTHER_COMMAND, "c", rendezvous=True)
     assert decide(joining_node, alive="a b") == JoinDecision(SUBMITTED, "c", interrupted=False)
     with pytest.raises(UsageError, match="argument 1"):
-        decide(joining_node, RING, alive="a")
+        decide(
+            JoiningNode(msgspec.structs.replace(OTHER_COMMAND, mode="ring"), "c", rendezvous=True), alive="a", spec=RING
+        )
     with pytest.raises(UsageError, match="argument 1"):
         decide(JoiningNode(OTHER_COMMAND, "c"), alive="a")
 
@@ -223,3 +226,10 @@ def test_node_is_late_for_completed_run_only_when_run_id_matches() -> None:
     end = JobFinished(run="old", outcome="completed")
     assert isinstance(decide(JoiningNode(SUBMITTED, "b"), end), StartDecision)
     assert decide(JoiningNode(SUBMITTED, "b", identity="job-uid"), end) == ExitDecision(end)
+
+
+@pytest.mark.parametrize("rendezvous", [False, True])
+@pytest.mark.parametrize(("job", "command"), [(RING, SUBMITTED), (SUBMITTED, RING)])
+def test_node_in_a_different_mode_is_rejected(job: JobSubmitted, command: JobSubmitted, rendezvous: bool) -> None:
+    with pytest.raises(UsageError, match="--ring"):
+        decide(JoiningNode(command, "c", rendezvous=rendezvous), alive="a", spec=job)

@@ -15,7 +15,6 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
     Member,
-    ModeSelected,
     NodeHeartbeat,
     NodeQuarantined,
     NodeReady,
@@ -53,7 +52,7 @@ class Cluster:
         self.steps: dict[int, int] = {}  # The step counter of each rank that has one.
         self._incarnations = itertools.count(1)
         size = {"min_nodes": len(nodes), "max_nodes": len(nodes), "nproc_per_node": 2, "stuck_after": 0}
-        self.desk.publish(JobSubmitted(run="r", script="train.py", mode="undecided", **size | spec))
+        self.desk.publish(JobSubmitted(run="r", script="train.py", mode="restart", **size | spec))
         self.join(nodes)
 
     @property
@@ -385,14 +384,6 @@ def test_stop_request_ends_the_run_as_stopped() -> None:
     for rank in range(2):
         cluster.exit(rank, 0, expected=True)
     assert cluster.end.outcome == "stopped"
-
-
-@pytest.mark.parametrize("modes", [("ring", "restart"), ("restart", "ring")])
-def test_mixed_modes_fail_the_run(modes: tuple[Any, Any]) -> None:
-    cluster = Cluster("a")
-    cluster.desk.publish(*(ModeSelected("r", mode, f"a-{index}", "called it") for index, mode in enumerate(modes)))
-    cluster.wait(0.25)
-    assert cluster.end.outcome == "failed"
 
 
 def test_restarted_service_has_the_same_state() -> None:

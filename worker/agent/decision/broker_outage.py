@@ -13,7 +13,6 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
     Member,
-    ModeSelected,
     WorkerCaughtUp,
     WorkerDying,
     WorkerExited,
@@ -58,7 +57,7 @@ class OutageReporter:
 # are not cached (sample ledger, alerts, checkpoints) are lost, and tools that verify a run from the log report the gap.
 
 
-_STANDING_REQUEST = JobScaled | HostsListed | JobStopRequested | ModeSelected
+_STANDING_REQUEST = JobScaled | HostsListed | JobStopRequested
 """Job-level requests, such as scaling or stopping, that stay in effect until one of the same kind replaces them."""
 
 
@@ -93,7 +92,7 @@ def cache_event(known: EventCache, event: Event) -> EventCache:  # noqa: PLR0911
             return dataclasses.replace(known, registered={**known.registered, worker: event})
         case WorkerExited() | WorkerDying():
             return dataclasses.replace(known, ended={**known.ended, event.worker: event})
-        case JobScaled() | HostsListed() | JobStopRequested() | ModeSelected() if known.spec is not None:
+        case JobScaled() | HostsListed() | JobStopRequested() if known.spec is not None:
             return dataclasses.replace(known, requests={**known.requests, kind_of(event): event})
     return known
 

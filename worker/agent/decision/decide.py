@@ -13,7 +13,6 @@ from reknit.events import (
     JobScaled,
     JobStopRequested,
     JobSubmitted,
-    ModeSelected,
     NodeQuarantined,
     TargetsSet,
     WorkerFailed,
@@ -33,6 +32,7 @@ from .devices import lease_device
 from .frozen_process import update_stall
 from .state import (
     Action,
+    Connecting,
     Decision,
     Dying,
     EventReceived,
@@ -45,7 +45,6 @@ from .state import (
     Preloaded,
     Report,
     RestartRequested,
-    Selected,
     Signaled,
     StartupCompleted,
     State,
@@ -80,12 +79,12 @@ def _dispatch(state: State, trigger: Input) -> Decision:  # noqa: C901 - There i
     match trigger:
         case Dying():
             decision = exits.on_dying(state, trigger)
-        case Exited() if ranks.manages(state, trigger.worker):
+        case Exited() if state.training_mode == "restart":
             decision = ranks.on_exit(state, trigger)
         case RestartRequested():
             decision = ranks.on_restart_requested(state, trigger)
-        case Selected():
-            decision = ranks.on_selected(state, trigger, trigger.now)
+        case Connecting():
+            decision = ranks.on_connecting(state, trigger)
         case Preloaded():
             decision = ranks.on_preloaded(state, trigger.now)
         case Exited():
@@ -111,8 +110,6 @@ def _on_event(state: State, trigger: EventReceived) -> Decision:  # noqa: PLR091
             return Decision(replace(state, submitted=state.submitted or run == state.run))
         case JobFinished(run=state.run) as event if state.mode != "failing":
             return shutdown.finish(state, event, trigger.now)
-        case ModeSelected() as event:
-            return ranks.on_mode(state, event, trigger.now)
         case WorldChanged(mode="restart") as event:
             return ranks.on_world(state, event, trigger.now)
         case WorkerFailed() as event if event.rank >= 0:

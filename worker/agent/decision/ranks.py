@@ -1,4 +1,4 @@
-"""The agent's decisions about starting and stopping ranks in restart mode, and before a mode has been selected.
+"""The agent's decisions about starting and stopping ranks in restart mode.
 
 The agent keeps one idle process per local rank, publishes ``node.ready``, and starts the processes when the membership
 service assigns their ranks. When an attempt (one launch of all ranks) ends, the agent stops all of its ranks and forks
@@ -14,7 +14,6 @@ import msgspec
 from reknit.config.address import split
 from reknit.events import (
     Member,
-    ModeSelected,
     NodeReady,
     RankError,
     WorkerExited,
@@ -25,7 +24,7 @@ from reknit.events import (
 from reknit.status.exit_status import signal_name
 
 from . import shutdown
-from .state import Decision, Exited, Post, RestartRequested, Selected, StartRanks, State, WorkerRecord, add_worker
+from .state import Connecting, Decision, Exited, Post, RestartRequested, StartRanks, State, WorkerRecord
 
 STOPPED_AFTER = 3.0
 """Seconds for which a rank may be suspended by a signal before it counts as failed. Debugger stops are exempt."""
@@ -35,7 +34,7 @@ _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.
 
 def on_world(state: State, world: WorldChanged, now: float) -> Decision:
     """Handle a membership change in restart mode: stop this node's running ranks, or start the newly assigned ones."""
-    if world.run != state.run or state.training_mode == "ring" or world.generation <= state.attempt:
+    if world.run != state.run or world.generation <= state.attempt:
         return Decision(state)
     state = replace(state, others_run=world.status == "running")
     if state.attempt:
@@ -53,47 +52,17 @@ def on_world(state: State, world: WorldChanged, now: float) -> Decision:
     return Decision(state, (StartRanks(world, serve_store=not state.untrusted),))
 
 
-def on_selected(state: State, selected: Selected, now: float) -> Decision:
-    """Publish the training mode (ring or restart) that a script on this node has selected."""
-    record = state.record(selected.worker)
-    if record is None or record.phase != "alive":
+def on_connecting(state: State, connecting: Connecting) -> Decision:
+    """Fail a rank that opens unauthenticated connections between the hosts of a secured cluster."""
+    record = state.record(connecting.worker)
+    if record is None or record.phase != "alive" or not state.untrusted:
         return Decision(state)
-    if selected.mode == "restart" and selected.uses_network and state.untrusted and state.training_mode != "ring":
-        return _refuse_untrusted_network(state, record, now)
-    if selected.mode in (state.training_mode, *state.selections):
-        return Decision(state)
-    event = ModeSelected(run=state.run, mode=selected.mode, worker=selected.worker, reason=selected.reason)
-    state = replace(state, selections=state.selections | {selected.mode})
-    return Decision(state, (Post(event, f"mode/{state.run}/{selected.mode}"),))
-
-
-def _refuse_untrusted_network(state: State, record: WorkerRecord, now: float) -> Decision:
     error = (
         "this cluster is secured, but the connections of torch.distributed are not authenticated or encrypted; "
         "pass --trust-network on all nodes to allow them between hosts"
     )
     record = replace(record, rank_error=RankError(summary=error, traceback="", origin="", fatal=True))
-    return _kill_failed(state, record, now)
-
-
-def on_mode(state: State, event: ModeSelected, now: float) -> Decision:
-    """Switch the agent to the job's training mode (ring or restart).
-
-    In ring mode, idle processes are replaced with ring workers, and spare workers are started.
-    """
-    if event.run != state.run or state.training_mode != "undecided":
-        return Decision(state)
-    decision = Decision(replace(state, training_mode=event.mode))
-    if event.mode == "restart" or state.mode not in {"starting", "running"}:
-        return decision
-    for record in state.records:
-        if record.wanted and record.phase == "empty":
-            decision = Decision(decision.state.with_record(replace(record, phase="waiting", due=now)), decision.do)
-        elif record.phase == "alive" and record.rank >= 0:
-            decision = Decision(decision.state.with_record(replace(record, member=False)), decision.do)
-    for _ in range(state.spares):
-        decision = Decision(add_worker(decision.state, now)[0], decision.do)
-    return decision
+    return _kill_failed(state, record, connecting.now)
 
 
 def on_failure(state: State, failure: WorkerFailed, now: float) -> Decision:
@@ -114,17 +83,6 @@ def on_preloaded(state: State, now: float) -> Decision:
     """On a standby node, replace the idle rank processes with new ones that have the script's imports preloaded."""
     is_spare = state.others_run and not state.attempt
     return _replace_idle_processes(state, now) if is_spare else Decision(state)
-
-
-def manages(state: State, worker: str) -> bool:
-    """Return whether a worker's exit is handled by the restart-mode logic instead of the ring-mode logic.
-
-    In ring mode, this is true only for processes that were idle or stopping when the job switched to ring mode.
-    """
-    record = state.record(worker)
-    if state.training_mode != "ring" or record is None:
-        return True
-    return bool(record.address) and (record.rank < 0 or record.why == _RESTART)
 
 
 def on_exit(state: State, exited: Exited) -> Decision:
@@ -153,7 +111,7 @@ def on_exit(state: State, exited: Exited) -> Decision:
     )
     post = Post(event, f"exited/{record.worker}/{record.incarnation}")
     vacant = WorkerRecord(record.worker, "empty", record.wanted, attempt=record.attempt, incarnation=record.incarnation)
-    if record.rank < 0 or state.training_mode == "ring":  # Nothing else has to stop.
+    if record.rank < 0:  # Nothing else has to stop.
         if record.wanted and state.mode == "running":
             vacant = replace(vacant, phase="waiting", due=exited.now + (0.0 if requested else _RESPAWN_PAUSE))
         return Decision(state.with_record(vacant), (post,))
@@ -164,7 +122,7 @@ def on_exit(state: State, exited: Exited) -> Decision:
 def reconcile(state: State, now: float) -> Decision:
     """Reconcile this node's rank processes with the desired number of ranks. Called after every reducer input."""
     if state.training_mode == "ring":
-        return _replace_idle_processes(state, now)
+        return Decision(state)
     if state.attempt:
         return _supervise(state, now)
     if state.mode != "running":
@@ -232,7 +190,7 @@ def _kill_failed(state: State, record: WorkerRecord, now: float) -> Decision:
 def _replace_idle_processes(state: State, now: float) -> Decision:
     decision = Decision(state)
     for record in state.records:
-        if record.phase == "alive" and record.address and record.rank < 0:
+        if record.phase == "alive" and record.rank < 0:
             decision = shutdown.kill(decision.state, record, now, "it is idle").onto(decision.do)
     return decision
 

@@ -110,11 +110,9 @@ class State:
     linger_until: float | None = None  # Monotonic time until which an agent without workers waits for the run to end.
     stop_signal: int = signal.SIGTERM  # The signal with which ranks are asked to stop.
     training_mode: events.Mode = "ring"
-    # The remaining fields are only used outside ring mode. See `ranks.py`.
+    # The remaining fields are only used in restart mode. See `ranks.py`.
     node_rank: int = -1
-    spares: int = 0  # Workers to add if the job selects ring mode.
     allow_remote: bool = True  # torch's unauthenticated connections may span hosts.
-    selections: frozenset[str] = frozenset()  # The modes that this agent has published.
     announced: tuple[events.Member, ...] = ()  # The processes in the latest `node.ready`.
     announcements: int = 0
     attempt: int = 0  # Generation of the attempt that this node takes part in; 0 if there is none.
@@ -243,14 +241,11 @@ class Exited:
 
 
 @dataclass(frozen=True, slots=True)
-class Selected:
-    """Reducer input: the script in a rank process has selected a training mode (ring or restart)."""
+class Connecting:
+    """Reducer input: the script in a rank process has started to use the connections of ``torch.distributed``."""
 
     worker: str
-    mode: Literal["restart", "ring"]
-    reason: str
     now: float
-    uses_network: bool = False  # The script is about to open connections, as opposed to having exited.
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,7 +288,7 @@ Input = (
     | Exited
     | Ticked
     | Signaled
-    | Selected
+    | Connecting
     | Preloaded
     | RestartRequested
 )

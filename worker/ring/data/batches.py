@@ -16,9 +16,10 @@ from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.sampling.drawn_order import EpochOrder
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.sampling.stream_position import LaneNote
+from reknit.worker.process.global_generators import seed_all
 
 from . import dataset_fingerprint
-from .random_generators import ReachableGenerators, seed_all, seed_each
+from .random_generators import ReachableGenerators, seed_each
 
 Collate = Callable[[list[Any]], Any]
 

@@ -30,11 +30,12 @@ from reknit.events.common import Order
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.sampling.drawn_order import Batch, EpochOrder, interleave, rebatch, split_batches, split_by_rank
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.worker.process.global_generators import preserve_rng, seed_all
 from reknit.worker.state import content_digest
 
 from .batches import Batches, Collate, Fetch, Fetched, length_of
 from .prefetch import AHEAD, BatchRequest, Key, LoaderFetch
-from .random_generators import ReachableGenerators, preserve_rng, seed_all
+from .random_generators import ReachableGenerators
 
 _KEPT = 2
 """Number of epochs whose order is cached: the current one, and the previous one for steps that are still in progress.

@@ -33,11 +33,12 @@ from reknit.runtime.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.sampling import stream_position
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.sampling.stream_position import LaneNote, Position, StreamLayout
+from reknit.worker.process.global_generators import seed_all
 from reknit.worker.state import content_digest
 
 from .batches import Batches, Collate, Fetch, Fetched
 from .prefetch import AHEAD, BatchRequest, Key, LoaderFetch
-from .random_generators import ReachableGenerators, seed_all
+from .random_generators import ReachableGenerators
 
 _STATE_BYTES = 1 << 16
 """Maximum size in bytes of the iterable dataset state that workers exchange.

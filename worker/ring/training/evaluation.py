@@ -33,9 +33,9 @@ from reknit.events import (
 from reknit.runtime import _stdlib_compat, log
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.worker.process import script_misuse
+from reknit.worker.process.global_generators import seed_all
 from reknit.worker.ring.collective.means import Sums, ordered_means
 from reknit.worker.ring.data.batches import Collate, Fetch, length_of
-from reknit.worker.ring.data.random_generators import seed_all
 from reknit.worker.ring.runtime.driver import RingDriver
 
 from .evaluation_scores import Difference, ScoreTable, WorkSplit, pack, unpack

@@ -29,8 +29,8 @@ from reknit.checkpoint.formats.non_tensor_codec import dtype_name, parse_dtype
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.process.accelerator import Downloads
+from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.reduction.flat_layout import TensorSpec
-from reknit.worker.ring.data.random_generators import preserve_rng
 
 from .tracked import Merge, Tracked
 

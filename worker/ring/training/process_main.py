@@ -1,9 +1,4 @@
-"""The lifecycle of a ring mode worker process, from fork to exit.
-
-If the job is known to use ring mode, for example because of ``--ring``, the agent's forkserver calls ``main``.
-Otherwise, the process starts as an ordinary ``torch.distributed`` worker, and receives ``become_ring_worker`` and
-``finish`` in a ``RingMode`` object so that it can switch to ring mode later.
-"""
+"""The lifecycle of a ring mode worker process, from fork to exit."""
 
 from __future__ import annotations
 
@@ -29,7 +24,6 @@ from reknit.worker.process import (
     cpu_priority,
     current_session,
     device_lease,
-    mode,
     packages_to_preload,
     script_runner,
     script_snapshot,
@@ -56,22 +50,19 @@ def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
         cpu_priority.lower()
     script_runner.become_main_process()
     script_runner.reseed()
-    become_ring_worker(order, stdout, stderr)
+    _set_up_process(order, stdout, stderr)
     context = from_env(WORKER, WorkerContext)
     process_title.set_title(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
-    if context.ring:
-        device_lease.hide_other_gpus(context.device)
-        device_lease.make_current(context.device)  # This covers the accelerators that cannot be hidden.
-    else:
-        mode.on_select_ring(_use_leased_device)
+    device_lease.hide_other_gpus(context.device)
+    device_lease.make_current(context.device)  # This covers the accelerators that cannot be hidden.
     seed_generators(context)
     _use_source_snapshot()
     packages_to_preload.record_baseline()
-    finish(script_runner.run(order.script, order.args, module=order.module), must_join=context.ring)
+    _finish(script_runner.run(order.script, order.args, module=order.module))
 
 
-def become_ring_worker(order: WorkerSpec, stdout: Connection, stderr: Connection) -> None:
-    """Set up the streams, signals, environment and threads of a ring worker. Must be called in the main thread."""
+def _set_up_process(order: WorkerSpec, stdout: Connection, stderr: Connection) -> None:
+    """Set up the streams, signals, environment and threads of a ring worker."""
     if order.lifeline is not None:
         with suppress(OSError):  # The agent then notices the death of this process a little later.
             hold_as_worker(order.lifeline)
@@ -82,16 +73,11 @@ def become_ring_worker(order: WorkerSpec, stdout: Connection, stderr: Connection
     _keep_freed_memory()
 
 
-def finish(error: BaseException | None, *, must_join: bool = False) -> NoReturn:
-    """Report how the script of a ring worker ended, and exit.
-
-    Args:
-        error: The exception that ended the script, if any.
-        must_join: Whether it is an error if the script never used the ring.
-    """
-    unused = must_join and not current_session.has_joined() and not current_session.was_asked_to_leave()
+def _finish(error: BaseException | None) -> NoReturn:
+    """Report the exception that ended the script, if any, and exit. It is an error if the script never joined."""
+    unused = not current_session.has_joined() and not current_session.was_asked_to_leave()
     if unused and (error is None or (isinstance(error, SystemExit) and not error.code)):
-        error = UsageError("ring mode was selected, but the script never joined the ring", hint=_USE_RESTART_MODE)
+        error = UsageError("--ring was given, but the script never joined the ring", hint=_USE_RESTART_MODE)
     elif unused and isinstance(error, Exception) and not isinstance(error, ReknitError):
         error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
     code = _report_exit(error)
@@ -134,12 +120,6 @@ def _flush(session: current_session.ActiveSession) -> None:
     """Send the session's pending events, because this process exits without the interpreter's finalization."""
     if session.bus is not None:
         session.bus.close(_REPORT_SECONDS)
-
-
-def _use_leased_device(reason: str) -> None:
-    """Take the leased device at the point of the script at which the job's first workers took theirs."""
-    mode.check_devices_are_unused(reason)
-    device_lease.make_current(from_env(WORKER, WorkerContext).device)
 
 
 def _use_source_snapshot() -> None:

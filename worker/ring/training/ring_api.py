@@ -18,7 +18,7 @@ from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime import _stdlib_compat, torch_features
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
-from reknit.worker.process import current_session, mode, sigterm
+from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.failure import Interrupted, is_script_error
 from reknit.worker.ring.data.batches import Collate
 from reknit.worker.ring.data.inputs import batches_of, resolve_eval_inputs
@@ -395,11 +395,11 @@ def _is_a_script() -> bool:
 
 
 def join() -> Ring:
-    """Join the job that ``reknit run`` started this process for. Without a launcher, train as a single worker.
+    """Join the job of ``reknit run --ring``. Without a launcher, train as a single worker.
 
     Raises:
         StateError: If this process has already joined.
-        UsageError: If ``reknit run`` has no ``--ring`` flag, and the script has already used one of several devices.
+        UsageError: If ``reknit run`` has no ``--ring`` flag.
             Also raised in a child process of ``multiprocessing`` that is importing the script.
         UnsupportedInRingMode: If the script has already finished a training. A run has only one.
         ControlPlaneUnreachable: If the broker does not respond within ten minutes.
@@ -422,7 +422,7 @@ def join() -> Ring:
         raise StateError(
             "this process has already called reknit.join()", hint="call reknit.join() only once in a process"
         )
-    mode.select_ring("called reknit.join()")
+    current_session.require_ring_mode("reknit.join()")
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
     if current_session.has_trained() and (context is not None or _is_a_script()):
         raise UnsupportedInRingMode(

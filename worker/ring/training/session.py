@@ -60,7 +60,7 @@ _FLUSH_TIMEOUT = 5.0
 
 ONE_TRAINING_PER_RUN = (
     "a run can train only once, because a replacement worker would start with the first training loop. Use one "
-    "job for each fold or stage, and pass it as an argument: reknit run --job fold$fold train.py $fold"
+    "job for each fold or stage, and pass it as an argument: reknit run --ring --job fold$fold train.py $fold"
 )
 
 

@@ -18,7 +18,7 @@ def test_resumed_run_reaches_the_weights_of_the_old_run(sandbox: Sandbox) -> Non
     shutil.copytree(DATA / "old", sandbox.directory / "saved/old")
     shutil.copy(DATA / "train.py", sandbox.directory)
     flags = ("--job", "old", "--checkpoint-dir", "saved", "--resume", "latest")
-    sandbox.call("run", *flags, "train.py", "history.json", "0")
+    sandbox.call("run", "--ring", *flags, "train.py", "history.json", "0")
     history = json.loads((sandbox.directory / "history.json").read_text())
     assert list(map(int, history)) == list(range(7, 17))
     for name, expected in json.loads((DATA / "weights.json").read_text())["16"].items():

@@ -293,34 +293,20 @@ accelerator = cuda = SimpleNamespace(
 """
 
 
-@pytest.mark.parametrize(
-    ("ring", "statement", "expected"),
-    [
-        (True, "pass", ["4", "5", "6"]),
-        (False, "substitution.select_ring('imported a Trainer')", ["4", "5", "6"]),
-        (False, "pass", ["4,5,6,7"] * 3),
-    ],
-)
 @pytest.mark.slow
-def test_other_gpus_are_hidden_only_with_ring_flag_or_trainer(
-    make_agent: Make, tmp_path: Path, ring: bool, statement: str, expected: list[str]
-) -> None:
-    """These processes start as ring workers, as replacements do. The text of the script has no influence."""
+def test_ring_worker_sees_only_its_own_gpu(make_agent: Make, tmp_path: Path) -> None:
     agent = make_agent(
-        f"""
+        """
         import json, os
         import torch  # This script does not use cuda:0.
-        from reknit.worker.integrations import substitution
-        {statement}
         worker = json.loads(os.environ["REKNIT_WORKER"])["worker"]
         with open(worker + ".gpu", "w") as file:
             file.write(os.environ["CUDA_VISIBLE_DEVICES"])
         os._exit(0)  # With --ring, it is an error to return without having joined.
         """,
         nproc=3,
-        ring=ring,
     ).submit()
     (tmp_path / "torch.py").write_text(TORCH_WITH_FOUR_GPUS)
     agent.start({"CUDA_VISIBLE_DEVICES": "4,5,6,7"})
     assert agent.wait() == 0, agent.output()
-    assert [(tmp_path / f"w0-{index}.gpu").read_text() for index in range(3)] == expected
+    assert [(tmp_path / f"w0-{index}.gpu").read_text() for index in range(3)] == ["4", "5", "6"]

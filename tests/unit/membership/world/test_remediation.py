@@ -121,7 +121,7 @@ def test_restarted_service_does_not_repeat_remediation() -> None:
     assert fresh.log_state.replacing == {"a-0": 1}
 
 
-@pytest.mark.parametrize("mode", ["undecided", "restart"])
+@pytest.mark.parametrize("mode", ["restart"])
 def test_no_remedy_is_applied_outside_ring_mode(mode: Any) -> None:
     log_state = remediation.track_alert(job("a-0", "b-0").services[0].view.log_state, memory_alert("a-0"))
     now = log_state.clock + 1000.0

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from reknit.worker.ring.data.random_generators import preserve_rng, seed_all
+from reknit.worker.process.global_generators import preserve_rng, seed_all
 
 
 class SeedOnlyModule:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import reknit
-from reknit.worker.process import device_lease, mode
+from reknit.worker.process import device_lease
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
@@ -62,7 +62,6 @@ def ring_device(lease: int) -> torch.device:
 @pytest.mark.parametrize(("lease", "index"), [(0, 0), (3, 3), (5, 1)])
 def test_leased_device_is_current_device_and_ring_device(gpus: Gpus, lease: int, index: int) -> None:
     assert torch.cuda.is_available()
-    assert not device_lease.is_too_late()
     device_lease.make_current(lease)
     assert gpus.current == index
     assert ring_device(lease) == torch.device("cuda", index)
@@ -85,27 +84,3 @@ def test_other_gpus_are_hidden_without_initializing_cuda(gpus: Gpus, visible: st
     assert os.environ[VISIBLE] == expected
     assert not gpus.is_initialized()
     assert ring_device(lease) == torch.device("cuda", 0)
-
-
-@pytest.mark.parametrize(("visible", "expected"), [("0,1", True), ("1", False)])
-def test_lease_is_too_late_when_script_has_used_one_of_several_gpus(gpus: Gpus, visible: str, expected: bool) -> None:
-    os.environ[VISIBLE] = visible
-    gpus.init()
-    assert device_lease.is_too_late() == expected
-
-
-@pytest.mark.parametrize("asked_driver", [False, True])
-def test_hiding_gpus_is_too_late_when_driver_has_read_the_variable(gpus: Gpus, asked_driver: bool) -> None:
-    if asked_driver:
-        gpus.is_available()
-    device_lease.hide_other_gpus_late(2)
-    assert device_lease.is_too_late() == asked_driver
-
-
-def test_only_first_selection_of_ring_mode_changes_current_device(gpus: Gpus, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mode, "_callback", lambda _reason: device_lease.make_current(2))
-    mode.select_ring("called reknit.join()")
-    assert gpus.current == 2
-    gpus.set_device_index(3)
-    mode.select_ring("called reknit.lease()")
-    assert gpus.current == 3

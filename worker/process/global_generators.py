@@ -1,0 +1,60 @@
+"""Seeds and preserves the global random number generators of torch, its accelerator, NumPy and ``random``."""
+
+from __future__ import annotations
+
+import functools
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+
+def seed_all(seed: int) -> None:
+    """Seed the global generators of torch, its accelerator, NumPy and ``random``."""
+    # `torch.manual_seed` takes milliseconds, because it formats the call stack for each unused kind of device.
+    torch.default_generator.manual_seed(seed)
+    if (module := _accelerator_module()) is not None:
+        getattr(module, "manual_seed_all", torch.manual_seed)(seed)
+    np.random.seed(seed & 0xFFFFFFFF)
+    random.seed(seed)
+
+
+@contextmanager
+def preserve_rng() -> Iterator[None]:
+    """Restore the global RNG states of torch, its accelerator, NumPy and ``random`` when the context exits."""
+    module = _accelerator_module()
+    # Reading a state would initialize an accelerator that the script has not used.
+    is_readable = hasattr(module, "get_rng_state") and _is_initialized(module)
+    device_states = [module.get_rng_state(index) for index in range(module.device_count())] if is_readable else []
+    states = torch.get_rng_state(), np.random.get_state(), random.getstate()
+    try:
+        yield
+    finally:
+        torch.set_rng_state(states[0])
+        np.random.set_state(states[1])
+        random.setstate(states[2])
+        for index, state in enumerate(device_states):
+            module.set_rng_state(state, index)
+
+
+def _accelerator_module() -> Any:
+    """Return the module of the accelerator, such as ``torch.cuda``, or None if the machine has no such device."""
+    accelerator = torch.accelerator.current_accelerator()
+    if accelerator is None:
+        return None
+    module = torch.get_device_module(accelerator)
+    # An initialized accelerator may have a device that was not visible when the devices were counted.
+    return module if _is_initialized(module) or _has_devices(module) else None
+
+
+def _is_initialized(module: Any) -> bool:
+    """Return whether an accelerator is initialized. One that has no lazy initialization always is."""
+    return not hasattr(module, "is_initialized") or module.is_initialized()
+
+
+@functools.cache  # Counting is too slow to repeat for each micro-batch.
+def _has_devices(module: Any) -> bool:
+    return bool(module.device_count())
