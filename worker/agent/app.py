@@ -33,7 +33,6 @@ from reknit.runtime.formatting import format_names
 from reknit.runtime.prctl import adopt_orphans
 from reknit.worker.process import liveness_lock, packages_to_preload
 from reknit.worker.process.environment import choose_threads, foreign_variables
-from reknit.worker.process.memory import NodeMemory
 
 from . import endpoints, procfs
 from .bandwidth import Bandwidth
@@ -69,6 +68,7 @@ from .node_resources import Disk, measure_resources, worker_capacity
 from .orphans import OrphanKiller
 from .output import Console, Log, SeenTracebacks
 from .ranks import Ranks
+from .snapshot_store import SnapshotStore
 from .tracing import TracingPublisher
 from .worker_process import ExitWatcher, LivenessLocks, WorkerProcess, worker_spec
 
@@ -96,7 +96,7 @@ class Agent:
         self._orphan_killer = OrphanKiller()
         self._disk = Disk(context.log_dir)
         self._resources = measure_resources((), self._disk, context.memory_bytes)
-        self._memory = NodeMemory()
+        self._snapshots = SnapshotStore(context)
         self._liveness_locks = LivenessLocks(self._report)
         self._publisher = TracingPublisher(context.node, context.run)
         self._deaths, self._bandwidth = DeathNotices(context), Bandwidth(context)
@@ -108,7 +108,7 @@ class Agent:
         self._forking = asyncio.Lock()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._event_cache = EventCache(context.run)
-        self._ranks = Ranks(context, self._running, self._feed, self._post)
+        self._ranks = Ranks(context, self._snapshots, self._running, self._feed, self._post)
         self._store: ForkServerProcess | None = None
         self._imports_file = packages_to_preload.imports_path(forkserver.sources)
         self._recorded_imports = self._imports_file.with_suffix(".recorded")
@@ -335,7 +335,7 @@ class Agent:
             **self._resources,
             bandwidth=self._bandwidth.measured,
             **self._gossip.report(),
-            **self._memory.heartbeat_fields(),
+            **self._snapshots.heartbeat_fields(),
             ranks=self._ranks.heartbeats(),
         )
         self._bandwidth.measure(heartbeat.rtt)
@@ -466,7 +466,7 @@ class Agent:
                 line=line,
                 sources=self._forkserver.sources,
                 trace=self._publisher.startup_trace(worker),
-                memory=self._memory.paths,
+                memory=self._snapshots.ring_paths(),
             )
             rank = channel = None
             try:

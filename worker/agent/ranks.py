@@ -79,6 +79,7 @@ class Ranks:
 
     Args:
         context: The agent's configuration.
+        snapshots: Keeps the snapshots of ``reknit.State``.
         running: The agent's processes by worker name.
         feed: Passes an input to the agent's reducer.
         post: Publishes an event.
@@ -87,13 +88,14 @@ class Ranks:
     def __init__(
         self,
         context: AgentContext,
+        snapshots: SnapshotStore,
         running: Mapping[str, WorkerProcess],
         feed: Callable[[Input], None],
         post: Callable[[Post], None],
     ) -> None:
         self._context, self._options = context, context.ranks
         self._running, self._feed, self._post = running, feed, post
-        self._snapshots = SnapshotStore(context)
+        self._snapshots = snapshots
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._processes: dict[str, RankProcess] = {}
         self._servers: dict[str, ReductionServerJoined] = {}

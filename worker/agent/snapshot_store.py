@@ -2,29 +2,40 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict
 
 from reknit.config.child_process_env import RunContext
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_connection import SideServer
-from reknit.worker.state.snapshots import transfer
+from reknit.runtime import memfd
+from reknit.worker.state.snapshots import header, transfer
 
 if TYPE_CHECKING:
     from reknit.links.listener import Listener
 
 
-class SnapshotStore:
-    """Keeps in-memory snapshots of the training state in the agent, so that they survive a restart of the ranks.
+class SnapshotMetrics(TypedDict):
+    """The fields of a node heartbeat that describe its in-memory snapshots."""
 
-    Each snapshot is an anonymous shared memory file. The kernel frees it when the agent and the ranks have exited.
+    copied: int
+    copied_bytes: int
+
+
+class SnapshotStore:
+    """Keeps in-memory snapshots of the training state in the agent, so that they outlive the workers.
+
+    Each snapshot is an anonymous shared memory file. The kernel frees it when the agent and the workers have
+    exited. In restart mode, each rank creates its own files. In ring mode, all workers of the node share two files.
     """
 
     def __init__(self, context: RunContext) -> None:
         self._context = context
         self._files: dict[str, int] = {}
+        self._ring_files: list[int] = []
         self._lock = threading.Lock()
         serve = functools.partial(transfer.serve, hold=self.hold, borrow=self._borrow)
         self._server = SideServer(transfer.PURPOSE, serve)
@@ -45,7 +56,22 @@ class SnapshotStore:
     def paths(self) -> dict[str, str]:
         """Return the path at which a rank on this node can open each snapshot file, by file name."""
         with self._lock:
-            return {name: f"/proc/{os.getpid()}/fd/{descriptor}" for name, descriptor in self._files.items()}
+            return {name: _path(descriptor) for name, descriptor in self._files.items()}
+
+    def ring_paths(self) -> tuple[str, ...]:
+        """Return the paths at which this node's ring workers can open their two snapshot files."""
+        if not self._ring_files:
+            with contextlib.suppress(OSError):  # Without memfd support there are no in-memory snapshots.
+                self._ring_files = [memfd.create("reknit-snapshot") for _ in range(2)]
+        return tuple(map(_path, self._ring_files))
+
+    def heartbeat_fields(self) -> SnapshotMetrics:
+        """Return the step of the latest snapshot of ring mode, or -1, and the memory that its files use."""
+        headers = [header.read(file, header.RingHeader) for file in self._ring_files]
+        return SnapshotMetrics(
+            copied=max((one.step for one in headers if one is not None), default=-1),
+            copied_bytes=512 * sum(os.fstat(file).st_blocks for file in self._ring_files),
+        )
 
     def hold(self, name: str, descriptor: int) -> None:
         """Take ownership of a snapshot's file descriptor, replacing any earlier snapshot file with the same name."""
@@ -78,3 +104,7 @@ class SnapshotStore:
     def _accept(self) -> None:
         if self._listener is not None:
             self._server.arrived(self._listener)
+
+
+def _path(descriptor: int) -> str:
+    return f"/proc/{os.getpid()}/fd/{descriptor}"

@@ -1,23 +1,12 @@
-"""Measures a node's available memory, and manages the shared memory for snapshots of the training state."""
+"""Measures a node's available memory."""
 
 from __future__ import annotations
 
 import contextlib
-import mmap
-import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TypedDict
 
-import msgspec
 import psutil
-import xxhash
-
-from reknit.runtime import memfd, msgpack_codec
-from reknit.runtime.errors import WireError
-
-# ----------------------------------------------------------------------------------------------------- Available memory
-
 
 ROOT = Path("/sys/fs/cgroup")
 OWN = Path("/proc/self/cgroup")
@@ -81,73 +70,3 @@ def _groups(root: Path, own: Path) -> Iterator[tuple[Path, str, str, str]]:
             continue
         below = Path(path.strip("/"))
         yield from ((top / group, *names) for group in (below, *below.parents))
-
-
-# ------------------------------------------------------------------------------------------ Shared memory for snapshots
-#     agent:   memory = NodeMemory()                  passes `memory.paths` to each worker of the node
-#     worker:  file = MemoryFile(path)                see `memory_file`
-#
-#     file layout: header page (written last) · flat state · remaining state
-#
-# The files are anonymous (memfd), so the size limit of /dev/shm does not apply, and the kernel frees them when the
-# agent exits.
-
-
-HEAD = mmap.ALLOCATIONGRANULARITY
-"""Size in bytes of the header that precedes the state in a snapshot file."""
-
-
-class Sealed(msgspec.Struct, frozen=True, kw_only=True):
-    """The header of a complete in-memory snapshot."""
-
-    run: str  # ID of the run.
-    step: int  # Number of committed steps, which is also the next step to run.
-    chain: int  # Rolling hash of the results of those steps.
-    generation: int  # Generation in which the last step was committed.
-    size: int  # Size of the flat state in bytes.
-    rest: int  # Size of the remaining state in bytes.
-    hash: bytes  # xxh3-128 of both parts.
-
-
-class SnapshotMetrics(TypedDict):
-    """The fields of a node heartbeat that describe its in-memory snapshots."""
-
-    copied: int
-    copied_bytes: int
-
-
-class NodeMemory:
-    """Creates the shared memory files for a node's snapshots. They exist for as long as the agent runs."""
-
-    def __init__(self) -> None:
-        self._files: list[int] = []
-        with contextlib.suppress(OSError):  # Without memfd support there are no in-memory snapshots.
-            self._files = [memfd.create("reknit-snapshot") for _ in range(2)]
-
-    @property
-    def paths(self) -> tuple[str, ...]:
-        """The paths at which this node's workers can open the snapshot files."""
-        return tuple(f"/proc/{os.getpid()}/fd/{file}" for file in self._files)
-
-    def heartbeat_fields(self) -> SnapshotMetrics:
-        """Return the step of the latest snapshot (-1 if there is none) and the total memory used by snapshots."""
-        steps = [sealed.step for file in self._files if (sealed := read_header(file)) is not None]
-        return SnapshotMetrics(
-            copied=max(steps, default=-1), copied_bytes=sum(os.fstat(f).st_blocks for f in self._files) * 512
-        )
-
-
-def seal(file: int, sealed: Sealed | None) -> None:
-    """Write the header of a snapshot file. None marks the file as holding no valid snapshot."""
-    encoded = msgpack_codec.encode(sealed) if sealed is not None else b""
-    os.pwrite(file, xxhash.xxh3_64_digest(encoded) + len(encoded).to_bytes(2) + encoded, 0)
-
-
-def read_header(file: int) -> Sealed | None:
-    """Return the header of a snapshot file, or None if the file holds no valid snapshot."""
-    head = os.pread(file, HEAD, 0)
-    encoded = head[10 : 10 + int.from_bytes(head[8:10])]
-    if encoded and xxhash.xxh3_64_digest(encoded) == head[:8]:
-        with contextlib.suppress(WireError):
-            return msgpack_codec.decode(encoded, Sealed)
-    return None

@@ -49,7 +49,9 @@ def _children(value: Any, depth: int) -> list[tuple[str, Any]]:
     if isinstance(value, ModuleType) and depth:
         return []
     if isinstance(value, dict):
-        return [(str(key), item) for key, item in itertools.islice(value.items(), _MAX_ITEMS)]
+        # The keys of an optimizer's state are parameters, and formatting a tensor takes milliseconds.
+        entries = enumerate(itertools.islice(value.items(), _MAX_ITEMS))
+        return [(str(key if isinstance(key, str | int | float) else number), item) for number, (key, item) in entries]
     if isinstance(value, list | tuple):
         return [(str(number), item) for number, item in enumerate(value[:_MAX_ITEMS])]
     if isinstance(value, functools.partial):

@@ -40,11 +40,8 @@ def paused_ranks(sandbox: Sandbox) -> list[int]:
 
 def damage(pid: int, steps: set[int]) -> None:
     """Flip a byte in those of a rank's own snapshot files that have the given steps."""
-    files = {
-        link.stat().st_ino: link
-        for link in Path(f"/proc/{pid}/fd").iterdir()
-        if "reknit-snapshot" in str(link.readlink())
-    }
+    links = [link for link in Path(f"/proc/{pid}/fd").iterdir() if "reknit-snapshot" in str(link.readlink())]
+    files = {link.stat().st_ino: link for link in links}
     damaged = set()
     for link in files.values():
         with link.open("r+b") as file:
@@ -68,9 +65,7 @@ def kill_and_finish(sandbox: Sandbox, pid: int, *nodes: Command) -> str:
 )
 def test_resume_uses_the_latest_intact_state(sandbox: Sandbox, under_torchrun: dict, damaged: set, source: str) -> None:
     """The result also shows that the diverged table and the changed teacher were not omitted."""
-    job = start_paused(
-        sandbox, reknit_run(2, f"--job={JOB}", "--checkpoint-dir=checkpoints", "--checkpoint-every-steps=20")
-    )
+    job = start_paused(sandbox, reknit_run(2, "--checkpoint-every-steps=20"))
     pid = paused_ranks(sandbox)[1]
     damage(pid, damaged)
     shown = kill_and_finish(sandbox, pid, job)

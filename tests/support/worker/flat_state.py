@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.runtime.errors import StateError
-from reknit.worker.ring.training.serialization import Memory, capture, write
+from reknit.worker.ring.training.flat_state import write
+from reknit.worker.ring.training.serialization import Memory, capture
 from reknit.worker.ring.training.tracked import Tracked
 
 

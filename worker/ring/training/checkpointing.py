@@ -62,8 +62,8 @@ from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .digest import OptimizerDigest, Tensors, WeightsDigest
+from .flat_state import views, weights_are_finite
 from .memory_snapshots import MemorySnapshots
-from .serialization import views, weights_are_finite
 from .snapshotter import Snapshotter
 from .tracked import Tracked
 

@@ -1,4 +1,4 @@
-"""A worker's access to a snapshot file in its node's shared memory.
+"""Shares a node's snapshot files among its ring workers, of which one writes them at a time.
 
     array = file.reserve(size)              invalidates the file's previous snapshot
     file.seal(run=…, step=…, …, rest=…)     makes the new snapshot valid
@@ -11,17 +11,20 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import mmap
 import os
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 import numpy.typing as npt
+import torch
 import xxhash
 
 from reknit.runtime.errors import StateError
-from reknit.worker.process.memory import HEAD, Sealed, free_memory, read_header, seal
+from reknit.worker.process.memory import free_memory
+from reknit.worker.state.snapshots import header
 from reknit.worker.state.snapshots.buffers import SnapshotMemory
+from reknit.worker.state.snapshots.file import DATA, SnapshotFile
+from reknit.worker.state.snapshots.header import RingHeader
 
 _PIECE = 4 * 1024 * 1024  # Bytes that are hashed per call.
 
@@ -31,7 +34,8 @@ class MemoryFile(SnapshotMemory):
 
     def __init__(self, path: str) -> None:
         super().__init__()
-        self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        self._file = SnapshotFile(os.open(path, os.O_RDWR | os.O_CLOEXEC))
+        self._fd = self._file.descriptor
 
     def lock(self, how: int) -> bool:
         """Lock the file with ``flock`` until this process exits.
@@ -49,9 +53,7 @@ class MemoryFile(SnapshotMemory):
 
         Raise `StateError` if too little memory is free.
         """
-        self._extend(size)
-        array = np.frombuffer(self._mapped(), np.uint8)
-        np.add(array, 0, out=array)  # NumPy releases the GIL for this.
+        self._data(size)
 
     def reserve(self, size: int) -> npt.NDArray[np.uint8]:
         """Invalidate the file's snapshot and return a writable array of shape (size,).
@@ -60,34 +62,33 @@ class MemoryFile(SnapshotMemory):
             StateError: If too little memory is free.
         """
         self.clear()
-        self._extend(size)
-        return np.frombuffer(self._mapped(), np.uint8)[:size]
+        return self._data(size)
 
     def drop(self) -> None:
         """Do nothing, because a snapshot in shared memory must remain available to the node's other workers."""
 
     def release(self) -> None:
         """Invalidate the file's snapshot and free its pages. The file keeps its size, so mappings remain valid."""
-        self.clear()
-        if self._map is not None:
-            self._map.madvise(mmap.MADV_REMOVE)
+        self._file.release()
 
     def clear(self) -> None:
         """Mark the shared memory file as holding no valid snapshot."""
-        seal(self._fd, None)
+        self._file.invalidate()
 
     def seal(self, *, run: str, step: int, chain: int, generation: int, size: int, rest: bytes) -> None:
         """Mark the first ``size`` bytes as a complete snapshot, and store the metadata ``rest`` after them."""
-        os.pwrite(self._fd, rest, HEAD + size)
-        found = _hash(self._mapped(), size, rest)
-        sealed = Sealed(run=run, step=step, chain=chain, generation=generation, size=size, rest=len(rest), hash=found)
-        seal(self._fd, sealed)
+        os.pwrite(self._fd, rest, DATA + size)
+        found = _hash(self._file.allocate(size), rest)
+        self._file.seal(
+            RingHeader(run=run, step=step, chain=chain, generation=generation, size=size, rest=len(rest), hash=found),
+            step,
+        )
 
-    def sealed(self) -> Sealed | None:
+    def sealed(self) -> RingHeader | None:
         """Return the header of the file's snapshot, or None if the file is empty."""
-        return read_header(self._fd)
+        return header.read(self._fd, RingHeader)
 
-    def read(self) -> tuple[Sealed, memoryview, bytes]:
+    def read(self) -> tuple[RingHeader, memoryview, bytes]:
         """Verify the snapshot in shared memory, and return its header, serialized state and metadata.
 
         Raises:
@@ -96,27 +97,18 @@ class MemoryFile(SnapshotMemory):
         sealed = self.sealed()
         if sealed is None:
             raise StateError("the node's memory contains no snapshot")
-        self._extend(sealed.size)
-        rest = os.pread(self._fd, sealed.rest, HEAD + sealed.size)
-        if _hash(self._mapped(), sealed.size, rest) != sealed.hash:
+        data = self._file.allocate(sealed.size)
+        rest = os.pread(self._fd, sealed.rest, DATA + sealed.size)
+        if _hash(data, rest) != sealed.hash:
             raise StateError(f"the snapshot of step {sealed.step} in the node's memory is corrupted")
-        return sealed, memoryview(self._mapped())[: sealed.size], rest
+        return sealed, data.data, rest
 
-    def _extend(self, size: int) -> None:
-        if self._map is not None and self.size >= size:
-            return
-        wanted = max(HEAD, -(-size // HEAD) * HEAD)
-        more = HEAD + wanted - os.fstat(self._fd).st_size
-        if more > 0:
-            if more > (free := free_memory()) // 2:  # The node has two files.
-                raise StateError(f"the snapshot needs {more >> 20} MiB, but only {free >> 20} MiB are free")
-            os.ftruncate(self._fd, HEAD + wanted)
-        self._map = mmap.mmap(self._fd, wanted, offset=HEAD)
-        self.size = wanted
-
-    def _mapped(self) -> mmap.mmap:
-        assert self._map is not None
-        return self._map
+    def _data(self, size: int) -> npt.NDArray[np.uint8]:
+        more = DATA + size - os.fstat(self._fd).st_size
+        if more > 0 and more > (free := free_memory()) // 2:  # The node has two files.
+            raise StateError(f"the snapshot needs {more >> 20} MiB, but only {free >> 20} MiB are free")
+        self.size = size
+        return self._file.allocate(size, pin=torch.cuda.is_initialized())
 
 
 def open_files(paths: Sequence[str]) -> tuple[MemoryFile, ...]:
@@ -144,9 +136,8 @@ def read_lock(files: Sequence[MemoryFile]) -> Iterator[bool]:
             files[0].lock(fcntl.LOCK_UN)
 
 
-def _hash(memory: mmap.mmap, size: int, rest: bytes) -> bytes:
+def _hash(data: npt.NDArray[np.uint8], rest: bytes) -> bytes:
     hasher = xxhash.xxh3_128(rest)
-    with memoryview(memory) as view:
-        for at in range(0, size, _PIECE):
-            hasher.update(view[at : min(at + _PIECE, size)])
+    for at in range(0, len(data), _PIECE):
+        hasher.update(data[at : at + _PIECE].data)
     return hasher.digest()

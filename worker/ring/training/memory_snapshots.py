@@ -1,8 +1,8 @@
 """In-memory snapshots of the training state, from which a run can resume if all of its workers are killed.
 
 All workers have the same state after each step, so snapshots are never sent over the network. On each node, one worker
-copies its state into memory owned by the node's agent (see ``worker/process/node_memory.py``). The copy runs during the
-next step, and becomes valid when that step is committed, which confirms that all workers had equal weights.
+copies its state into memory owned by the node's agent (see ``worker/agent/snapshot_store.py``). The copy runs during
+the next step, and becomes valid when that step is committed, which confirms that all workers had equal weights.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 
+from reknit.checkpoint.policy import snapshot_interval
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import WorkerContext
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import StateError
 from reknit.worker.process.cpu_priority import lower_thread_priority
-from reknit.worker.process.memory import Sealed, largest_resident_state, total_memory
+from reknit.worker.process.memory import largest_resident_state, total_memory
 from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.state.snapshots.buffers import Snapshot
+from reknit.worker.state.snapshots.header import RingHeader
 
 from . import memory_file, serialization
+from .flat_state import weights_are_finite
 from .memory_file import MemoryFile
-from .serialization import weights_are_finite
 from .snapshotter import Snapshotter
 from .tracked import Tracked
 
-MAX_OVERHEAD = 0.01
-"""The fraction of the training time that snapshots may take. The interval between them is chosen accordingly."""
 _LOCK_RETRY_SECONDS = 0.1
 """The interval at which a worker checks whether the worker that takes the node's snapshots has exited."""
 _log = log.get("checkpoint")
@@ -111,13 +111,13 @@ class MemorySnapshots:
             for file in self._files:
                 file.clear()
 
-    def latest(self) -> Sealed | None:
+    def latest(self) -> RingHeader | None:
         """Return the metadata of this run's latest in-memory snapshot on this node, or None if there is none."""
         file = memory_file.latest(self._files)
         sealed = file.sealed() if file is not None else None
         return sealed if sealed is not None and sealed.run == self._run else None
 
-    def load(self) -> tuple[Sealed, bytes, bytes]:
+    def load(self) -> tuple[RingHeader, bytes, bytes]:
         """Load the latest in-memory snapshot, and return its metadata, ``ScriptState`` and sample ledger records.
 
         Raises:
@@ -201,7 +201,7 @@ class MemorySnapshots:
                             size=snapshot.layout.total,
                             rest=rest,
                         )
-                    self._next_at = self._started_at + (self._stall + snapshot.seconds) / MAX_OVERHEAD
+                    self._next_at = self._started_at + snapshot_interval(self._stall + snapshot.seconds)
                     self._pending = None
         except Exception as error:  # noqa: BLE001 - Training continues without snapshots.
             self._disable(error)

@@ -30,11 +30,11 @@ from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, Stat
 from reknit.runtime.formatting import format_names
 from reknit.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse
-from reknit.worker.process.memory import Sealed
 from reknit.worker.process.object_walker import walk
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
+from reknit.worker.state.snapshots.header import RingHeader
 
 from . import serialization
 from .flat_buffer import FlatLayout
@@ -114,7 +114,7 @@ class Restorer:
         lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
         return next((item.manifest for item in lineage if item.manifest is not None), None)
 
-    def _latest_snapshot(self, saved: Manifest | None) -> Sealed | None:
+    def _latest_snapshot(self, saved: Manifest | None) -> RingHeader | None:
         """Return the latest in-memory snapshot, or None if it was rolled back or the checkpoint ``saved`` is newer."""
         snapshot = self._memory_snapshots.latest()
         if snapshot is None:
@@ -313,7 +313,7 @@ def wait_for_latest_state(
         time.sleep(_RETRY_PAUSE)
 
 
-def is_in_lineage(last: CheckpointRestored | None, state: Sealed | Manifest) -> bool:
+def is_in_lineage(last: CheckpointRestored | None, state: RingHeader | Manifest) -> bool:
     """Return whether a checkpoint or snapshot is still valid after the run's most recent restore.
 
     A restore invalidates all steps after the restored step that were committed before the restore.

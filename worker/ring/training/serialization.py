@@ -8,7 +8,7 @@ load(tracked, captured.layout, memory)          # On a different worker, or afte
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -20,7 +20,6 @@ from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
 from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import StateError, WireError
 from reknit.worker.process import script_misuse
-from reknit.worker.process.accelerator import HOST, checksum
 from reknit.worker.state.tensor_bytes import raw
 
 from .optimizer_metadata import check_order, has_same_groups, load_object, regroup
@@ -28,7 +27,6 @@ from .tracked import OURS, TensorLocation, Tracked, signature_line
 
 Memory = memoryview | bytearray | bytes
 
-_COPY_TOGETHER = 64 * 1024 * 1024  # Bytes copied per call without the GIL.
 _STRUCTURE_HINT = (
     "either the state belongs to a different model, or the script added, replaced, pruned or parametrized a layer "
     "during training, which a new worker does not repeat; make such changes before ring.track, and to prune later, "
@@ -88,71 +86,6 @@ def capture(tracked: Tracked) -> Capture:
         signature=tuple(signature),
     )
     return Capture(layout, tuple(walk.tensors), tuple(walk.steady))
-
-
-def write(captured: Capture, memory: Memory, part: range | None = None) -> None:
-    """Copy the captured tensors into ``memory``, and zero the padding.
-
-    Args:
-        part: The byte range of the serialized state to copy to the start of ``memory``. Defaults to the whole state.
-    """
-    part = range(captured.layout.total) if part is None else part
-    flat = _flat(memory, len(part))
-    if flat is None:
-        return
-    targets: list[torch.Tensor] = []
-    sources: list[torch.Tensor] = []
-    waiting = end = 0
-    for entry, tensor in zip(captured.layout.entries, captured.tensors, strict=True):
-        in_tensor, in_part = overlap(entry, part)
-        target = flat[in_part]
-        if not len(target):
-            continue
-        flat[end : in_part.start] = 0
-        end = in_part.stop
-        is_whole = len(target) == entry.size
-        targets.append(_as_tensor(target, entry) if is_whole else target)
-        sources.append(tensor if is_whole else _bytes(tensor)[in_tensor])
-        waiting += len(target)
-        if waiting >= _COPY_TOGETHER:
-            _copy(targets, sources)
-            targets, sources, waiting = [], [], 0
-    flat[end:] = 0
-    _copy(targets, sources)
-
-
-def overlap(entry: Entry, part: range) -> tuple[slice, slice]:
-    """Return the bytes that a tensor shares with a byte range of the state, as a slice of each."""
-    first, end = max(entry.offset, part.start), min(entry.offset + entry.size, part.stop)
-    if first >= end:
-        return slice(0, 0), slice(0, 0)
-    return slice(first - entry.offset, end - entry.offset), slice(first - part.start, end - part.start)
-
-
-def views(layout: Layout, memory: Memory) -> dict[str, torch.Tensor]:
-    """Return views of the tensors in a serialized state, by their names in the layout."""
-    flat = _byte_tensor(memory)
-    return {entry.path: _as_tensor(flat[entry.offset : entry.offset + entry.size], entry) for entry in layout.entries}
-
-
-def as_copied(captured: Capture, memory: Memory, part: range) -> dict[str, torch.Tensor]:
-    """Return the captured tensors by name, with those that `write` copied entirely replaced by views of their copies.
-
-    A digest of the result verifies a partial copy against the digest of the whole state. The range cuts through at most
-    two tensors. They are not replaced, and their copied bytes are compared with the originals instead.
-
-    Raises:
-        StateError: If that comparison fails.
-    """
-    tensors, flat = captured.by_path(), _byte_tensor(memory)
-    for entry, tensor in zip(captured.layout.entries, captured.tensors, strict=True):
-        in_tensor, in_part = overlap(entry, part)
-        copy = flat[in_part]
-        if len(copy) == entry.size:
-            tensors[entry.path] = _as_tensor(copy, entry)
-        elif len(copy) and not torch.equal(checksum(copy), checksum(_bytes(tensor)[in_tensor]).cpu()):
-            raise StateError(f"{entry.path} changed while it was being copied, or the memory is faulty")
-    return tensors
 
 
 def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
@@ -285,26 +218,6 @@ def _flat(memory: Memory, size: int) -> torch.Tensor | None:
     if view.readonly:
         view = memoryview(bytearray(view[:size]))
     return torch.frombuffer(view, dtype=torch.uint8, count=size)
-
-
-def _byte_tensor(memory: Memory) -> torch.Tensor:
-    flat = _flat(memory, memoryview(memory).nbytes)
-    return torch.empty(0, dtype=torch.uint8, device=HOST) if flat is None else flat
-
-
-def _as_tensor(data: torch.Tensor, entry: Entry) -> torch.Tensor:
-    return data.view(parse_dtype(entry.dtype)).view(entry.shape)
-
-
-def _bytes(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the serialized bytes of a nonempty tensor, on its device."""
-    return tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1).view(torch.uint8)
-
-
-def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
-    if targets:
-        with torch.no_grad():
-            _torch_compat.copy_all(targets, sources)
 
 
 def _read(flat: torch.Tensor | None, entry: Entry) -> torch.Tensor:
@@ -452,30 +365,3 @@ def _scalars(value: Any, path: str) -> Iterator[tuple[str, bool | int | float | 
     elif isinstance(value, list | tuple):
         for number, item in enumerate(value):
             yield from _scalars(item, f"{path}.{number}")
-
-
-def weights_are_finite(layout: Layout, memory: memoryview, parameters: Collection[str], first: int = 0) -> bool:
-    """Return False if a serialized parameter contains NaN or Inf, or a buffer contains NaN.
-
-    Buffers may contain Inf, because attention masks often do.
-
-    Args:
-        parameters: The names of the parameters. All other module tensors are treated as buffers.
-        first: The offset of ``memory`` in the serialized state, if it holds only a part. Only that part is checked.
-    """
-    modules = {line.rpartition(" (")[0].rpartition(" ")[0] for line in layout.signature}
-    flat = _byte_tensor(memory)
-    for entry in layout.entries:
-        dtype = parse_dtype(entry.dtype)
-        if entry.path not in modules or not (dtype.is_floating_point or dtype.is_complex) or dtype.itemsize < 2:
-            continue
-        _, in_part = overlap(entry, range(first, first + len(flat)))
-        tensor = flat[in_part].view(dtype.to_real())
-        # Checking the sum is much faster, but it can overflow, so a non-finite sum is confirmed elementwise.
-        total = tensor.sum()
-        if entry.path in parameters:
-            if not torch.isfinite(total) and not torch.isfinite(tensor).all():
-                return False
-        elif torch.isnan(total) and torch.isnan(tensor).any():
-            return False
-    return True

@@ -31,7 +31,8 @@ from reknit.worker.process.accelerator import side_streams
 from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
 
 from .digest import Tensors
-from .serialization import Capture, as_copied, capture, write
+from .flat_state import as_copied, write
+from .serialization import Capture, capture
 from .tracked import Tracked
 
 _log = log.get("checkpoint")

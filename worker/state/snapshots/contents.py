@@ -40,7 +40,8 @@ class WrittenPart:
     def has_finite_parameters(self) -> bool:
         """Return whether the pieces of parameters in this part contain neither NaN nor Inf."""
         parameters = [self.description.tensors[index] for index in self.description.parameters]
-        return staging.are_finite(parameters, staging.pieces_of(parameters, self.part.slices), self.data)
+        pieces = staging.pieces_of(parameters, self.part.slices)
+        return all(staging.is_finite(self.data, piece, parameters[piece.tensor].dtype) for piece in pieces)
 
 
 class PartContents:

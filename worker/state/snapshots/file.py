@@ -91,8 +91,7 @@ class SnapshotFile:
         return self._map[:DATA]
 
     def _grow(self, size: int) -> mmap.mmap:
-        if os.fstat(self.descriptor).st_size < size:
-            os.ftruncate(self.descriptor, size)
+        os.posix_fallocate(self.descriptor, size - 1, 1)  # Unlike `ftruncate`, this cannot shrink a shared file.
         return mmap.mmap(self.descriptor, size)
 
 

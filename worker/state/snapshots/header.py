@@ -20,6 +20,18 @@ _PREFIX = struct.Struct("<QQ")  # The digest and the length of the encoded heade
 H = TypeVar("H", bound=msgspec.Struct)
 
 
+class RingHeader(msgspec.Struct, frozen=True, kw_only=True):
+    """The header of a snapshot in ring mode, which holds the whole state. Restart mode uses ``parts.Part``."""
+
+    run: str  # ID of the run.
+    step: int  # Number of committed steps, which is also the next step to run.
+    chain: int  # Rolling hash of the results of those steps.
+    generation: int  # Generation in which the last step was committed.
+    size: int  # Size of the flat state in bytes.
+    rest: int  # Size of the remaining state in bytes.
+    hash: bytes  # xxh3-128 of both parts.
+
+
 def write(descriptor: int, header: msgspec.Struct | None) -> None:
     """Write the header of a snapshot file. ``None`` marks the file as holding no valid snapshot."""
     encoded = msgpack_codec.encode(header) if header is not None else b""

@@ -36,10 +36,16 @@ def pieces_of(tensors: Sequence[StoredTensor], slices: Iterable[Slice]) -> Itera
     """Yield the byte ranges of the tensors that are within the given slices, of which each segment has at most one."""
     by_segment = {one.segment: one for one in slices}
     for index, tensor in enumerate(tensors):
-        if (one := by_segment.get(tensor.segment)) is not None:
-            start, end = max(tensor.offset, one.start), min(tensor.offset + tensor.size, one.start + one.size)
-            if start < end:
-                yield Piece(index, start - tensor.offset, end - start, one.offset + start - one.start)
+        if (one := by_segment.get(tensor.segment)) is None:
+            continue
+        if piece := piece_within(index, tensor.offset, tensor.size, range(one.start, one.start + one.size)):
+            yield piece._replace(offset=one.offset + piece.offset)
+
+
+def piece_within(tensor: int, offset: int, size: int, span: range) -> Piece | None:
+    """Return the piece of a tensor at ``offset`` that is within ``span``, for a buffer that starts with that span."""
+    start, end = max(offset, span.start), min(offset + size, span.stop)
+    return Piece(tensor, start - offset, end - start, start - span.start) if start < end else None
 
 
 @torch.no_grad()
@@ -67,14 +73,11 @@ def copy(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffe
     downloads.wait()
 
 
-def are_finite(tensors: Sequence[StoredTensor], pieces: Iterable[Piece], buffer: Buffer) -> bool:
-    """Return whether the floating-point tensors among the pieces in a buffer contain neither NaN nor Inf."""
-    flat = torch.from_numpy(buffer)
-    for piece in pieces:
-        dtype = parse_dtype(tensors[piece.tensor].dtype)
-        if (dtype.is_floating_point or dtype.is_complex) and dtype.itemsize > 1:
-            values = flat[piece.offset : piece.offset + piece.size].view(dtype.to_real())
-            # Checking the sum is much faster, but it can overflow, so a non-finite sum is confirmed elementwise.
-            if not values.sum().isfinite() and not values.isfinite().all():
-                return False
-    return True
+def is_finite(buffer: Buffer, piece: Piece, dtype_name: str, *, allow_inf: bool = False) -> bool:
+    """Return False if a piece of a floating-point tensor in a buffer contains NaN, or Inf unless that is allowed."""
+    dtype = parse_dtype(dtype_name)
+    if not (dtype.is_floating_point or dtype.is_complex) or dtype.itemsize < 2:
+        return True
+    values = torch.from_numpy(buffer[piece.offset : piece.offset + piece.size]).view(dtype.to_real())
+    # Checking the sum is much faster, but it can overflow, so a non-finite sum is confirmed elementwise.
+    return bool(values.sum().isfinite() or (not values.isnan().any() if allow_inf else values.isfinite().all()))

@@ -33,7 +33,7 @@ while True:
 # Mimics a session's handling of SIGTERM: finish the step, save, and exit with code 0.
 DRAINS = """
 import threading, time
-from reknit.worker.training import current_session
+from reknit.worker.process import current_session
 draining = threading.Event()
 class Current:
     step, slot, samples, bus = 1, -1, (), None

@@ -169,7 +169,7 @@ def test_failure_is_reported_through_current_session(make_agent: Make, tmp_path:
     """If a session exists, it reports the failure, because it knows the current step."""
     agent = make_agent(
         """
-        from reknit.worker.training import current_session
+        from reknit.worker.process import current_session
         class Current:
             bus = None
             def report_failure(self, error):

@@ -9,12 +9,13 @@ import pytest
 import torch
 
 from reknit.events import CheckpointRestored
-from reknit.worker.process.memory import NodeMemory, Sealed
+from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.ring.collective.step_agreement import Committed, Settled
 from reknit.worker.ring.training import memory_snapshots, serialization
 from reknit.worker.ring.training.memory_snapshots import MemorySnapshots
 from reknit.worker.ring.training.restore import is_in_lineage
 from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.state.snapshots.header import RingHeader
 from support.ring.exchange import context
 from support.ring.rings import wait_until
 
@@ -22,12 +23,12 @@ from support.ring.rings import wait_until
 class Worker:
     """A fake worker with its own model and optimizer that takes in-memory snapshots."""
 
-    def __init__(self, memory: NodeMemory, seed: int, run: str = "run") -> None:
+    def __init__(self, memory: SnapshotStore, seed: int, run: str = "run") -> None:
         torch.manual_seed(seed)
         self.model = torch.nn.Sequential(torch.nn.Linear(50, 70), torch.nn.BatchNorm1d(70))
         self.optimizer = torch.optim.Adam(self.model.parameters())
         self.tracked = Tracked(model=self.model, optimizer=self.optimizer)
-        worker_context = context("w", run=run, memory=memory.paths)
+        worker_context = context("w", run=run, memory=memory.ring_paths())
         self.snapshots = MemorySnapshots(worker_context, self.tracked, lambda: b"ledger", lambda: b"script")
 
     def train(self, step: int, *, commits: bool = True) -> None:
@@ -61,14 +62,13 @@ class Worker:
 
 
 @pytest.fixture
-def memory(monkeypatch: pytest.MonkeyPatch) -> NodeMemory:
-    monkeypatch.setattr(
-        memory_snapshots, "MAX_OVERHEAD", 1000.0
-    )  # Take a snapshot at every step, as soon as the previous one is sealed.
-    return NodeMemory()
+def memory(monkeypatch: pytest.MonkeyPatch) -> SnapshotStore:
+    # Take a snapshot at every step, as soon as the previous one is sealed.
+    monkeypatch.setattr(memory_snapshots, "snapshot_interval", lambda _: 0.0)
+    return SnapshotStore(context("w"))
 
 
-def test_another_worker_on_node_restores_identical_state(memory: NodeMemory) -> None:
+def test_another_worker_on_node_restores_identical_state(memory: SnapshotStore) -> None:
     one = Worker(memory, 1)
     one.train_until_copied()
     other = Worker(memory, 2)
@@ -80,7 +80,7 @@ def test_another_worker_on_node_restores_identical_state(memory: NodeMemory) -> 
     assert (sealed.chain, script, ledger) == (70 + sealed.step, b"script", b"ledger")
 
 
-def test_snapshot_of_uncommitted_step_is_ignored(memory: NodeMemory) -> None:
+def test_snapshot_of_uncommitted_step_is_ignored(memory: SnapshotStore) -> None:
     one = Worker(memory, 1)
     step = one.train_until_copied()
     before = one.snapshots.latest()
@@ -92,7 +92,7 @@ def test_snapshot_of_uncommitted_step_is_ignored(memory: NodeMemory) -> None:
     assert one.snapshots.latest() is None
 
 
-def test_only_one_worker_per_node_takes_snapshots(memory: NodeMemory) -> None:
+def test_only_one_worker_per_node_takes_snapshots(memory: SnapshotStore) -> None:
     one, other = Worker(memory, 1), Worker(memory, 2)
     one.train_until_copied()
     for step in range(5):
@@ -102,7 +102,7 @@ def test_only_one_worker_per_node_takes_snapshots(memory: NodeMemory) -> None:
     assert other.snapshots.latest() is not None, "a worker must not discard another worker's snapshots"
 
 
-def test_worker_remains_sole_writer_after_loading_its_snapshot(memory: NodeMemory) -> None:
+def test_worker_remains_sole_writer_after_loading_its_snapshot(memory: SnapshotStore) -> None:
     one, other = Worker(memory, 1), Worker(memory, 2)
     step = one.train_until_copied()
     wait_until(lambda: one.snapshots._pending is None, what="the last one is sealed")
@@ -113,7 +113,7 @@ def test_worker_remains_sole_writer_after_loading_its_snapshot(memory: NodeMemor
     assert other.snapshots._preparing is None
 
 
-def test_snapshots_with_nan_or_from_other_runs_are_skipped(memory: NodeMemory) -> None:
+def test_snapshots_with_nan_or_from_other_runs_are_skipped(memory: SnapshotStore) -> None:
     one = Worker(memory, 1)
     with torch.no_grad():
         next(one.model.parameters())[0, 0] = torch.nan
@@ -135,13 +135,13 @@ def test_snapshots_with_nan_or_from_other_runs_are_skipped(memory: NodeMemory) -
 )
 def test_lineage_excludes_steps_abandoned_by_restore(generation: int, step: int, *, expected: bool) -> None:
     last = CheckpointRestored(run="r", checkpoint="c", step=20, worker="w", generation=4)
-    state = Sealed(run="r", step=step, chain=7, generation=generation, size=0, rest=0, hash=b"")
+    state = RingHeader(run="r", step=step, chain=7, generation=generation, size=0, rest=0, hash=b"")
     assert is_in_lineage(last, state) is expected
     assert is_in_lineage(None, state)
 
 
 def test_snapshots_are_disabled_when_state_outgrows_the_budget(
-    memory: NodeMemory, monkeypatch: pytest.MonkeyPatch
+    memory: SnapshotStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(memory_snapshots, "total_memory", lambda: 30 * 20_000)  # Only the weights fit.
     worker, steps = Worker(memory, 1), itertools.count(1)

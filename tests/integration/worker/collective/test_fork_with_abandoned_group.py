@@ -12,7 +12,7 @@ import gc
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
-from reknit.worker.collective.group_transport import GlooGroup, GroupTransport
+from reknit.worker.ring.collective.group_transport import GlooGroup, GroupTransport
 
 cpu = torch.device("cpu")
 GroupTransport(cpu, GlooGroup, lambda: False)

@@ -11,7 +11,7 @@ from support.documentation import ROOT
 
 SCRIPT = """
 import torch
-from reknit.worker.data.random_generators import preserve_rng, seed_all
+from reknit.worker.ring.data.random_generators import preserve_rng, seed_all
 
 seed_all(1)  # A worker is seeded before its script registers the device.
 import support.fake_device

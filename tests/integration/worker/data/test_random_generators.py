@@ -113,7 +113,7 @@ def test_fingerprint_tolerates_sample_that_raises() -> None:
 
 VALUES = """
 import dataclasses, enum, numpy as np, torch
-from reknit.worker.data import content_digest
+from reknit.worker.state import content_digest
 @dataclasses.dataclass
 class Box:
     name: str

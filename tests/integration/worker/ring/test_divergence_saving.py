@@ -15,7 +15,8 @@ from reknit.worker.ring.collective.step_agreement import Committed, Settled
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.training.checkpointing import Checkpointer
 from reknit.worker.ring.training.digest import OptimizerDigest, WeightsDigest
-from reknit.worker.ring.training.serialization import capture, write
+from reknit.worker.ring.training.flat_state import write
+from reknit.worker.ring.training.serialization import capture
 from reknit.worker.ring.training.snapshotter import Snapshotter
 from reknit.worker.ring.training.tracked import Tracked
 from support.ring.exchange import exchange

@@ -27,7 +27,7 @@ def one_thread() -> Iterator[None]:
 def test_contract_records_the_instruction_set() -> None:
     code = (
         "import json, torch; torch.set_num_threads(1)\n"
-        "from reknit.worker.training.registration import numeric_contract\n"
+        "from reknit.worker.ring.training.registration import numeric_contract\n"
         "print(json.dumps(numeric_contract()))"
     )
     env = os.environ | {"ATEN_CPU_CAPABILITY": "default", "ONEDNN_MAX_CPU_ISA": "SSE41"}

@@ -18,7 +18,7 @@ from reknit.launcher.embedded_broker import Broker
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.process import script_misuse
-from reknit.worker.ring.training import serialization
+from reknit.worker.ring.training import flat_state, serialization
 from reknit.worker.ring.training.tracked import Tracked
 from support.scripts.own_state import STEPS, train
 from support.scripts.passes import ROWS, net
@@ -83,7 +83,7 @@ def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Pa
 def transfer(source: Tracked, target: Tracked) -> None:
     captured = serialization.capture(source)
     memory = np.empty(captured.layout.total, np.uint8).data
-    serialization.write(captured, memory)
+    flat_state.write(captured, memory)
     serialization.load(target, captured.layout, memory)
 
 

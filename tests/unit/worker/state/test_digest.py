@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from reknit.runtime.errors import StateError
 from reknit.worker.ring.protocol.verification import Ballot, majority_vote
 from reknit.worker.ring.training.digest import SPOTS, WeightsDigest
-from reknit.worker.ring.training.serialization import as_copied, capture, views, write
+from reknit.worker.ring.training.flat_state import as_copied, views, write
+from reknit.worker.ring.training.serialization import capture
 from reknit.worker.ring.training.tracked import Tracked
 from support.worker import flat_state
 

@@ -17,6 +17,7 @@ from reknit.worker.ring.training import snapshotter as module
 from reknit.worker.ring.training.serialization import load
 from reknit.worker.ring.training.snapshotter import Snapshotter
 from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.state.snapshots import buffers
 from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
 from support.checkpoints import Model
 
@@ -217,7 +218,7 @@ def test_future_fails_without_memory_or_disk_and_next_snapshot_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)), spill=tmp_path / "missing")
-    monkeypatch.setattr(module, "free_memory", lambda: 0)
+    monkeypatch.setattr(buffers, "free_memory", lambda: 0)
     future = snapshotter.begin(1, chain=0, generation=0)
     snapshotter.wait()
     error = future.exception(0)
