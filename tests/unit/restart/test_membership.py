@@ -20,6 +20,7 @@ from reknit.events import (
     NodeQuarantined,
     NodeReady,
     RankError,
+    ResumeChecked,
     Stall,
     WorkerExited,
     WorkerFailed,
@@ -116,6 +117,13 @@ class Cluster:
         self.exit(rank, code, error)
         self.stop_others(rank)
         self.ready(nodes)
+        self.finish_saving()
+
+    def finish_saving(self) -> None:
+        """Let the ranks exit if they were started only to save the snapshot of a failing run."""
+        if self.attempts[-1].saves_snapshot and self.end is None:
+            for rank in range(len(self.layout)):
+                self.exit(rank, 0, expected=True)
 
     def abort(self, *steps: int, after: float = 0.0) -> None:
         """Abort rank 0 after some seconds, when the ranks have completed these numbers of steps."""
@@ -304,6 +312,7 @@ def test_same_hang_ends_the_run_only_without_progress(steps: tuple[int, int], *,
         cluster.stalls, cluster.steps = {}, {0: step, 1: step}
         cluster.stop_others()
         cluster.ready("a")
+    cluster.finish_saving()
     assert (len(cluster.failures), cluster.end is None) == (2, survives)
 
 
@@ -321,6 +330,31 @@ def test_explicit_limit_counts_restarts_despite_progress() -> None:
     for step in (10, 20, 30):
         cluster.abort(step, step)
     assert (cluster.end.outcome, cluster.attempts[-1].restarts) == ("failed", 2)
+
+
+@pytest.mark.parametrize(
+    ("steps", "differed", "saves"), [((9, 9), False, True), ((9, 9), True, False), ((), False, False)]
+)
+def test_failing_run_saves_its_snapshot_unless_a_resume_differed(steps: tuple, *, differed: bool, saves: bool) -> None:
+    cluster = Cluster("a", max_restarts=0, stop_on_repeat=False)
+    if differed:
+        cluster.desk.publish(ResumeChecked(run="r", generation=1, step=5, verdict="differs", detail=""))
+    cluster.abort(*steps)
+    assert [attempt.saves_snapshot for attempt in cluster.attempts] == [False] + [True] * saves
+    assert (cluster.end.outcome, len(cluster.failures)) == ("failed", 1)
+
+
+def test_remaining_nodes_save_the_snapshot_and_their_failure_does_not_replace_the_root_cause() -> None:
+    cluster = Cluster("ab", max_restarts=0, stop_on_repeat=False)
+    cluster.steps = {0: 9, 1: 9}
+    cluster.alive.remove("b")
+    cluster.exit(0, 1, PEER_LOST)
+    cluster.exit(1, -15, expected=True)
+    cluster.wait(5)
+    cluster.ready("a")
+    assert (cluster.layout, cluster.attempts[-1].saves_snapshot, cluster.end) == ("aa", True, None)
+    cluster.fail(0)
+    assert "node b was lost" in cluster.end.reason
 
 
 def test_node_is_not_quarantined_when_its_failures_are_a_week_apart() -> None:
