@@ -8,15 +8,14 @@ if TYPE_CHECKING:
     from .checkpoint.formats.state_dicts import load
     from .launcher.subscription import subscribe
     from .runtime.errors import ShardsFailed
-    from .worker.data.file_cache.open_file import open as open  # noqa: A004
-    from .worker.restart.resume.state import State
-    from .worker.state.tracked import Values
-    from .worker.training.accumulation_schedule import GradientNoise
-    from .worker.training.lease_api import lease
-    from .worker.training.ring_api import Ring, join
-    from .worker.training.step_api import Step
+    from .worker.leases.api import lease
+    from .worker.leases.file_cache.open_file import open as open  # noqa: A004
+    from .worker.ring.training.accumulation_schedule import GradientNoise
+    from .worker.ring.training.ring_api import Ring, join
+    from .worker.ring.training.step_api import Step
+    from .worker.state.api import State
 
-__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "Values", "join", "lease", "load", "subscribe"]
+__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "join", "lease", "load", "subscribe"]
 # `open` is not in `__all__`, so that `from reknit import *` does not shadow the built-in function.
 _LAZY_IMPORTS = {
     "GradientNoise": "reknit.worker.ring.training.accumulation_schedule",
@@ -29,7 +28,6 @@ _LAZY_IMPORTS = {
     "State": "reknit.worker.state.api",
     "Step": "reknit.worker.ring.training.step_api",
     "subscribe": "reknit.launcher.subscription",
-    "Values": "reknit.worker.ring.training.tracked",
 }
 
 
@@ -39,4 +37,9 @@ def __getattr__(name: str) -> Any:
         import importlib  # noqa: PLC0415
 
         return getattr(importlib.import_module(_LAZY_IMPORTS[name]), name)
+    if name == "Values":
+        raise AttributeError(
+            "reknit.Values was removed. Declare plain values in the State, as in `state = reknit.State(model=model, "
+            "best=0.0)`, pass it to `reknit.join(state)`, and use them as `state.best`"
+        )
     raise AttributeError(f"module 'reknit' has no attribute {name!r}")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from torch.nn.parallel import DistributedDataParallel
 
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import RANK, WORKER, WorkerContext, from_env
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import agent_channel
 
@@ -25,15 +25,19 @@ T = TypeVar("T")
 
 
 class State:
-    """Training state that survives a restart of all ranks.
+    """The training state, which survives failures.
 
-    Under ``reknit run``, the state is saved to memory between steps, and :meth:`loop` continues from there after a
+    In restart mode, the state is saved to memory between steps, and :meth:`loop` continues from there after a
     restart. With the same world size, the result is bitwise identical to a run without failures. Under ``python`` or
     ``torchrun``, nothing is saved and the script computes the same result.
 
     Each item becomes an attribute. An item is an object with ``state_dict()`` and ``load_state_dict()``, a random
     generator, or a plain value (a number, string, tensor, array, or a container of these). Items may differ between
     ranks. The global random generators and the loop positions are saved automatically. A process has one ``State``.
+
+    In ring mode, pass the ``State`` to :func:`reknit.join`, without options. It is then sent to joining workers and
+    saved in checkpoints, and must be equal on all workers. Random generators are reseeded for each micro-batch instead
+    of being saved.
 
     Args:
         snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the time.
@@ -91,7 +95,14 @@ class State:
         Raises:
             StateError: After the first step, if an item cannot be serialized. The message names it. After a
                 restart, if an item has not loaded its saved tensors.
+            UsageError: In ring mode, where :meth:`Ring.steps` is the training loop.
         """
+        if self._runner.in_ring_mode:
+            raise UsageError(
+                "state.loop() is not available in ring mode",
+                hint="iterate over ring.steps(...) inside `with reknit.join(state) as ring:`; to use state.loop(), "
+                "remove reknit.join and --ring",
+            )
         return Loop(iterable, self._runner.run)
 
     def __getattr__(self, name: str) -> Any:
@@ -104,7 +115,8 @@ class State:
         """Replace a declared item, or add a new one.
 
         Raises:
-            UsageError: If an object with ``state_dict()`` or a random generator is first assigned inside a loop.
+            UsageError: If an object with ``state_dict()`` or a random generator is first assigned inside a loop, or
+                if it is assigned or replaced after :meth:`Ring.steps` was called.
         """
         _check_name(name)
         self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
@@ -144,12 +156,23 @@ class _Runner:
         self._loops: Loops | None = None
         self._checked = False
         self._agent = agent_channel.to_agent()
-        if self._agent is None and WORKER in os.environ:
+        self.in_ring_mode = WORKER in os.environ and RANK not in os.environ
+        if self._agent is None and RANK in os.environ:
             report(
                 "warning: State saves nothing in this process. It works in restart mode, in the Python process that "
                 "`reknit run` starts, and not in a child process or with --no-python."
             )
-        self._hooks = self._install_hooks()
+        self._hooks = [] if self.in_ring_mode else self._install_hooks()
+
+    def restart_options(self) -> list[str]:
+        """Return the names of the options that the script has set, all of which belong to restart mode."""
+        is_set = {
+            "snapshot_every": self._snapshot_every,
+            "ordered_reduction": not self._ordered_reduction,
+            "on_resize": self._on_resize,
+            "skip_restore_check": self._unchecked,
+        }
+        return [name for name, value in is_set.items() if value]
 
     def _install_hooks(self) -> list[ordered.HookState]:
         compress = WORKER in os.environ and from_env(WORKER, WorkerContext).gradient_dtype == "bf16"
@@ -198,6 +221,26 @@ class _Runner:
                 self._checked = True
                 # The script should fail in the same way under every launcher.
                 capture(self.items, self.items.values)
+
+
+def items_for_ring(state: State) -> Items:
+    """Dedicate a ``State`` to ring mode, and return its items.
+
+    Raises:
+        UsageError: If the argument is not a ``State``, or if it has options of restart mode.
+    """
+    if not isinstance(state, State):
+        raise UsageError(
+            f"reknit.join expects a reknit.State, not a {type(state).__name__}",
+            hint="write reknit.join(reknit.State(model=model, optimizer=optimizer))",
+        )
+    runner = state._runner  # noqa: SLF001 - A public attribute would take a name away from the items.
+    if options := runner.restart_options():
+        raise UsageError(
+            f"these options of State have no meaning in ring mode: {', '.join(options)}", hint="remove them"
+        )
+    runner.in_ring_mode = True
+    return runner.items
 
 
 def _check_name(name: str) -> None:

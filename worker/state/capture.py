@@ -12,11 +12,11 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
-from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, dtype_name
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, dtype_name, has_plain_data
 from reknit.runtime import _torchdata_compat
 from reknit.runtime.errors import StateError
 
-from . import module_extras, random_state
+from . import module_extras, optimizers, random_state
 from .description import Description, StoredTensor
 from .dtensors import is_dtensor, local, shard_offset
 from .items import Items, accessors, has_state_dict, is_generator
@@ -36,13 +36,15 @@ class CapturedState:
     optimizer_tensors: list[int]  # The indices of the tensors that belong to optimizers.
 
 
-def capture(items: Items, values: Mapping[str, Any]) -> CapturedState:
+def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) -> CapturedState:
     """Serialize ``values``, which are some or all of ``items`` and further plain values, without copying tensors.
+
+    Ring mode omits the ``gradients``, because it saves only between two optimizer steps.
 
     Raises:
         StateError: If a value cannot be serialized, or if reading it changes an optimizer. The message names it.
     """
-    encoder = _ItemEncoder(items, values)
+    encoder = _ItemEncoder(items, values, gradients=gradients)
     with random_state.preserved(items.accelerator()):  # A `state_dict()` may draw random numbers.
         # Modules come first. After an evaluation, FSDP2 shows unsharded parameters until `state_dict()` is called, and
         # `get_optimizer_state_dict` would not recognize them.
@@ -78,8 +80,8 @@ def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
 class _ItemEncoder:
     """Serializes the items of a ``State`` and collects their tensors."""
 
-    def __init__(self, items: Items, values: Mapping[str, Any]) -> None:
-        self._items = items
+    def __init__(self, items: Items, values: Mapping[str, Any], *, gradients: bool) -> None:
+        self._items, self._gradients = items, gradients
         self._declared_indices = {id(tensor): index for index, tensor in enumerate(items.contained_tensors(values))}
         self._templates: dict[Any, str] = {}
         self._coded: dict[str, Any] = {}
@@ -94,7 +96,8 @@ class _ItemEncoder:
         first = len(self._stored)
         self._in_plain_container = False
         if isinstance(item, nn.Module):
-            coded = ["module", self._encode(item.state_dict(), name), self._encode(module_extras.read(item), name)]
+            state = self._encode(item.state_dict(), name)
+            coded = ["module", state, self._encode(module_extras.read(item, gradients=self._gradients), name)]
         elif _torchdata_compat.is_unstarted_loader(item):
             coded = ["unstarted loader", self._encode(_torchdata_compat.pending_state(item), name)]
         elif has_state_dict(item) or is_generator(item):
@@ -103,19 +106,21 @@ class _ItemEncoder:
             is_declared = name in self._items.declared and self._items.declared[name] is item
             self._in_plain_container = not isinstance(item, torch.Tensor)
             coded = ["declared value" if is_declared else "value", self._encode(item, name)]
-            if is_declared and isinstance(item, torch.Tensor) and item.requires_grad and item.is_leaf:
+            if self._gradients and is_declared and isinstance(item, torch.Tensor) and item.requires_grad and item.is_leaf:
                 coded.append(self._encode(item.grad, f"{name}.grad"))
         if isinstance(item, torch.optim.Optimizer):
             self._optimizer_indices += range(first, len(self._stored))
         self._coded[name] = coded
 
     def finish(self) -> CapturedState:
-        parameters = [self._indices.get(_identity(local(parameter))) for parameter in self._items.parameters()]
+        shards = filter(has_plain_data, map(local, self._items.parameters()))
+        parameters = [self._indices.get(identity(shard)) for shard in shards]
         modules = self._items.modules()
         description = Description(
             tensors=tuple(self._stored),
             items=self._coded,
             parameters=tuple(index for index in parameters if index is not None),
+            optimizers=optimizers.describe(self._items.values),
             parallel=tuple(name for name, module in modules.items() if is_parallel(module)),
             configurations={name: config_files(module) for name, module in modules.items()},
         )
@@ -126,9 +131,9 @@ class _ItemEncoder:
             raise StateError(f"{path} is a parameter in a plain container, where its gradient would not be saved")
         shard = local(tensor)
         check_tensor(shard, path)
-        identity = _identity(shard) if shard.numel() else path
-        if identity not in self._indices:
-            self._indices[identity] = len(self._stored)
+        key = path if is_dtensor(tensor) and not shard.numel() else identity(shard)
+        if key not in self._indices:
+            self._indices[key] = len(self._stored)
             self._tensors.append(shard)
             self._stored.append(
                 StoredTensor(
@@ -141,7 +146,7 @@ class _ItemEncoder:
                     **(self._sharding(tensor, path) if is_dtensor(tensor) else {}),
                 )
             )
-        return self._indices[identity]
+        return self._indices[key]
 
     def _sharding(self, tensor: Any, path: str) -> dict[str, Any]:
         if not self._templates:
@@ -152,6 +157,8 @@ class _ItemEncoder:
         return {"global_shape": tuple(tensor.shape), "global_offset": shard_offset(tensor), "sharded_like": template}
 
 
-def _identity(tensor: torch.Tensor) -> tuple[Any, ...]:
+def identity(tensor: torch.Tensor) -> tuple[Any, ...]:
     """Return a key that is equal for tied tensors, which ``state_dict()`` returns as distinct objects."""
-    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+    # Addresses would not do, because empty tensors and those of some devices have none.
+    view = tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype, tensor.is_conj(), tensor.is_neg()
+    return tensor.untyped_storage(), *view

@@ -26,6 +26,7 @@ from .ddp.reduction_servers import RankServers
 from .deferred_sigterm import DeferredSigterm
 from .description import LOOPS
 from .group import Group
+from .initial_state import initialize
 from .items import Items
 from .saved import SavedState, Source
 from .snapshots.buffers import SnapshotMemory
@@ -120,6 +121,8 @@ class Coordinator:
             self._check.start(0, None)
             if self._memory.copies:
                 self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
+            if path := self._context.init_from:
+                self.group.report(initialize(self._items, path, self._context.init_digest, self.group.is_true_on_all))
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
             self._step_counter.store(0)
             return None

@@ -6,6 +6,8 @@ from typing import Any
 
 import msgspec
 
+from reknit.checkpoint.formats.skeleton import SavedOptimizer
+
 LOOPS = "state.loop"
 """The reserved name under which the values that belong to the loop position are saved in a snapshot."""
 
@@ -38,3 +40,4 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     parameters: tuple[int, ...] = ()  # The indices of the tensors that are parameters.
     parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
     configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.
+    optimizers: dict[str, SavedOptimizer] = {}

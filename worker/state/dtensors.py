@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ from reknit.runtime.errors import StateError
 from .description import StoredTensor
 
 _Region = tuple[slice, ...]
+_Block = tuple[tuple[int, ...], tuple[int, ...]]
 
 
 def is_dtensor(tensor: object) -> bool:
@@ -67,13 +68,26 @@ def _empty_like(entry: StoredTensor, template: Any) -> torch.Tensor:
 
 def _overlaps(tensor: torch.Tensor, shards: Iterable[StoredTensor]) -> Iterator[tuple[StoredTensor, _Region, _Region]]:
     """Yield each saved shard that overlaps this rank's shard, with the common region within both."""
-    shape, origin = local(tensor).shape, shard_offset(tensor)
+    own = own_block(tensor)
     for shard in shards:
-        starts = [max(ours, theirs) for ours, theirs in zip(origin, shard.global_offset, strict=True)]
-        ends = [min(origin[dim] + shape[dim], shard.global_offset[dim] + shard.shape[dim]) for dim in range(len(shape))]
-        if all(start < end for start, end in zip(starts, ends, strict=True)):
-            ours, theirs = (
-                tuple(slice(start - at, end - at) for start, end, at in zip(starts, ends, offset, strict=True))
-                for offset in (origin, shard.global_offset)
-            )
-            yield shard, ours, theirs
+        if (regions := common_region(own, shard.global_offset, shard.shape)) is not None:
+            yield shard, *regions
+
+
+def own_block(tensor: Any) -> _Block:
+    """Return the offset and the shape of this rank's shard of a DTensor, or of a whole plain tensor."""
+    return shard_offset(tensor) if is_dtensor(tensor) else (0,) * tensor.dim(), tuple(local(tensor).shape)
+
+
+def common_region(own: _Block, offset: Sequence[int], shape: Sequence[int]) -> tuple[_Region, _Region] | None:
+    """Return the region that two blocks of a tensor have in common, within each of them."""
+    origin, ours = own
+    starts = [max(pair) for pair in zip(origin, offset, strict=True)]
+    ends = [min(origin[dim] + ours[dim], offset[dim] + shape[dim]) for dim in range(len(ours))]
+    if any(start >= end for start, end in zip(starts, ends, strict=True)):
+        return None
+    in_ours, in_block = (
+        tuple(slice(start - at, end - at) for start, end, at in zip(starts, ends, corner, strict=True))
+        for corner in (origin, offset)
+    )
+    return in_ours, in_block

@@ -51,6 +51,10 @@ class Group:
             self._work.wait()
         return tensor.tolist()
 
+    def is_true_on_all(self, condition: bool) -> bool:  # noqa: FBT001
+        """Return whether a condition holds on all ranks."""
+        return not self.maximum([not condition])[0]
+
     def barrier(self) -> None:
         """Wait until all ranks have arrived. The ranks may exit afterward."""
         with suppress(RuntimeError):  # A rank that exits first can break the collective for the others.

@@ -84,6 +84,8 @@ class Items:
         """The objects that were passed to the constructor, even if the script has replaced them since."""
         self._contained = {name: list(_contained_tensors(item, 0)) for name, item in values.items()}
         self._can_inspect_fsdp = True
+        self.has_fixed_objects = False
+        """Whether only plain values may be assigned, because ring mode has started to train."""
 
     def assign(self, name: str, value: Any, *, in_loop: bool) -> None:
         """Replace an item, or add a new one.
@@ -91,7 +93,14 @@ class Items:
         Raises:
             UsageError: If an object is first created inside a loop, so that it would not exist after a restart.
         """
-        if in_loop and _needs_object(value) and not _needs_object(self.values.get(name)):
+        current = self.values.get(name)
+        if self.has_fixed_objects and value is not current and (needs_object(value) or needs_object(current)):
+            raise UsageError(
+                f"state.{name} cannot be assigned after ring.steps was called, because a worker that joins later "
+                "would not have that object",
+                hint="assign all modules, optimizers, generators and other objects before ring.steps",
+            )
+        if in_loop and needs_object(value) and not needs_object(current):
             raise UsageError(
                 f"state.{name} is first assigned an object of type {type(value).__name__} inside state.loop(). After "
                 "a restart, that object would not exist, so its state could not be restored",
@@ -110,6 +119,10 @@ class Items:
     def modules(self) -> dict[str, nn.Module]:
         """Return the ``nn.Module`` objects in the ``State``, by name."""
         return {name: item for name, item in self.values.items() if isinstance(item, nn.Module)}
+
+    def plain_values(self) -> dict[str, Any]:
+        """Return the items that are neither random generators nor objects with ``state_dict()``, by name."""
+        return {name: item for name, item in self.values.items() if not needs_object(item)}
 
     def lacks_optimizer(self) -> bool:
         """Return whether the ``State`` has trainable parameters but no object that could be or hold an optimizer."""
@@ -176,7 +189,7 @@ class Items:
             yield from ((f"{name}.{key}", value) for key, value in module.state_dict().items() if is_dtensor(value))
 
 
-def _needs_object(item: object) -> bool:
+def needs_object(item: object) -> bool:
     """Return whether the state of an item can only be loaded into an existing object."""
     return has_state_dict(item) or is_generator(item)
 

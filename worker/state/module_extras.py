@@ -1,4 +1,4 @@
-"""The state of a module that ``state_dict()`` omits: gradients, ``requires_grad`` flags and training modes."""
+"""The state of a module that ``state_dict()`` omits: gradients, flags and some buffers."""
 
 from __future__ import annotations
 
@@ -8,21 +8,26 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.runtime import _torch_compat
+
 from .dtensors import is_dtensor
 
 
-def read(module: nn.Module) -> dict[str, Any]:
+def read(module: nn.Module, *, gradients: bool) -> dict[str, Any]:
     """Return the module state that ``state_dict()`` omits, such as gradients and ``requires_grad`` flags."""
     parameters, submodules = dict(module.named_parameters()), dict(module.named_modules())
-    gradients = {name: parameter.grad for name, parameter in parameters.items() if parameter.grad is not None}
-    return {
-        # Gradients are state while they are being accumulated.
-        "grad": {name: grad for name, grad in gradients.items() if not grad.is_sparse},
-        "sparse_grad": {
-            name: (grad.coalesce().indices(), grad.coalesce().values())
-            for name, grad in gradients.items()
-            if grad.is_sparse
-        },
+    buffers = [
+        (f"{path}.{name}".removeprefix("."), buffer, _torch_compat.is_persistent(submodule, name))
+        for path, submodule in submodules.items()
+        for name, buffer in _torch_compat.own_buffers(submodule).items()
+        if buffer is None or has_plain_data(buffer)
+    ]
+    return (_read_gradients(parameters) if gradients else {}) | {
+        # A forward pass may register, resize or replace a buffer, which `load_state_dict()` cannot repeat. Persistent
+        # buffers share their data with the state dict.
+        "buffers": {name: None if buffer is None else buffer.detach() for name, buffer, _ in buffers},
+        "transient": [name for name, _, is_persistent in buffers if not is_persistent],
         "frozen": [name for name, parameter in parameters.items() if not parameter.requires_grad],
         "evaluating": [name for name, submodule in submodules.items() if not submodule.training],
         "skips_buffer_broadcast": [
@@ -33,15 +38,68 @@ def read(module: nn.Module) -> dict[str, Any]:
     }
 
 
+def _read_gradients(parameters: dict[str, nn.Parameter]) -> dict[str, Any]:
+    """Return the gradients, which are state while they are being accumulated."""
+    gradients = {name: parameter.grad for name, parameter in parameters.items() if parameter.grad is not None}
+    return {
+        "grad": {name: grad for name, grad in gradients.items() if not grad.is_sparse},
+        "sparse_grad": {
+            name: (grad.coalesce().indices(), grad.coalesce().values())
+            for name, grad in gradients.items()
+            if grad.is_sparse
+        },
+    }
+
+
+def load_buffers(module: nn.Module, extras: dict[str, Any], *, transient: bool) -> None:
+    """Restore the buffers that :func:`read` returned, in place if their shape and dtype are unchanged.
+
+    Args:
+        module: The module, which can load its state dict afterward.
+        extras: The result of :func:`read`.
+        transient: Whether to restore the non-persistent buffers too.
+    """
+    submodules, non_persistent = dict(module.named_modules()), set(extras.get("transient", ()))
+    targets: dict[int, torch.Tensor] = {}  # By the ID of the saved tensor, so that tied buffers remain tied.
+    written: set[int] = set()
+    for name, saved in extras.get("buffers", {}).items():
+        path, _, attribute = name.rpartition(".")
+        # If a layer is missing, `load_state_dict()` reports it.
+        if (owner := submodules.get(path)) is None or (name in non_persistent and not transient):
+            continue
+        buffers = _torch_compat.own_buffers(owner)
+        if saved is not None and id(saved) not in targets:
+            live = buffers.get(attribute)
+            if live is not None and id(live) not in written and _can_hold(live, saved):
+                written.add(id(live))
+                live.detach().copy_(saved)
+                targets[id(saved)] = live
+            else:
+                targets[id(saved)] = saved if live is None or live.is_meta else saved.to(live.device)
+        if attribute in buffers:
+            buffers[attribute] = targets.get(id(saved))
+        else:
+            owner.register_buffer(attribute, targets.get(id(saved)), persistent=name not in non_persistent)
+
+
+def _can_hold(live: torch.Tensor, saved: torch.Tensor) -> bool:
+    if not has_plain_data(live) or live.is_inference() or (live.dtype, live.shape) != (saved.dtype, saved.shape):
+        return False
+    return not any(stride == 0 and size > 1 for stride, size in zip(live.stride(), live.shape, strict=True))
+
+
 def load_flags(module: nn.Module, extras: dict[str, Any]) -> None:
-    """Restore everything that :func:`read` returned, except the gradients."""
-    frozen, evaluating = set(extras["frozen"]), set(extras["evaluating"])
-    for name, parameter in module.named_parameters():
-        parameter.requires_grad_(name not in frozen)
-    for name, submodule in module.named_modules():
-        submodule.training = name not in evaluating
-        if isinstance(submodule, DistributedDataParallel):
-            submodule.require_forward_param_sync = name not in extras["skips_buffer_broadcast"]
+    """Restore the flags that :func:`read` returned. Checkpoints of older versions lack some of them."""
+    if "frozen" in extras:
+        frozen = set(extras["frozen"])
+        for name, parameter in module.named_parameters():
+            parameter.requires_grad_(name not in frozen)
+    if "evaluating" in extras:
+        evaluating = set(extras["evaluating"])
+        for name, submodule in module.named_modules():
+            submodule.training = name not in evaluating
+            if isinstance(submodule, DistributedDataParallel):
+                submodule.require_forward_param_sync = name not in extras["skips_buffer_broadcast"]
 
 
 def load_gradients(module: nn.Module, extras: dict[str, Any]) -> None:

@@ -5,29 +5,42 @@ from __future__ import annotations
 import collections
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 
+from reknit.checkpoint.formats import old_skeletons
 from reknit.checkpoint.formats.non_tensor_codec import decode, leaves, tensor_index
 from reknit.runtime import _torchdata_compat
 from reknit.runtime.errors import StateError
 from reknit.worker.process.failure import is_communication_error
 
-from . import dtensors, module_extras
-from .description import StoredTensor
+from . import dtensors, module_extras, optimizers
+from .description import Description, StoredTensor
 from .items import Items, accessors
-from .saved import SavedState
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError)
 """The exceptions with which ``load_state_dict()`` rejects a state that does not match its object."""
 
 
+class Saved(Protocol):
+    """A snapshot, a checkpoint, or the state that a ring worker has received from a peer."""
+
+    description: Description
+    resized: bool  # Whether it was saved with another world size.
+
+    def read(self, stored: StoredTensor) -> torch.Tensor:
+        """Return a saved tensor as a new CPU tensor."""
+
+    def shards(self, stored: StoredTensor) -> list[StoredTensor]:
+        """Return the stored shards of a DTensor that this rank may need."""
+
+
 class Restorer:
     """Loads a saved state into the items of a ``State``, in an order that does not depend on their declaration."""
 
-    def __init__(self, items: Items, saved: SavedState) -> None:
+    def __init__(self, items: Items, saved: Saved) -> None:
         self._items, self._saved = items, saved
         self._coded = saved.description.items
         self._contained = items.contained_tensors(self._coded)
@@ -55,7 +68,8 @@ class Restorer:
         self._load_all(self._of_kind(names, "value", "declared value"))
         for name, one in extras.items():
             with self._loading(name):
-                module_extras.load_gradients(self._items.values[name], one)
+                if "grad" in one:
+                    module_extras.load_gradients(self._items.values[name], one)
         self._load_all([name for name in objects if name not in with_tensors])
         self.restore_generators(names)
 
@@ -97,12 +111,17 @@ class Restorer:
 
     def _load_module(self, name: str) -> dict[str, Any]:
         """Load a module except for its gradients, and return the extras that contain them."""
-        module, (_, state, coded_extras) = self._object(name), self._coded[name]
-        # A module copies its weights to the device itself, so they need not be there twice.
-        module.load_state_dict(self.decode(state, on_device=False))
-        for parameter in module.parameters():
-            parameter.grad = None
+        module, (_, coded_state, coded_extras) = self._object(name), self._coded[name]
         extras: dict[str, Any] = self.decode(coded_extras)
+        # A non-persistent buffer may depend on the rank or on the world size.
+        module_extras.load_buffers(module, extras, transient=not self._saved.resized)
+        # A module copies its weights to the device itself, so they need not be there twice.
+        state = self.decode(coded_state, on_device=False)
+        if old_skeletons.BY_LOCATION in extras:
+            state = old_skeletons.prepare_module(module, state, extras)
+        module.load_state_dict(state)
+        for parameter in module.parameters() if "grad" in extras else ():
+            parameter.grad = None
         module_extras.load_flags(module, extras)
         return extras
 
@@ -117,7 +136,10 @@ class Restorer:
         if kind == "unstarted loader":
             _torchdata_compat.set_pending_state(self._object(name), self.decode(value))
         elif kind in ("object", "generator"):
-            accessors(self._object(name)).load(self.decode(value))
+            item, state = self._object(name), self.decode(value)
+            accessors(item).load(state)
+            if isinstance(item, torch.optim.Optimizer):
+                optimizers.restore_tensor_types(item, state)
         elif kind == "declared value" and name in self._items.declared:
             values[name] = _update_in_place(self._items.declared[name], self.decode(value))
             if gradient:

@@ -46,11 +46,16 @@ def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | No
     def fill(stored: StoredFile) -> None:
         first, end = index.span(stored.number)
         if entries is None or any(one.offset < end and first < one.offset + one.size for one in entries):
-            memory[first:end] = _tensor(_read(path, stored), end - first, f"{path.name}/{stored.file}")
+            memory[first:end] = read_chunk(path, stored, end - first)
 
     with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
         list(pool.map(fill, manifest.chunks))
     return Restored(manifest, index.layout, memory.data, index.script)
+
+
+def read_chunk(path: Path, stored: StoredFile, size: int) -> memoryview:
+    """Return the `size` bytes of tensor data in a chunk file. Raise `CheckpointError` if the file is damaged."""
+    return _tensor(_read(path, stored), size, f"{path.name}/{stored.file}")
 
 
 def read_index(path: StoragePath) -> tuple[Manifest, Index]:

@@ -57,9 +57,9 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     """The positions of all tensors in a flat state buffer, together with the non-tensor state."""
 
     entries: tuple[Entry, ...] = ()  # Non-overlapping and sorted by offset.
-    skeleton: bytes = b""  # The non-tensor state, encoded by `checkpoint/formats/non_tensor_codec.py`.
+    skeleton: bytes = b""  # The non-tensor state; see `checkpoint/formats/skeleton.py`.
     total: int = 0  # Size of the buffer in bytes, a multiple of `ALIGNMENT`.
-    # `name dtype shape` of each module tensor, parameters before buffers. Equal on all workers.
+    # In ring mode, `name dtype shape` of each module tensor, parameters before buffers. Equal on all workers.
     signature: tuple[str, ...] = ()
 
     def encode(self) -> bytes:

@@ -385,7 +385,7 @@ class CheckpointSettings:
         "",
         "Initialize a new run with the weights at PATH, which must be the same on all nodes: a .safetensors or "
         ".pt file, a Hugging Face or DCP directory, a reknit checkpoint, or another job's checkpoint directory. "
-        "Ring mode only.",
+        "A reknit checkpoint also provides the optimizer state.",
         metavar="PATH",
     )
 

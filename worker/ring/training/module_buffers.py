@@ -326,12 +326,10 @@ def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
     """Restore the module buffers and the global random generators at the end of the block."""
     places = [(p, p.tensor) for p in tracked.places() if p.kind != "parameter" and p.tensor is not None]
     values = {id(tensor): tensor.detach().clone() for _, tensor in places}
-    tracked.settings.before_micro_batches()
     try:
         with preserve_rng():
             yield
     finally:
-        tracked.settings.after_micro_batches()
         with torch.no_grad():
             for place, tensor in places:
                 tensor.copy_(values[id(tensor)])

@@ -1,4 +1,4 @@
-"""Restores the parts of an optimizer's state that ``load_state_dict`` does not: groups, parameter order and dtypes."""
+"""Restores the parts of an optimizer's state that ``load_state_dict`` does not: its groups and their order."""
 
 from __future__ import annotations
 
@@ -73,31 +73,3 @@ def check_order(name: str, saved: list[list[str]], here: list[list[str]]) -> Non
             f"{first[1] or 'a tensor'}, expected {first[0] or 'a tensor'}",
             hint="create the optimizer's parameter groups in the same order as the run that saved the state",
         )
-
-
-def load_object(name: str, other: Any, value: Any) -> None:
-    """Call an object's ``load_state_dict``, and raise `StateError` if that fails."""
-    try:
-        other.load_state_dict(value)
-    except Exception as error:  # This is user code, which can raise any exception.
-        raise StateError(f"failed to load the state of {name} ({type(error).__name__}: {error})") from error
-    if isinstance(other, torch.optim.Optimizer):
-        _restore_optimizer_tensors(other, value)
-
-
-def _restore_optimizer_tensors(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
-    # Optimizer.load_state_dict casts floating-point state to the parameter's dtype, which would round the fp32 moments
-    # of a bf16 parameter, so the original tensors are restored. They also need the parameter's memory format, because a
-    # fused optimizer pairs elements by their position in memory.
-    numbers = [number for group in saved["param_groups"] for number in group["params"]]
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    for number, parameter in zip(numbers, parameters, strict=True):
-        state = optimizer.state.get(parameter)
-        for key, value in saved["state"].get(number, {}).items():
-            if state is None or not isinstance(value, torch.Tensor):
-                continue
-            now = state.get(key)
-            if isinstance(now, torch.Tensor) and now.dtype != value.dtype:
-                state[key] = now = value.to(now.device)
-            if isinstance(now, torch.Tensor) and now.shape == parameter.shape and not parameter.is_contiguous():
-                state[key] = torch.empty_like(parameter, dtype=now.dtype, device=now.device).copy_(now)

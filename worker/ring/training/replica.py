@@ -156,12 +156,10 @@ class Replica:
             return  # The script iterates over the step again, and an abandoned slot may have changed the buffers.
         self._entered_step = step
         self._flat.commit_buffers()
-        self.tracked.settings.before_micro_batches()
         self.checkpointer.before_micro_batches(step)
 
     def apply(self, step: int, result: Result, rounds: GradientSum | None) -> StepSummary:
         """Write an all-reduce result to the gradients and the module buffers. See :meth:`FlatLayout.apply`."""
-        self.tracked.settings.after_micro_batches()
         self.checkpointer.wait()
         try:
             # The layout differs if this worker computed no slot since the script changed what is trained.

@@ -1,6 +1,6 @@
 """Restores the training state when no running worker has it.
 
-The sources are, in order of preference: the latest in-memory snapshot, the latest checkpoint, the weights from
+The sources are, in order of preference: the latest in-memory snapshot, the latest checkpoint, the state from
 ``--init-from``, and the initial state created by the script. One worker restores the state, and the other workers copy
 it from that worker.
 """
@@ -35,6 +35,7 @@ from reknit.worker.process.object_walker import walk
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
+from reknit.worker.state.initial_state import initialize
 
 from . import serialization
 from .flat_buffer import FlatLayout
@@ -179,7 +180,7 @@ class Restorer:
         if found is None and context.init_from:
             message = f"the script resumes from its own state at step {done}, so {context.init_from} is ignored"
             if not done:
-                message = load_initial_weights(self._tracked, context.init_from, context.init_digest)
+                message = initialize(self._tracked.items, context.init_from, context.init_digest)
                 self._flat.commit_buffers()
             script_misuse.print_notice(message)
         if found is not None:
@@ -319,171 +320,3 @@ def is_in_lineage(last: CheckpointRestored | None, state: Sealed | Manifest) -> 
     A restore invalidates all steps after the restored step that were committed before the restore.
     """
     return last is None or last.run != state.run or state.generation >= last.generation or state.step <= last.step
-
-
-Tensors = Mapping[str, torch.Tensor]
-_MAX_LISTED = 20
-_LOAD_IN_SCRIPT_HINT = "load the weights in the script before it copies the model: model.load_state_dict(…)"
-
-
-def load_initial_weights(tracked: Tracked, path: str, digest: str) -> str:
-    """Load the weights for ``--init-from`` into the trained models, and return a description of what was loaded.
-
-    A tracked copy of such a model, such as a moving average or a teacher, receives the same weights. Optimizers,
-    schedulers and counters remain as the script built them.
-
-    Raises:
-        UsageError: If the file has no weights that match the models. The message lists missing and unexpected keys.
-        CheckpointError: If the file has changed since the run was submitted.
-    """
-    found = weight_files(path)
-    if found.digest() != digest:
-        raise CheckpointError(
-            f"{path} contains different weights than it did when the run was submitted",
-            hint="all nodes must see the same file, and it must not change until the first checkpoint is written",
-        )
-    groups = read_weights(found)
-    trained = {id(parameter) for _, parameter in tracked.trained()}
-    models = {n: m for n, m in tracked.modules.items() if any(id(p) in trained for p in m.parameters())}
-    main = "model" if "model" in models else next(iter(models), "") if len(models) == 1 else ""
-    new: dict[int, torch.Tensor] = {}
-    loaded: dict[str, Tensors] = {}
-    for name, model in models.items():
-        tensors_here = _tensors(model)
-        registered = {
-            **dict(model.named_parameters(remove_duplicate=False)),
-            **dict(model.named_buffers(remove_duplicate=False)),
-        }
-        if mismatches := [
-            key for key, item in tensors_here.items() if key in registered and registered[key] is not item
-        ]:
-            raise UsageError(
-                f"state_dict() of {name} returns copies of its tensors: {format_names(mismatches, _MAX_LISTED)}",
-                hint=_LOAD_IN_SCRIPT_HINT,
-            )
-        numbers = {key: id(tensor) for key, tensor in tensors_here.items()}
-        matches = {group: match(tensors, numbers) for group, tensors in groups.items()}
-        without_averages = {group: item for group, item in matches.items() if COUNT not in groups[group]}
-        if any(item.whole for item in without_averages.values()):
-            matches = without_averages  # Prefer the model's own weights to a moving average in the same file.
-        group = _find_state_dict(path, name, matches, is_main_model=name == main)
-        if group is not None:
-            new |= _new_values(
-                name, tensors_here, {key: groups[group][source] for key, source in matches[group].taken.items()}
-            )
-            loaded[name] = tensors_here
-    if not loaded:
-        raise UsageError(
-            f"cannot assign the weights in {path} to a model, because several are trained: {', '.join(models)}",
-            hint="save the weights in one file under the tracked names: torch.save({'name': model.state_dict(), …}, "
-            "path)",
-        )
-    others = {name: _tensors(module) for name, module in tracked.modules.items() if name not in loaded}
-    copies = {name: pairs for name, own in others.items() if (pairs := _match_copies(own, loaded.values()))}
-    targets = {id(tensor): tensor for tensors_here in loaded.values() for tensor in tensors_here.values()}
-    with torch.no_grad():
-        copy_updates = [(own, new[id(item)]) for pairs in copies.values() for own, item in pairs if id(item) in new]
-        for tensor, value in (
-            *((targets[number], value) for number, value in new.items() if number in targets),
-            *copy_updates,
-        ):
-            tensor.copy_(value)
-    message = f"initialized {', '.join(loaded)} from {path}"
-    message += f"; also initialized the copies {', '.join(copies)}" if copies else ""
-    kept = [name for name in models if name not in loaded and name not in copies]
-    return message + (f"; did not change {', '.join(kept)}, for which the file has no weights" if kept else "")
-
-
-def reject_tracked_copies(tracked: Tracked) -> None:
-    """Reject copies of the weights in tracked objects other than modules, which ``--init-from`` cannot update.
-
-    Raises:
-        UsageError: If such an object, for example an optimizer with master weights, holds a copy of a parameter.
-    """
-    weights = collections.defaultdict(list)
-    for name, parameter in tracked.parameters():
-        # A constant tensor, such as a zero bias, can equal other state without being its source.
-        if parameter.numel() > 1 and (parameter != parameter.reshape(-1)[0]).any():
-            weights[parameter.shape].append((name, parameter))
-    own = {tensor.data_ptr() for module in tracked.modules.values() for tensor in _tensors(module).values()}
-    for root, path, value in walk({name: item.state_dict() for name, item in tracked.others.items()}, 3):
-        if isinstance(value, torch.Tensor) and value.data_ptr() not in own:
-            for name, parameter in weights.get(value.shape, ()):
-                if _same_values(value, parameter):
-                    message = f"--init-from would not update {root}.{path}, which is a copy of {name}"
-                    raise UsageError(message, hint=_LOAD_IN_SCRIPT_HINT)
-
-
-def _tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    return {key: item for key, item in module.state_dict(keep_vars=True).items() if isinstance(item, torch.Tensor)}
-
-
-def _find_state_dict(path: str, name: str, matches: Mapping[str, Match], *, is_main_model: bool) -> str | None:
-    """Return the name of the state dict in a weights file that matches a model, or None if there is none.
-
-    Raises:
-        UsageError: If several groups match, or if the model's group does not match its parameters.
-    """
-    own = [item for item in matches if item.rpartition(".")[2] == name]
-    try:
-        group = (
-            None if own and not any(matches[item].whole for item in own) else choose(matches, name, alone=is_main_model)
-        )
-    except LookupError as error:
-        raise UsageError(
-            f"{path} contains several sets of weights that match {name}: {', '.join(map(str, error.args))}",
-            hint=f"store the intended state dict under the key {name!r}, or save it in a separate file",
-        ) from error
-    if group is not None or not (is_main_model or own):
-        return group
-    nearest = min((matches[item] for item in own or matches), key=lambda item: len(item.missing) + len(item.unexpected))
-    details = [
-        f"{what}: {format_names(names, _MAX_LISTED)}"
-        for what, names in (("missing", nearest.missing), ("unexpected", nearest.unexpected))
-        if names
-    ]
-    raise UsageError(
-        f"the weights in {path} do not match {name}; {'; '.join(details)}",
-        hint="to load only some of the weights, do so in the script: model.load_state_dict(…, strict=False)",
-    )
-
-
-def _new_values(name: str, tensors_here: Tensors, source: Tensors) -> dict[int, torch.Tensor]:
-    """Return the new value of each of the model's tensors, by the tensor's ID."""
-    mismatches = [
-        f"{key} has shape {tuple(tensors_here[key].shape)} in the model and {tuple(value.shape)} in the file"
-        for key, value in source.items()
-        if tensors_here[key].shape != value.shape
-    ]
-    if mismatches:
-        raise UsageError(f"the weights do not match {name}: {format_names(mismatches, _MAX_LISTED)}")
-    values: dict[int, torch.Tensor] = {}
-    for key, value in source.items():
-        known = values.setdefault(id(tensors_here[key]), value)
-        if known is not value and not torch.equal(known, value):
-            raise StateError(
-                f"{name}.{key} is tied to a different parameter in the model, but has separate weights in the file"
-            )
-    return values
-
-
-def _match_copies(own: Tensors, models: Iterable[Tensors]) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Pair each tensor in ``own`` with its original if ``own`` is a copy of one of ``models``, or return []."""
-    for model in models:
-        found = match(model, {key: id(tensor) for key, tensor in own.items()})
-        pairs = [(own[key], model[source]) for key, source in found.taken.items()]
-        if found.whole and pairs and all(_same_values(a, b) for a, b in pairs):
-            return pairs
-    return []
-
-
-def _same_values(a: torch.Tensor, b: torch.Tensor) -> bool:
-    """Return whether two tensors have the same values, possibly in different precisions or on different devices."""
-    kinds = [(t.shape, t.layout, t.is_meta, t.is_floating_point(), t.is_complex()) for t in (a, b)]
-    if kinds[0] != kinds[1] or a.is_meta or a.layout != torch.strided:
-        return False
-    for count in (16, a.numel()):  # Most tensors differ in their first elements, which avoids a large conversion.
-        x, y = a.detach().reshape(-1)[:count], b.detach().reshape(-1)[:count]
-        if not (torch.equal(x, y.to(x)) or torch.equal(x.to(y), y)):
-            return False
-    return True

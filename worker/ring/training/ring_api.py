@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
-from typing import IO, Any, Self, cast
+from typing import IO, TYPE_CHECKING, Any, Self, cast
 
 import torch
 
@@ -22,6 +22,7 @@ from reknit.worker.process import current_session, mode, sigterm
 from reknit.worker.process.failure import Interrupted, is_script_error
 from reknit.worker.ring.data.batches import Collate
 from reknit.worker.ring.data.inputs import batches_of, resolve_eval_inputs
+from reknit.worker.state.api import State, items_for_ring
 
 from .accumulation import Accumulation, LrRule
 from .accumulation_schedule import GradientNoise
@@ -61,24 +62,16 @@ class Ring:
         finally:
             self._session.close(failed=not graceful)
 
-    def track(self, **objects: Any) -> None:
-        """Declare the training state, which is sent to joining workers and saved in checkpoints.
+    if not TYPE_CHECKING:  # A type checker should still report unknown attributes.
 
-        Args:
-            **objects: Modules, and other objects with ``state_dict`` and ``load_state_dict``, such as optimizers and
-                schedulers. The gradients of all module parameters that require one are reduced. Wrap counters and other
-                plain values in :class:`reknit.Values`. A random generator of torch, NumPy or ``random`` is not saved.
-                Instead, it is reseeded for each micro-batch, like the global generators.
-
-        Raises:
-            StateError: If an object has no ``state_dict``, or if its name is already in use.
-            UsageError: If :meth:`steps` was already called.
-
-        Example::
-
-            ring.track(model=model, optimizer=optimizer, scheduler=scheduler, rng=numpy.random.default_rng())
-        """
-        self._session.track(**objects)
+        def __getattr__(self, name: str) -> Any:
+            """Explain what has replaced ``ring.track``."""
+            if name == "track":
+                raise AttributeError(
+                    "ring.track was removed. Write `state = reknit.State(model=model, optimizer=optimizer)` and "
+                    "`with reknit.join(state) as ring:`. To add an object after joining, assign it: `state.ema = ema`"
+                )
+            raise AttributeError(f"'Ring' object has no attribute {name!r}")
 
     def merge(self, name: str, how: str | Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]) -> None:
         """Declare how to combine the values that a step's micro-batches leave in a module buffer.
@@ -87,7 +80,7 @@ class Ring:
         several elements and changes in the forward pass must be declared. See docs/how-to/ring-recipes.md.
 
         Args:
-            name: The buffer's name, starting with the tracked name of its module, such as ``model.bank.seen``. Shell
+            name: The buffer's name, starting with the name of its module in the ``State``, such as ``model.bank.seen``. Shell
                 patterns such as ``*.seen`` are allowed.
             how: ``"mean"`` (for each element, over the micro-batches that wrote it), ``"sum"`` (of the increments),
                 ``"min"``, ``"max"``, ``"first"``, ``"last"``, or a function. The function receives the value before the
@@ -99,7 +92,6 @@ class Ring:
 
         Example::
 
-            ring.track(model=model, optimizer=optimizer)
             ring.merge("model.router.tokens_per_expert", "sum")
         """
         self._session.merge(name, how)
@@ -145,7 +137,8 @@ class Ring:
                 (``"sqrt"``).
 
         Raises:
-            UsageError: If an argument is invalid, the dataset is empty, no module is tracked, or this is a second call.
+            UsageError: If an argument is invalid, the dataset is empty, the ``State`` has no module, or this is a
+                second call.
             RefusedByJob: During the iteration, if this worker's configuration or state differs from the job's.
 
         Example::
@@ -394,8 +387,13 @@ def _is_a_script() -> bool:
     return not at_a_prompt and "PYTEST_CURRENT_TEST" not in os.environ
 
 
-def join() -> Ring:
+def join(state: State | None = None) -> Ring:
     """Join the job that ``reknit run`` started this process for. Without a launcher, train as a single worker.
+
+    Args:
+        state: The training state. The gradients of all its module parameters that require one are reduced. Objects
+            that are created after joining can be assigned to it until :meth:`Ring.steps` is called. A script that does
+            not train may omit it.
 
     Raises:
         StateError: If this process has already joined.
@@ -406,8 +404,8 @@ def join() -> Ring:
 
     Example::
 
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(dataset, micro_batch=32):
                 for x, y in step:
                     step.backward(F.cross_entropy(model(x), y))
@@ -432,7 +430,7 @@ def join() -> Ring:
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)
     torch_features.RING_MODE.require()
-    session = Session(context)
+    session = Session(context, None if state is None else items_for_ring(state))
     current_session.set_current(session)
     return Ring(session)
 

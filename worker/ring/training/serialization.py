@@ -1,4 +1,4 @@
-"""Serializes tracked objects to a flat byte buffer and restores them bitwise, without pickle.
+"""Lays out a captured ``State`` in one flat buffer, and loads it from there.
 
 captured = capture(tracked)                     # On the training thread, between two steps.
 write(captured, memory)                         # On any thread, while the tensors do not change.
@@ -14,24 +14,30 @@ from typing import Any
 import torch
 import xxhash
 
-from reknit.checkpoint.formats.model_config import config_files, is_parallel
-from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, parse_dtype, size_of
-from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
-from reknit.runtime import _torch_compat, msgpack_codec
-from reknit.runtime.errors import StateError, WireError
+import msgspec
+from reknit.checkpoint.formats import old_skeletons
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, parse_dtype
+from reknit.checkpoint.formats.skeleton import RING, Skeleton
+from reknit.checkpoint.formats.state_dicts import read_skeleton
+from reknit.checkpoint.tensor_layout import Entry, Layout
+from reknit.runtime import _torch_compat
+from reknit.runtime.errors import StateError
 from reknit.worker.process import script_misuse
 from reknit.worker.process.accelerator import HOST, checksum
+from reknit.worker.state import capture as serializer
+from reknit.worker.state.checkpoints.layout import FlatState, flat_layout
+from reknit.worker.state.restore import Restorer
 from reknit.worker.state.tensor_bytes import raw
 
-from .optimizer_metadata import check_order, has_same_groups, load_object, regroup
-from .tracked import OURS, TensorLocation, Tracked, signature_line
+from .optimizer_metadata import check_order, has_same_groups, regroup
+from .tracked import ROUNDS, Tracked, signature_line
 
 Memory = memoryview | bytearray | bytes
 
 _COPY_TOGETHER = 64 * 1024 * 1024  # Bytes copied per call without the GIL.
 _STRUCTURE_HINT = (
     "either the state belongs to a different model, or the script added, replaced, pruned or parametrized a layer "
-    "during training, which a new worker does not repeat; make such changes before ring.track, and to prune later, "
+    "during training, which a new worker does not repeat; make such changes before ring.steps, and to prune later, "
     "call torch.nn.utils.prune.identity there (see docs/how-to/ring-recipes.md)"
 )
 
@@ -56,38 +62,23 @@ def capture(tracked: Tracked) -> Capture:
     tracked.check()
     if tracked.obstacle:
         raise StateError(tracked.obstacle)
-    walk = _Walk()
-    places, signature = [], []
-    for place in tracked.places():
-        walk.steady_now = place.kind == "parameter"
-        known = len(walk.tensors)
-        number = None if place.tensor is None else walk.take(place.tensor, place.name)
-        if place.tensor is not None and number == known:
-            signature.append(signature_line(place.name, place.tensor))
-        places.append([place.name, place.kind, number, _encode_flags(tracked, place)])
-    walk.steady_now = False
-    objects = {name: _encode_module_values(name, module, walk) for name, module in tracked.modules.items()}
-    for name, other in tracked.others.items():
-        walk.steady_now = isinstance(other, torch.optim.Optimizer)
-        objects[name] = walk.encoder.encode(other.state_dict(), name)
-    entries, total = _lay_out(walk.tensors, walk.paths)
-    layout = Layout(
-        entries=entries,
-        skeleton=msgpack_codec.pack(
-            {
-                "places": places,
-                "objects": objects,
-                "groups": tracked.groups(),
-                "built": tracked.built.groups,
-                "settings": tracked.settings.changed(),
-                "configurations": {name: config_files(module) for name, module in tracked.modules.items()},
-                "parallel": [name for name, module in tracked.modules.items() if is_parallel(module)],
-            }
-        ),
-        total=total,
-        signature=tuple(signature),
+    signature = tracked.signature()
+    ring = {
+        "initially_trained": tracked.built.trained,
+        "initial_groups": tracked.built.groups,
+        "caches": sorted(tracked.caches),
+    }
+    captured = serializer.capture(tracked.items, tracked.saved() | {RING: ring}, gradients=False)
+    # The digests find a module tensor by its location, which is not always its key in `state_dict()`.
+    locations = {serializer.identity(tensor): name for name, tensor in (*tracked.buffers(), *tracked.parameters())}
+    keys = map(serializer.identity, captured.tensors)
+    names = {index: locations[key] for index, key in enumerate(keys) if key in locations}
+    steady = {*captured.description.parameters, *captured.optimizer_tensors}
+    return Capture(
+        msgspec.structs.replace(flat_layout(captured.description, names), signature=signature),
+        tuple(captured.tensors),
+        tuple(index in steady for index in range(len(captured.tensors))),
     )
-    return Capture(layout, tuple(walk.tensors), tuple(walk.steady))
 
 
 def write(captured: Capture, memory: Memory, part: range | None = None) -> None:
@@ -158,59 +149,70 @@ def as_copied(captured: Capture, memory: Memory, part: range) -> dict[str, torch
 def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
     """Load a serialized state into the tracked objects, so that they are bitwise identical to the saved ones.
 
-    Parameters are copied in place, and ``.grad`` is unchanged. Buffers are copied in place if their shape and dtype
-    match, and replaced otherwise. Other objects receive new tensors through ``load_state_dict``. The names, shapes and
-    dtypes of all module tensors are checked before any of them is modified.
+    Parameters are copied in place, and ``.grad`` is unchanged.
 
     Raises:
         StateError: If the state does not match the objects. The message names the first difference.
         WireError: If the layout's metadata is corrupted.
     """
-    layout.check()
-    flat = _flat(memory, layout.total)
-    skeleton = msgpack_codec.unpack(layout.skeleton)
-    try:
-        saved = {name: (kind, number) for name, kind, number, *_ in skeleton["places"]}
-        marks = {name: int(more[0]) for name, _, _, *more in skeleton["places"] if more}
-        objects = dict(skeleton["objects"])
-    except (KeyError, TypeError, ValueError) as error:
-        raise WireError(f"invalid state metadata ({error})") from error
-
-    def fresh(number: int) -> torch.Tensor:
-        return _read(flat, layout.entries[number])
-
-    here = set(tracked.objects)
-    held = set(objects) - (OURS - here)
-    if not here - tracked.optional <= held <= here:
-        raise StateError(f"the saved state contains {sorted(held)}, but the script tracks {sorted(here)}")
-    for name in sorted(here - held - OURS):
-        script_misuse.warn_once(
-            f"absent {name}", f"the checkpoint does not contain {name}, which keeps its initial values"
+    skeleton = read_skeleton(layout)
+    if RING not in skeleton.items:
+        raise StateError(
+            "the checkpoint was written in restart mode", hint="pass it to --init-from to start a new run from it"
         )
-    values = {name: decode(objects[name], fresh) for name in tracked.objects if name in held}
-    places = {place.name: place for place in tracked.places()}
-    _check_places(places, saved, layout)
-    with torch.no_grad():
-        _load_places(tracked, places, saved, fresh)
-    _restore_flags(tracked, marks)
-    tracked.settings.take(skeleton.get("settings", {}))
-    built, groups = skeleton.get("built", {}), skeleton.get("groups", {})
-    for name, module in tracked.modules.items():
-        for path, value in values[name].items():
-            module.get_submodule(path).set_extra_state(value)
-    for name, other in tracked.others.items():
-        if name not in values:
-            continue  # The object was not tracked when the state was saved.
-        if (
-            isinstance(other, torch.optim.Optimizer)
-            and name in groups
-            and name in built
-            and has_same_groups(built[name], tracked.built.groups.get(name, []))
-        ):
-            regroup(tracked, name, other, groups[name])
-        if isinstance(other, torch.optim.Optimizer) and name in groups:
-            check_order(name, groups[name], tracked.groups()[name])
-        load_object(name, other, values[name])
+    items = old_skeletons.unpack_values(skeleton.items, tracked.others, tracked.items.plain_values())
+    skeleton = msgspec.structs.replace(skeleton, items=items)
+    names = _names_to_load(tracked, skeleton)
+    _check_parameters(tracked, layout)
+    saved = FlatState(skeleton, layout, memory, has_accelerator=tracked.items.accelerator() is not None)
+    restorer = Restorer(tracked.items, saved)
+    ring = restorer.decode(items[RING][1])
+    for name, optimizer in tracked.others.items():
+        if isinstance(optimizer, torch.optim.Optimizer) and name in skeleton.optimizers:
+            groups, initial = skeleton.optimizers[name].groups, ring["initial_groups"].get(name)
+            if initial is not None and has_same_groups(initial, tracked.built.groups.get(name, [])):
+                regroup(tracked, name, optimizer, groups)
+            check_order(name, groups, tracked.groups()[name])
+    # If the script now starts with other frozen parameters than the saved run did, its choice takes precedence.
+    chosen = [
+        (parameter, parameter.requires_grad)
+        for name, parameter in tracked.parameters()
+        if tracked.built.trained.get(name) != ring["initially_trained"].get(name)
+    ]
+    restorer.restore(names)
+    for parameter, requires_grad in chosen:
+        parameter.requires_grad_(requires_grad)
+    tracked.caches = set(ring["caches"])
+
+
+def _names_to_load(tracked: Tracked, skeleton: Skeleton) -> set[str]:
+    """Return the saved items that this script loads. Raise `StateError` if it declares other objects."""
+    here, values = set(tracked.saved()), set(tracked.items.plain_values())
+    # The accumulation schedule may be added or removed when a run is resumed.
+    held = set(skeleton.declared) - ({ROUNDS} - here)
+    objects = {name for name in held if skeleton.items[name][0] not in ("value", "declared value")}
+    if objects - {ROUNDS} != here - values - {ROUNDS}:
+        raise StateError(f"the saved state contains {sorted(held)}, but the script declares {sorted(here)}")
+    for name in sorted(values - held):
+        script_misuse.warn_once(f"absent {name}", f"the saved state does not contain {name}, which keeps its value")
+    return held
+
+
+def _check_parameters(tracked: Tracked, layout: Layout) -> None:
+    """Reject parameters that differ from the saved ones, which ``load_state_dict`` would cast or overwrite twice."""
+    saved = {line.rpartition(" (")[0].rpartition(" ")[0]: line for line in layout.signature}
+    parameters = dict(tracked.parameters())
+    for name, parameter in parameters.items():
+        check_tensor(parameter, name)
+        if name not in saved:
+            raise StateError(f"the saved state does not contain {name}", hint=_STRUCTURE_HINT)
+        if (line := signature_line(name, parameter)) != saved[name]:
+            here, there = (one.removeprefix(f"{name} ") for one in (line, saved[name]))
+            raise StateError(f"{name} is {here} in the model, but {there} in the saved state")
+    for place in tracked.places():
+        if place.kind == "parameter" and place.name in saved and place.name not in parameters:
+            how = "None" if place.tensor is None else "tied to a different parameter"
+            raise StateError(f"{place.name} is {how} in the model, but not in the saved state")
 
 
 def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
@@ -233,47 +235,6 @@ def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
             Encoder(take).encode(other.state_dict(), name)
             hasher.update(repr(tracked.groups()[name]).encode())  # Optimizer state is indexed by parameter order.
     return hasher.intdigest()
-
-
-class _Walk:
-    """Collects the tensors of the state being serialized, and assigns one index to each distinct tensor."""
-
-    def __init__(self) -> None:
-        self.encoder = Encoder(self.take)
-        self.tensors: list[torch.Tensor] = []
-        self.paths: list[str] = []
-        self.steady: list[bool] = []
-        self.steady_now = False
-        self._numbers: dict[int, int] = {}
-
-    def take(self, tensor: torch.Tensor, path: str) -> int:
-        number = self._numbers.get(id(tensor))
-        if number is None:
-            check_tensor(tensor, path)
-            number = self._numbers[id(tensor)] = len(self.tensors)
-            self.tensors.append(tensor)
-            self.paths.append(path)
-            self.steady.append(self.steady_now)
-        return number
-
-
-def _encode_module_values(name: str, module: torch.nn.Module, walk: _Walk) -> dict[str, Any]:
-    extra = {}
-    for path, part in module.named_modules():
-        if type(part).get_extra_state is not torch.nn.Module.get_extra_state:
-            extra[path] = part.get_extra_state()
-    coded: dict[str, Any] = walk.encoder.encode(extra, f"{name} extra state")
-    return coded
-
-
-def _lay_out(tensors: Sequence[torch.Tensor], paths: Sequence[str]) -> tuple[tuple[Entry, ...], int]:
-    entries, offset = [], 0
-    for tensor, path in zip(tensors, paths, strict=True):
-        dtype, shape = dtype_name(tensor.dtype), tuple(tensor.shape)
-        size = size_of(shape, dtype)
-        entries.append(Entry(path, dtype, shape, offset, size))
-        offset = aligned(offset + size)
-    return tuple(entries), offset
 
 
 def _flat(memory: Memory, size: int) -> torch.Tensor | None:
@@ -307,136 +268,17 @@ def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
             _torch_compat.copy_all(targets, sources)
 
 
-def _read(flat: torch.Tensor | None, entry: Entry) -> torch.Tensor:
-    tensor = torch.empty(entry.shape, dtype=parse_dtype(entry.dtype), device="cpu")
-    if flat is not None and entry.size:
-        tensor.view(-1).view(torch.uint8).copy_(flat[entry.offset : entry.offset + entry.size])
-    return tensor
-
-
-def _check_places(places: dict[str, TensorLocation], saved: dict[str, tuple[str, int | None]], layout: Layout) -> None:
-    for name in places:
-        if name not in saved:
-            raise StateError(f"the saved state does not contain {name}", hint=_STRUCTURE_HINT)
-    for name, (kind, number) in saved.items():
-        place = places.get(name)
-        if place is None and kind == "parameter":
-            raise StateError(
-                f"the saved state contains {name}, but no tracked module has this parameter",
-                hint=_STRUCTURE_HINT,
-            )
-        if place is None or "parameter" not in (kind, place.kind) or (number is None and place.tensor is None):
-            continue
-        if number is None or place.tensor is None:
-            raise StateError(f"{name} is None only {'in the model' if place.tensor is None else 'in the saved state'}")
-        check_tensor(place.tensor, name)
-        entry = layout.entries[number]
-        if (dtype_name(place.tensor.dtype), tuple(place.tensor.shape)) != (entry.dtype, entry.shape):
-            raise StateError(
-                f"{name} is {dtype_name(place.tensor.dtype)} {tuple(place.tensor.shape)} in the model, but "
-                f"{entry.dtype} {entry.shape} in the saved state"
-            )
-
-
-def _load_places(
-    tracked: Tracked,
-    places: dict[str, TensorLocation],
-    saved: dict[str, tuple[str, int | None]],
-    fresh: Callable[[int], torch.Tensor],
-) -> None:
-    # Maps an index in the saved state to the local tensor that it was loaded into.
-    filled: dict[int, torch.Tensor] = {}
-    taken: dict[int, int] = {}  # Maps the id of a local tensor to the index that was loaded into it.
-    for name, (kind, number) in saved.items():
-        place = places.get(name)
-        if place is None:
-            value = None if number is None else filled.setdefault(number, fresh(number))
-            _register_buffer(tracked, name, value, persistent=kind == "buffer")
-            continue
-        here = place.tensor
-        if place.kind == "parameter":
-            if number is None or here is None:
-                continue
-            if taken.setdefault(id(here), number) != number:
-                raise StateError(f"{name} is tied to a different parameter in the model, but not in the saved state")
-            here.copy_(fresh(number))
-            filled[number] = here
-        elif number is None:
-            _torch_compat.own_buffers(place.module)[place.attribute] = None
-        else:
-            _torch_compat.own_buffers(place.module)[place.attribute] = filled[number] = _buffer(
-                here, number, fresh, filled, taken
-            )
-
-
-def _buffer(
-    here: torch.Tensor | None,
-    number: int,
-    fresh: Callable[[int], torch.Tensor],
-    filled: dict[int, torch.Tensor],
-    taken: dict[int, int],
-) -> torch.Tensor:
-    if number in filled:
-        return filled[number]
-    value = fresh(number)
-    if here is None:
-        return value
-    fits = here.dtype == value.dtype and here.shape == value.shape and not _overlaps(here)
-    if not fits or taken.setdefault(id(here), number) != number:
-        return value.to(here.device)
-    here.copy_(value)
-    return here
-
-
-def _register_buffer(tracked: Tracked, name: str, value: torch.Tensor | None, *, persistent: bool) -> None:
-    # The forward pass registered this buffer on the source worker, and has not run on this worker yet.
-    root, *path, attribute = name.split(".")
-    try:
-        tracked.modules[root].get_submodule(".".join(path)).register_buffer(attribute, value, persistent=persistent)
-    except (KeyError, AttributeError) as error:
-        raise StateError(
-            f"the saved state contains the buffer {name}, which cannot be added to any tracked module: {error}"
-        ) from error
-
-
-def _encode_flags(tracked: Tracked, place: TensorLocation) -> int:
-    """Return the bit flags that are saved with a parameter or buffer.
-
-    For a parameter, bit 0 is its current ``requires_grad``, and bit 1 is the value before the first step. For a buffer,
-    bit 0 indicates a cache.
-    """
-    if place.kind != "parameter":
-        return int(place.name in tracked.caches)
-    now = place.tensor is not None and place.tensor.requires_grad
-    return int(now) + 2 * int(tracked.built.trained.get(place.name, now))
-
-
-def _restore_flags(tracked: Tracked, marks: dict[str, int]) -> None:
-    """Restore each parameter's saved ``requires_grad``, unless this script sets a different initial value."""
-    for place in tracked.places():
-        mark = marks.get(place.name, -1)
-        if mark < 0 or place.tensor is None:
-            continue
-        if place.kind != "parameter":
-            (tracked.caches.add if mark else tracked.caches.discard)(place.name)
-        elif tracked.built.trained.get(place.name) == bool(mark & 2) and place.tensor.requires_grad != bool(mark & 1):
-            place.tensor.requires_grad_(bool(mark & 1))
-
-
-def _overlaps(tensor: torch.Tensor) -> bool:
-    return any(stride == 0 and n > 1 for stride, n in zip(tensor.stride(), tensor.shape, strict=True))
-
-
 def differences(tracked: Tracked, layout: Layout) -> list[str]:
     """Describe the plain values in which the tracked objects differ from a saved state.
 
     Each entry is a sentence such as `opt.param_groups.0.lr is 0.2 here and 0.1 there`.
     """
-    objects = msgpack_codec.unpack(layout.skeleton)["objects"]
+    items = read_skeleton(layout).items
+    states = {name: other.state_dict() for name, other in tracked.others.items()} | tracked.items.plain_values()
     found = []
-    for name, other in tracked.others.items():
-        theirs = dict(_scalars(decode(objects.get(name), lambda _: torch.empty(0)), name))
-        for path, mine in _scalars(other.state_dict(), name):
+    for name in filter(items.__contains__, states):
+        theirs = dict(_scalars(decode(items[name][1], lambda _: torch.empty(0)), name))
+        for path, mine in _scalars(states[name], name):
             there = theirs.get(path, mine)
             if type(there) is type(mine) and there != mine:
                 found.append(f"{path} is {mine} here and {there} there")

@@ -35,6 +35,7 @@ from reknit.worker.ring.runtime.event_sink import BusEventSink, EventSink
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from reknit.worker.ring.runtime.ring_thread import RingThread
 from reknit.worker.ring.runtime.step_timeline import Timeline
+from reknit.worker.state.items import Items
 
 from . import serialization, untracked_state
 from .accumulation import Accumulation
@@ -47,7 +48,7 @@ from .job_client import JobClient, JobEventListener
 from .overlap import BackwardOverlap
 from .registration import Registration, has_deterministic_kernels
 from .replica import Replica, ScriptState, StateDigests
-from .restore import Restorer, reject_tracked_copies
+from .restore import Restorer
 from .script_checks import ScriptChecks
 from .serializability_check import SerializabilityCheck
 from .slot_sums import SlotSums
@@ -69,6 +70,7 @@ class Session:
 
     Args:
         context: The worker's configuration from its agent, or None for a single worker without a launcher.
+        items: The items of the script's ``State``, or None if it has joined without one.
 
     Attributes:
         slots: The number of slots that overrides the script's argument, or 0.
@@ -77,18 +79,18 @@ class Session:
 
     has_ring = True
 
-    def __init__(self, context: WorkerContext | None) -> None:
+    def __init__(self, context: WorkerContext | None, items: Items | None = None) -> None:
         self.context = context or _standalone_context()
         self.slots = self.context.slots
         self.run_name = time.strftime("%Y%m%d-%H%M%S") if context is None else context.first_run or context.run
-        self.tracked = Tracked()
+        self.items = items
+        self.tracked = Tracked(items)
         self.loop: StepLoop | None = None
         self.evaluator: Evaluator | None = None
         self.bus: BusThread | None = None
         self.leave_reason = ""
         self.open_leases = 0
         self.return_shards: Callable[[], None] | None = None
-        self._generators: dict[str, Any] = {}
         self._reported: BaseException | None = None
         self._sink: EventSink = EventSink()
         if context is not None:
@@ -122,25 +124,11 @@ class Session:
         """The index of the micro-batch that the script is computing, or -1 between micro-batches."""
         return self.loop.slot if self.loop is not None else -1
 
-    def track(self, **objects: Any) -> None:
-        """Add objects to the training state. This implements :meth:`Ring.track`."""
-        if self.loop is not None:
-            raise UsageError(
-                "ring.track must be called before ring.steps", hint="track all objects before the training loop"
-            )
-        generators = {name: value for name, value in objects.items() if random_generators.is_seedable(value)}
-        for name, generator in generators.items():
-            if self._generators.get(name, generator) is not generator:
-                raise StateError(
-                    f"a different object is already tracked as {name}", hint="use a different name for each object"
-                )
-        self.tracked.add(**{name: value for name, value in objects.items() if name not in generators})
-        self._generators |= generators
-
     def merge(self, name: str, how: str | Merge) -> None:
         """Declare how to combine a module buffer across micro-batches. This implements :meth:`Ring.merge`."""
         if self.loop is not None:
-            raise UsageError("ring.merge must be called before ring.steps", hint="call it directly after ring.track")
+            raise UsageError("ring.merge must be called before ring.steps", hint="call it before the training loop")
+        self.tracked.refresh()
         self.tracked.merge(name, how)
 
     def run(self, batches: Batches, *, done: int, block_size: int, accumulation: Accumulation) -> Iterator[Step]:
@@ -157,11 +145,16 @@ class Session:
             )
         if self.loop is not None:
             raise UnsupportedInRingMode("ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN)
-        if not self.tracked.modules:
+        if self.items is None:
             raise UsageError(
-                "no trainable parameters are tracked", hint="call ring.track(model=model, optimizer=optimizer)"
+                "ring.steps needs the training state, but reknit.join was called without it",
+                hint="write `state = reknit.State(model=model, optimizer=optimizer)` and `reknit.join(state)`",
             )
+        self.tracked.refresh()
+        if not self.tracked.modules:
+            raise UsageError("the State has no module to train", hint="assign it before ring.steps: state.model = model")
         self.loop = self._build_loop(batches, accumulation, done, block_size)
+        self.items.has_fixed_objects = True
         self.evaluator = Evaluator(self.loop)
         current_session.mark_training_started()
         self.loop.job.start()
@@ -178,14 +171,12 @@ class Session:
         untracked_parameters = untracked_state.check_script(tracked, init_from=bool(context.init_from))
         accumulation.wrap_optimizers(optimizers)
         if accumulation.schedule:
-            tracked.add(**{ROUNDS: accumulation})
-            tracked.optional.add(ROUNDS)  # A checkpoint from a run without accumulation does not contain it.
+            tracked.items.values[ROUNDS] = accumulation
+            tracked.refresh()
         tracked.prime()
         tracked.begin()
-        if context.init_from:
-            reject_tracked_copies(tracked)
         batches.declared_generators = random_generators.find_declared(
-            self._generators, tracked.submodules(), tracked.others
+            tracked.generators, tracked.submodules(), tracked.others
         )
         tracked.reseeded = batches.generators()
         untracked = untracked_state.UntrackedVariables(tracked)
@@ -337,6 +328,8 @@ class Session:
         """End the session. After a failure the broker connection stays open, so that the failure can be reported."""
         if self.loop is not None:
             self.loop.close()
+            self.tracked.items.has_fixed_objects = False
+            self.tracked.items.values.pop(ROUNDS, None)
             if not failed and (self.leave_reason or self.loop.driver.state.stopping):
                 current_session.mark_left()
         if self.return_shards is not None:

@@ -562,7 +562,6 @@ class StepLoop:
                 hint="do not use accumulate with optimizers that evaluate a step several times, such as L-BFGS or SAM",
             )
         index, flat, used = step.index, self._flat, self.batches.schedule.used(step.index)
-        self.replica.tracked.settings.before_micro_batches()
         step.broken = False
         previous = [(parameter, parameter.grad) for parameter in flat.parameters]
         flat.commit_buffers()
@@ -603,7 +602,6 @@ class StepLoop:
             step.set_result(None, ordered_means(metrics), step.nonfinite)
         self._abandoned_slot, self.samples = -1, ()
         self.driver.enter("user")
-        self.replica.tracked.settings.after_micro_batches()
         step.passes += 1
         self.batches.settle(index, step.passes)
 

@@ -1,4 +1,4 @@
-"""The objects that the script has passed to ``ring.track``, and the tensors of the modules among them.
+"""Ring mode's view of a ``State``: the parameters and buffers of its modules, and the rules that merge the buffers.
 
 The tensors are read from each submodule's own parameters and buffers. This includes non-persistent buffers and buffers
 that the forward pass reassigns. A tensor that several modules share is counted once.
@@ -12,6 +12,7 @@ import fnmatch
 import functools
 import itertools
 import operator
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any, Literal, Protocol, runtime_checkable
@@ -21,14 +22,13 @@ import torch
 from reknit.checkpoint.formats.non_tensor_codec import check_tensor, dtype_name
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import StateError, UsageError
-
-from .module_settings import ModuleSettings
+from reknit.worker.state import optimizers
+from reknit.worker.state.items import Items, has_state_dict, is_generator
 
 Kind = Literal["parameter", "buffer", "transient"]
 """The kind of a module tensor. `transient` is a buffer that was registered with ``persistent=False``."""
 
 
-@runtime_checkable
 class Stateful(Protocol):
     """An object with ``state_dict`` and ``load_state_dict``, such as an optimizer or a scheduler."""
 
@@ -92,19 +92,22 @@ class InitialSetup:
 _VALUES = operator.methodcaller("values")
 ROUNDS = "reknit_rounds"
 """The name under which reknit tracks the gradient accumulation schedule, if the run has one."""
-OURS = frozenset({ROUNDS, "reknit_bounds"})
-"""Names reserved for reknit's internal state. A checkpoint may contain them even if the script does not track them."""
 
 
 class Tracked:
-    """The objects that the script has passed to ``ring.track``, by name and in the order of registration."""
+    """The items of a ``State`` by kind, in the order of their declaration.
 
-    def __init__(self, **objects: object) -> None:
-        self.objects: dict[str, object] = {}
-        self.modules: dict[str, torch.nn.Module] = {}  # The tracked objects that are modules.
-        self.others: dict[str, Stateful] = {}  # The tracked objects that are not modules.
-        self.optional: set[str] = set()  # Names of objects that a checkpoint may lack.
-        self.reseeded: list[object] = []  # Random generators that are reseeded for each slot instead of being saved.
+    Args:
+        items: The items of the script's ``State``.
+        **objects: The items, if there is no ``State``.
+    """
+
+    def __init__(self, items: Items | None = None, /, **objects: object) -> None:
+        self.items = Items(objects) if items is None else items
+        self.modules: dict[str, torch.nn.Module] = {}
+        self.others: dict[str, Stateful] = {}  # The objects with a `state_dict()` that are not modules.
+        self.generators: dict[str, object] = {}  # They are reseeded for each slot instead of being saved.
+        self.reseeded: list[object] = []  # These generators, and those of the modules and the dataset.
         self.caches: set[str] = set()  # Names of buffers that are caches, and are not compared between workers.
         # The reason why a run could not resume from this state even though it is serializable; usually empty.
         self.obstacle = ""
@@ -113,32 +116,24 @@ class Tracked:
         self._walked: list[torch.nn.Module] = []
         self._seen: list[int] = []
         self._kept: list[object] = []
-        self._ever: dict[int, object] = {}
+        # The parameters that a module has had. An optimizer may keep one after its layer was replaced.
+        self._ever: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
         self._structure = 0
-        # Plain module attributes that the script changes during training.
-        self.settings = ModuleSettings(lambda: self.modules, self.structure, self.caches)
-        self.add(**objects)
+        self.refresh()
 
-    def add(self, **objects: object) -> None:
-        """Track more objects. Raise `StateError` if a name is already in use or an object has no ``state_dict``."""
-        for name, value in objects.items():
-            if not name.isidentifier():
-                raise StateError(f"invalid name for a tracked object: {name!r}", hint="use a Python identifier")
-            if self.objects.get(name, value) is not value:
-                raise StateError(
-                    f"a different object is already tracked as {name}", hint="give each object its own name"
-                )
-            if not isinstance(value, torch.nn.Module) and not isinstance(value, Stateful):
-                raise StateError(
-                    f"{name} is a {type(value).__name__} without state_dict() and load_state_dict()",
-                    hint="track a module, an optimizer, a scheduler or another object with these two methods; wrap "
-                    f"plain values in reknit.Values({name}=…)",
-                )
-        self.objects.update(objects)
-        self.optional |= {name for name, value in objects.items() if isinstance(value, Values)}
-        self.modules = {name: x for name, x in self.objects.items() if isinstance(x, torch.nn.Module)}
-        rest = {name: x for name, x in self.objects.items() if name not in self.modules}
-        self.others = {name: x for name, x in rest.items() if isinstance(x, Stateful)}
+    def refresh(self) -> None:
+        """Include the objects that the script has assigned to its ``State`` in the meantime."""
+        values = self.items.values
+        if invalid := [name for name in values if not name.isidentifier()]:
+            raise StateError(f"invalid name for an item of State: {invalid[0]!r}", hint="use a Python identifier")
+        self.modules = self.items.modules()
+        self.others = {name: x for name, x in values.items() if name not in self.modules and has_state_dict(x)}
+        self.generators = {name: x for name, x in values.items() if is_generator(x)}
+        self._walked = []
+
+    def saved(self) -> dict[str, Any]:
+        """Return the items that are sent to joining workers and saved in checkpoints."""
+        return {name: item for name, item in self.items.values.items() if name not in self.generators}
 
     def merge(self, name: str, how: str | Merge) -> None:
         """Set how the values that a buffer has after each micro-batch are merged. ``name`` may be a glob pattern."""
@@ -151,7 +146,7 @@ class Tracked:
             close = difflib.get_close_matches(name, names, 1, 0.0)
             raise UsageError(
                 f"no tracked module has a buffer {name}",
-                hint=f"did you mean {close[0]}?" if close else "call ring.track(model=model) first",
+                hint=f"did you mean {close[0]}?" if close else "assign the module to the State first",
             )
         self._merges.append((name, MERGES.get(how) if isinstance(how, str) else how))
 
@@ -233,7 +228,7 @@ class Tracked:
                 yield TensorLocation(f"{prefix}.{attribute}", kind, module, attribute, buffer)
 
     def parameters(self) -> list[tuple[str, torch.nn.Parameter]]:
-        """Return (name, parameter) for each distinct parameter, in the order of the serialized layout."""
+        """Return (name, parameter) for each distinct parameter."""
         return [
             (place.name, place.tensor)
             for place in self._once()
@@ -260,7 +255,7 @@ class Tracked:
         return [(name, p) for name, p in self.parameters() if id(p) not in averaged]
 
     def buffers(self) -> list[tuple[str, torch.Tensor]]:
-        """Return (name, buffer) for each distinct buffer, including non-persistent ones, in the order of the layout."""
+        """Return (name, buffer) for each distinct buffer, including non-persistent ones."""
         return [(p.name, p.tensor) for p in self._once() if p.kind != "parameter" and p.tensor is not None]
 
     def signature(self) -> tuple[str, ...]:
@@ -273,20 +268,12 @@ class Tracked:
         return tuple(lines)
 
     def begin(self) -> None:
-        """Record the `requires_grad` flags, optimizer groups and module attributes from before the first step."""
+        """Record the `requires_grad` flags and the optimizer groups from before the first step."""
         self.built = InitialSetup({name: p.requires_grad for name, p in self.parameters()}, self.groups())
-        self.settings.begin()
 
     def groups(self) -> dict[str, list[list[str]]]:
         """Return the parameter names in each group of each optimizer, with "" for a parameter outside any module."""
-        names: dict[int, str] = {}
-        for place in self.places():
-            names.setdefault(id(place.tensor), place.name)
-        return {
-            name: [[names.get(id(tensor), "") for tensor in group["params"]] for group in optimizer.param_groups]
-            for name, optimizer in self.others.items()
-            if isinstance(optimizer, torch.optim.Optimizer)
-        }
+        return {name: saved.groups for name, saved in optimizers.describe(self.items.values).items()}
 
     def check(self) -> None:
         """Check that the optimizers update only tensors that are tracked, or were tracked before a layer was replaced.
@@ -295,7 +282,7 @@ class Tracked:
             StateError: If an optimizer updates any other tensor, which would differ between workers.
         """
         self.structure()
-        known = {id(place.tensor) for place in self.places()} | self._ever.keys()
+        known = {id(place.tensor) for place in self.places()} | set(self._ever)
         for name, optimizer in self.others.items():
             if not isinstance(optimizer, torch.optim.Optimizer):
                 continue
@@ -305,7 +292,7 @@ class Tracked:
                         raise StateError(
                             f"{name} updates a tensor that is in no tracked module: group {g}, index {i}, "
                             f"{dtype_name(tensor.dtype)} {tuple(tensor.shape)}",
-                            hint="track the module that owns it as well: ring.track(model=model, optimizer=optimizer)",
+                            hint="declare the module that owns it in the State too",
                         )
 
     def prime(self) -> None:
@@ -330,29 +317,3 @@ class Tracked:
 def signature_line(name: str, tensor: torch.Tensor) -> str:
     """Return `name dtype shape` of a tensor, e.g. `model.0.weight float32 (3, 4)`."""
     return f"{name} {dtype_name(tensor.dtype)} {tuple(tensor.shape)}"
-
-
-class Values(SimpleNamespace):
-    """Holds counters and other plain values as attributes, so that ``ring.track`` can save and restore them.
-
-    An attribute may be a number, a string, a tensor, an array, or a container of these. Loading a state replaces the
-    attributes, so always access a value through this object.
-
-    Example::
-
-        progress = reknit.Values(best=float("inf"), epochs_without_gain=0)
-        ring.track(model=model, optimizer=optimizer, progress=progress)
-        ...
-        progress.epochs_without_gain += 1
-    """
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the attributes by name."""
-        return dict(vars(self))
-
-    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Set the attributes. A tensor is moved to the device of the tensor that it replaces."""
-        for name, value in state_dict.items():
-            current = getattr(self, name, None)
-            both_tensors = isinstance(current, torch.Tensor) and isinstance(value, torch.Tensor)
-            setattr(self, name, value.to(current.device) if both_tensors else value)  # type: ignore[union-attr]

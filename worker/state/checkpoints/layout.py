@@ -1,13 +1,18 @@
-"""Builds the index of a checkpoint, from which ``reknit.load`` and exports read the state."""
+"""Builds the index of a checkpoint in both modes, and reads a state that is stored in one flat buffer."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
-from reknit.checkpoint.tensor_layout import Entry, Layout
+import msgspec
+import torch
+
+from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
+from reknit.checkpoint.formats.skeleton import FORMAT, SavedTensor, Skeleton
+from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
 from reknit.runtime import msgpack_codec
-from reknit.worker.state.description import LOOPS, Description
+from reknit.runtime.errors import StateError, parsing
+from reknit.worker.state.description import LOOPS, Description, StoredTensor
 
 
 def build_layout(descriptions: Sequence[Description], segment_starts: Mapping[int, int], total: int) -> Layout:
@@ -18,42 +23,108 @@ def build_layout(descriptions: Sequence[Description], segment_starts: Mapping[in
         segment_starts: The offset of each segment in the checkpoint's data.
         total: The size of that data in bytes.
     """
-    shards: dict[str, dict[Any, Any]] = {stored.path: {} for stored in descriptions[0].tensors}
-    for rank, description in enumerate(descriptions):
+    first = descriptions[0]
+    shards = [{(stored.global_offset, stored.shape): stored} for stored in first.tensors]
+    sharded = {stored.path: own for stored, own in zip(first.tensors, shards, strict=True) if stored.sharded_like}
+    for description in descriptions[1:]:
         for stored in description.tensors:
-            if stored.path in shards and (rank == 0 or stored.sharded_like):
-                entry = Entry(
-                    stored.path, stored.dtype, stored.shape, segment_starts[stored.segment] + stored.offset, stored.size
-                )
-                shards[stored.path].setdefault((stored.global_offset, stored.shape), entry)
-    entries = sorted({e for one in shards.values() for e in one.values()}, key=lambda e: (e.offset, e.size, e.path))
-    numbers = {entry: number for number, entry in enumerate(entries)}
-    places, objects = _places_and_objects(descriptions[0].items)
-    skeleton = {
-        "tensors": [
-            [stored.global_shape, [[numbers[entry], at] for (at, _), entry in shards[stored.path].items()]]
-            for stored in descriptions[0].tensors
-        ],
-        "places": places,
-        "objects": objects,
-        "parallel": descriptions[0].parallel,
-        "configurations": descriptions[0].configurations,
-    }
-    return Layout(entries=tuple(entries), skeleton=msgpack_codec.pack(skeleton), total=total)
+            if stored.sharded_like and stored.path in sharded:
+                sharded[stored.path].setdefault((stored.global_offset, stored.shape), stored)
+    ordered = sorted(
+        (stored for own in shards for stored in own.values()),
+        key=lambda stored: (segment_starts[stored.segment] + stored.offset, stored.size),
+    )
+    numbers = {id(stored): number for number, stored in enumerate(ordered)}
+    skeleton = Skeleton(
+        format=FORMAT,
+        tensors=tuple(
+            SavedTensor(
+                stored.global_shape,
+                tuple((numbers[id(shard)], shard.global_offset) for shard in own.values()),
+                stored.device,
+                stored.declared_index,
+            )
+            for stored, own in zip(first.tensors, shards, strict=True)
+        ),
+        items={name: coded for name, coded in first.items.items() if name != LOOPS},
+        optimizers=first.optimizers,
+        parallel=first.parallel,
+        configurations=first.configurations,
+        has_all_parameters=len(set(map(_unsharded_checksums, descriptions))) == 1,
+    )
+    entries = tuple(
+        Entry(stored.path, stored.dtype, stored.shape, segment_starts[stored.segment] + stored.offset, stored.size)
+        for stored in ordered
+    )
+    return Layout(entries=entries, skeleton=msgpack_codec.encode(skeleton), total=total)
 
 
-def _places_and_objects(items: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-    """Split the serialized items of a ``State`` into a table of module tensors and a table of other objects."""
-    places, objects = [], {}
-    for name, (kind, coded, *_) in items.items():
-        if kind == "module":
-            pairs = coded[2:] if coded[0] == "o" else coded[1:]
-            objects[name] = ["d"]
-            for key, value in zip(pairs[::2], pairs[1::2], strict=True):
-                if isinstance(value, list) and value[0] == "T":
-                    places.append([f"{name}.{key}", "parameter", value[1]])
-                else:
-                    objects[name] += [key.removesuffix("_extra_state").removesuffix("."), value]
-        elif name != LOOPS:
-            objects[name] = coded
-    return places, objects
+def _unsharded_checksums(description: Description) -> tuple[int, ...]:
+    parameters = (description.tensors[index] for index in description.parameters)
+    return tuple(stored.checksum for stored in parameters if not stored.sharded_like)
+
+
+def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
+    """Return a layout whose entries are the tensors of one unsharded state, in their order.
+
+    Args:
+        description: The state.
+        names: The names of those entries that must not have the path of their tensor, by index.
+    """
+    placed, total = [], 0
+    for index, stored in enumerate(description.tensors):
+        if stored.sharded_like:
+            raise StateError(f"{stored.path} is a DTensor, which only restart mode can save")
+        placed.append(msgspec.structs.replace(stored, path=names.get(index, stored.path), segment=0, offset=total))
+        total = aligned(total + stored.size)
+    return build_layout([msgspec.structs.replace(description, tensors=tuple(placed))], {0: 0}, total)
+
+
+class FlatState:
+    """Reads a state with a :func:`flat_layout` from memory. It is a source for ``restore.Restorer``.
+
+    Args:
+        skeleton: The decoded skeleton of ``layout``.
+        layout: The position of each tensor.
+        memory: The bytes of the state.
+        has_accelerator: If false, tensors stay on the CPU even if they were saved from an accelerator.
+    """
+
+    resized = False
+
+    @parsing("the metadata of the state")
+    def __init__(
+        self, skeleton: Skeleton, layout: Layout, memory: memoryview | bytearray | bytes, *, has_accelerator: bool
+    ) -> None:
+        layout.check()
+        self._memory = memoryview(memory).cast("B")
+        if len(self._memory) < layout.total:
+            raise StateError(f"the buffer has {len(self._memory)} bytes, but the state needs {layout.total}")
+        entries = [layout.entries[saved.shards[0][0]] for saved in skeleton.tensors]
+        tensors = tuple(
+            StoredTensor(
+                entry.path,
+                entry.dtype,
+                entry.shape,
+                saved.device if has_accelerator else "cpu",
+                entry.size,
+                offset=entry.offset,
+                declared_index=saved.declared_index,
+            )
+            for saved, entry in zip(skeleton.tensors, entries, strict=True)
+        )
+        self.description = Description(tensors=tensors, items=skeleton.items)
+
+    def read(self, stored: StoredTensor) -> torch.Tensor:
+        """Return a saved tensor as a new CPU tensor."""
+        tensor = torch.empty(stored.shape, dtype=parse_dtype(stored.dtype), device="cpu")
+        if stored.size:
+            data = self._memory[stored.offset : stored.offset + stored.size]
+            # The copy avoids a NumPy view of the tensor, which would prevent it from being resized later.
+            source = torch.frombuffer(bytearray(data) if data.readonly else data, dtype=torch.uint8)
+            tensor.view(-1).view(torch.uint8).copy_(source)
+        return tensor
+
+    def shards(self, stored: StoredTensor) -> list[StoredTensor]:
+        """Return the only shard of a tensor."""
+        return [stored]

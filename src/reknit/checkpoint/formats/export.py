@@ -16,11 +16,10 @@ import torch
 from safetensors.torch import save_file
 
 from reknit.checkpoint.restore import Restored, read_checkpoint
-from reknit.runtime import msgpack_codec
 from reknit.runtime.atomic_file import TEMP_SUFFIX, make_directory
 from reknit.runtime.errors import UsageError
 
-from .state_dicts import MODEL, configurations, find_model, module_entries, state_dicts
+from .state_dicts import MODEL, find_model, module_entries, read_skeleton, state_dicts
 from .weight_names import unwrap_names
 
 Form = Literal["safetensors", "pt", "hf", "dcp"]
@@ -97,7 +96,7 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
         what = find_model(state, what)
         left_out = [
             name
-            for name in msgpack_codec.unpack(restored.layout.skeleton)["objects"]
+            for name in read_skeleton(restored.layout).declared
             if name != what and not name.startswith("reknit_")
         ]
         state = {name: state[what][original] for original, name in unwrap_names(state[what]).items()}
@@ -107,7 +106,7 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
         elif form == "pt":
             torch.save(_loadable_entries(state, left_out), temp)
         elif form == "hf":
-            _write_hf_directory(temp, state, configurations(restored.layout).get(what, {}))
+            _write_hf_directory(temp, state, read_skeleton(restored.layout).configurations.get(what, {}))
         else:
             _write_safetensors(temp, state)
     manifest = restored.manifest

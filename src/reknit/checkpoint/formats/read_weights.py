@@ -32,7 +32,7 @@ def read_weights(found: WeightFiles) -> Groups:
         CheckpointError: If the path is a damaged reknit checkpoint.
     """
     try:
-        groups = dict(_groups(_read(found)))
+        groups = dict(find_groups(_read(found)))
     except (SafetensorError, OSError, EOFError, pickle.UnpicklingError, *MALFORMED) as error:
         first = str(error).partition("\n")[0]
         raise UsageError(
@@ -110,10 +110,11 @@ def _read_dcp(directory: Path) -> Mapping[Any, Any]:
     return state
 
 
-def _groups(value: Mapping[Any, Any], path: str = "") -> Iterator[tuple[str, dict[str, torch.Tensor]]]:
+def find_groups(value: Mapping[Any, Any], path: str = "") -> Iterator[tuple[str, dict[str, torch.Tensor]]]:
+    """Yield the path and the named tensors of each state dict in a nested mapping."""
     tensors = {name: item for name, item in value.items() if isinstance(name, str) and isinstance(item, torch.Tensor)}
     if tensors:
         yield path, tensors
     for name, item in value.items():
         if isinstance(name, str) and isinstance(item, Mapping):
-            yield from _groups(item, f"{path}.{name}" if path else name)
+            yield from find_groups(item, f"{path}.{name}" if path else name)

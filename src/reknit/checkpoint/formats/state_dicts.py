@@ -13,9 +13,11 @@ from reknit.checkpoint.lookup import find, latest_job
 from reknit.checkpoint.restore import Restored, read_checkpoint
 from reknit.checkpoint.tensor_layout import Entry, Layout
 from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import StateError, UsageError, parsing
+from reknit.runtime.errors import StateError, UsageError, WireError, parsing
 
-from .non_tensor_codec import decode, parse_dtype
+from . import old_skeletons
+from .non_tensor_codec import decode, leaves, parse_dtype, tensor_index
+from .skeleton import FORMAT, SavedTensor, Skeleton
 from .weight_names import COUNT, strip_wrappers
 
 MODEL = "model"
@@ -24,7 +26,7 @@ ABOUT = "reknit"
 
 
 def load(path: str | os.PathLike[str] = "latest") -> dict[str, Any]:
-    """Load a checkpoint and return the state dict of each tracked object, by name.
+    """Load a checkpoint and return the state dict or the value of each item of the `State`, by name.
 
     Parameter names have no `torch.compile` or DistributedDataParallel prefixes, and all tensors are on the CPU.
     `state["reknit"]` contains the job, run, checkpoint ID, step and epoch. Every file is verified against its hash.
@@ -53,41 +55,44 @@ def load(path: str | os.PathLike[str] = "latest") -> dict[str, Any]:
 
 
 @parsing("the index of the checkpoint")
+def read_skeleton(layout: Layout) -> Skeleton:
+    """Return the skeleton of a checkpoint of this or an older version. Raise `WireError` if it is invalid."""
+    fields = msgpack_codec.unpack(layout.skeleton)
+    if "format" not in fields:
+        return old_skeletons.convert(fields, layout)
+    if fields["format"] != FORMAT:
+        raise WireError(f"the checkpoint has format {fields['format']}, which needs a newer version of reknit")
+    return msgpack_codec.typed(fields, Skeleton)
+
+
+@parsing("the index of the checkpoint")
 def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict[str, Any], list[str]]:
     """Return a checkpoint's state dicts by name, and an error message for each object that cannot be decoded.
 
     The tensors are views of `restored.memory`.
     """
-    skeleton = msgpack_codec.unpack(restored.layout.skeleton)
+    skeleton = read_skeleton(restored.layout)
     views: dict[int, torch.Tensor] = {}
 
     def tensor(number: int) -> torch.Tensor:
         if number not in views:  # Preserves weight tying.
-            views[number] = _assemble(restored, *_find_shards(skeleton, number))
+            views[number] = _assemble(restored, skeleton.tensors[number])
         return views[number]
 
-    modules: dict[str, dict[str, Any]] = {}
-    parallel = skeleton.get("parallel", ())
-    for name, kind, number, *_ in skeleton["places"]:
-        root, _, rest = name.partition(".")
-        own = modules.setdefault(root, {})
-        if kind != "transient" and number is not None:
-            own[strip_wrappers(rest, parallel=root in parallel)] = tensor(number)
     state: dict[str, Any] = {}
-    left_out = []
-    for name, encoded in skeleton["objects"].items():
-        if modules_only and name not in modules:
+    models, left_out = [], []
+    for name, (kind, encoded, *_) in skeleton.declared.items():
+        if modules_only and kind != "module":
             continue
         try:
-            value = decode(encoded, tensor)
+            state[name] = decode(encoded, tensor)
         except StateError as error:  # For example, an enum that the training script defines.
             left_out.append(f"{name}: {error}")
             continue
-        if name in modules:
-            paths = {path: f"{path}._extra_state".removeprefix(".") for path in value}
-            extra = {strip_wrappers(paths[path], parallel=name in parallel): item for path, item in value.items()}
-            value = modules[name] | extra
-        state[name] = value
+        if kind == "module":
+            parallel = name in skeleton.parallel
+            state[name] = {strip_wrappers(key, parallel=parallel): item for key, item in state[name].items()}
+            models += [name] if state[name] else []
     manifest = restored.manifest
     metadata = {
         "job": manifest.job,
@@ -96,7 +101,7 @@ def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict
         "step": manifest.step,
         "epoch": manifest.epoch,
     }
-    return {**state, ABOUT: {**metadata, "models": [name for name, own in modules.items() if own]}}, left_out
+    return {**state, ABOUT: {**metadata, "models": models}}, left_out
 
 
 def find_model(state: Mapping[str, Any], what: str) -> str:
@@ -121,36 +126,19 @@ def find_model(state: Mapping[str, Any], what: str) -> str:
 
 @parsing("the index of the checkpoint")
 def module_entries(layout: Layout) -> list[Entry]:
-    """Return the entries of a checkpoint's index that describe module parameters, buffers and extra state."""
-    skeleton = msgpack_codec.unpack(layout.skeleton)
-    places = skeleton["places"]
-    extra = tuple({f"{name.partition('.')[0]} extra state" for name, *_ in places})
-    tensors = [number for _, _, number, *_ in places if number is not None]
-    numbers = {entry for number in tensors for entry, _ in _find_shards(skeleton, number)[1]}
-    return [item for n, item in enumerate(layout.entries) if n in numbers or item.path.startswith(extra)]
+    """Return the entries of a checkpoint's index that hold the state dicts of modules."""
+    skeleton = read_skeleton(layout)
+    states = [encoded for kind, encoded, *_ in skeleton.declared.values() if kind == "module"]
+    indices = {tensor_index(leaf) for encoded in states for _, leaf in leaves(encoded, "")}
+    numbers = {entry for index in indices if index is not None for entry, _ in skeleton.tensors[index].shards}
+    return [layout.entries[number] for number in sorted(numbers)]
 
 
-@parsing("the index of the checkpoint")
-def configurations(layout: Layout) -> Mapping[str, Mapping[str, str]]:
-    """Return the stored Hugging Face configuration files of each module, by module name."""
-    found: Mapping[str, Mapping[str, str]] = msgpack_codec.unpack(layout.skeleton).get("configurations", {})
-    return found
-
-
-def _find_shards(skeleton: Mapping[str, Any], number: int) -> tuple[list[int], list[tuple[int, list[int]]]]:
-    """Return the full shape of a sharded checkpoint tensor, and the index entry and offset of each shard.
-
-    For an unsharded tensor, the shape is empty and there is one entry.
-    """
-    shape, pieces = skeleton["tensors"][number] if "tensors" in skeleton else ([], [(number, [])])
-    return shape, pieces
-
-
-def _assemble(restored: Restored, shape: list[int], pieces: list[tuple[int, list[int]]]) -> torch.Tensor:
-    shards = [(_view(restored.memory, restored.layout.entries[entry]), offset) for entry, offset in pieces]
-    if not shape:
+def _assemble(restored: Restored, saved: SavedTensor) -> torch.Tensor:
+    shards = [(_view(restored.memory, restored.layout.entries[entry]), offset) for entry, offset in saved.shards]
+    if not saved.shape:
         return shards[0][0]
-    whole = shards[0][0].new_empty(shape)
+    whole = shards[0][0].new_empty(saved.shape)
     for shard, offset in shards:
         whole[tuple(slice(at, at + size) for at, size in zip(offset, shard.shape, strict=True))] = shard
     return whole

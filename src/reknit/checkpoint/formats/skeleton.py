@@ -1,0 +1,53 @@
+"""The non-tensor part of a checkpoint's index, which is the same in both modes.
+
+Each item of a ``State`` is stored as a list of its kind and of values in the form of `non_tensor_codec.py`:
+
+    ["module", state dict, extras]          The extras are what `state_dict()` omits.
+    ["object", state dict]                  Also "generator" and "unstarted loader".
+    ["value", value]                        Also "declared value", which is restored in place.
+
+The name of an item that reknit adds for itself contains a dot.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+FORMAT = 2
+RING = "ring.steps"
+"""The name of the item that holds what only ring mode needs in order to resume."""
+
+
+class SavedTensor(msgspec.Struct, frozen=True, array_like=True):
+    """Where the data of a tensor is stored."""
+
+    shape: tuple[int, ...]  # The global shape of a sharded tensor, and otherwise empty.
+    shards: tuple[tuple[int, tuple[int, ...]], ...]  # The number of each shard's entry, and its offset in the tensor.
+    device: str = "cpu"  # The device type.
+    declared_index: int = -1  # Among the tensors that were in a declared container from the start.
+
+
+class SavedOptimizer(msgspec.Struct, frozen=True):
+    """What the state dict of an optimizer does not record."""
+
+    kind: str  # The qualified name of its class, or empty if that is unknown.
+    groups: list[list[str]]  # The parameter names in each group, with "" for a parameter outside any module.
+
+
+class Skeleton(msgspec.Struct, frozen=True, kw_only=True):
+    """The items of a ``State``. In restart mode, they are those of rank 0, with the shards of all ranks."""
+
+    format: int
+    tensors: tuple[SavedTensor, ...]
+    items: dict[str, Any]  # They refer to `tensors` by index.
+    optimizers: dict[str, SavedOptimizer] = {}
+    parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
+    configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.
+    has_all_parameters: bool = True  # False if parameters differ between ranks without being DTensors.
+
+    @property
+    def declared(self) -> dict[str, Any]:
+        """The items that the script has declared."""
+        return {name: coded for name, coded in self.items.items() if "." not in name}
