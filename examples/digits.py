@@ -1,6 +1,6 @@
 """Trains a small CNN on scikit-learn's handwritten digits (1,797 images of 8 x 8) to over 97% test accuracy.
 
-    reknit run --nproc-per-node 3 examples/digits.py
+    reknit run --ring --nproc-per-node 3 examples/digits.py
     OMP_NUM_THREADS=1 python examples/digits.py
 
 The second command trains in a single process without a launcher. With the same number of threads, both commands produce
@@ -79,8 +79,8 @@ def main() -> None:
     model = net()
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=args.epochs)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer, scheduler=scheduler)
+    state = reknit.State(model=model, optimizer=optimizer, scheduler=scheduler)
+    with reknit.join(state) as ring:
         for step in ring.steps(train, micro_batch=args.micro_batch, slots=args.slots, epochs=args.epochs, seed=0):
             for images, labels in step:
                 step.backward(F.cross_entropy(model(images), labels))

@@ -91,8 +91,8 @@ def main() -> None:
     doomed, _, last_step = args.die.partition(":")
     model = net()
     optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         grows: dict[str, Any] = {"accumulate": reknit.GradientNoise(largest=8), "lr_rule": "sqrt"} if args.noise else {}
         for step in ring.steps(data(), micro_batch=MICRO_BATCH, slots=SLOTS, epochs=args.epochs, seed=7, **grows):
             for number, (x, y) in enumerate(step):

@@ -16,8 +16,8 @@ import reknit
 def main(directory: Path, pace: float) -> None:
     recorder = Recorder(directory)
     data, model, optimizer = build()
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(data, micro_batch=GLOBAL_BATCH // SLOTS, slots=SLOTS, epochs=EPOCHS, seed=SEED):
             if recorder.is_finished(step.index):  # This worker has restored the final state.
                 break

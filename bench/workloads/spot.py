@@ -83,8 +83,8 @@ def with_ring(training: Training, args: argparse.Namespace) -> None:
     """Train in ring mode."""
     import reknit
 
-    with reknit.join() as ring:
-        ring.track(model=training.model, optimizer=training.optimizer)
+    state = reknit.State(model=training.model, optimizer=training.optimizer)
+    with reknit.join(state) as ring:
         step_log = StepLog(args.directory, ring.id)
         for step in ring.steps(training.data, micro_batch=args.micro_batch, slots=args.micro_batches, epochs=1_000_000):
             computed = 0

@@ -37,8 +37,8 @@ def main() -> None:
         if args.adam
         else torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     )
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         step_log = StepLog(args.directory, ring.id)
         length = {"epochs": args.epochs, "steps": args.steps}
         for step in ring.steps(data, micro_batch=args.micro_batch, slots=args.slots, **length):

@@ -60,8 +60,8 @@ def main(file: str) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     rng = torch.Generator().manual_seed(1)
     data = TensorDataset(torch.randn(4096, 32, generator=rng), torch.randn(4096, 8, generator=rng))
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         faults = FaultInjector(Path(file), ring.id)
         for step in ring.steps(data, micro_batch=16, slots=8, epochs=1_000_000):
             for x, y in step:

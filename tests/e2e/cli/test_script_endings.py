@@ -50,8 +50,8 @@ def start(sandbox: Sandbox, source: str, workers: int) -> Command:
 EARLY_STOPPING = """
 values = reknit.Values(best=float("inf"), bad_epochs=0)
 kill = pathlib.Path("kill")
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer, values=values)
+state = reknit.State(model=model, optimizer=optimizer, values=values)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=10, slots=4, epochs=60, seed=0):
         if step.index == 100 and ring.id == "n-1" and kill.exists():
             kill.unlink()
@@ -84,8 +84,8 @@ def test_early_stopping_ends_at_the_same_step_when_a_worker_is_replaced(sandbox:
 SIGTERM_HANDLER = """
 received = []
 signal.signal(signal.SIGTERM, lambda *_: received.append(True))
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=10, slots=4, epochs=100_000, seed=0):
         train(step, 0.05)
         pathlib.Path(f"{ring.id}.trains").touch()
@@ -115,8 +115,8 @@ def test_only_the_signaled_worker_leaves_when_script_handles_sigterm(sandbox: Sa
 
 CTRL_C = """
 try:
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(data, micro_batch=10, slots=4, epochs=100_000, seed=0):
             train(step, 0.05)
             print("training", step.index, flush=True)
@@ -140,8 +140,8 @@ def test_code_after_the_loop_runs_when_script_catches_ctrl_c(sandbox: Sandbox) -
 
 FOLDS = """
 for fold in range(3):
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(data, micro_batch=10, slots=4, seed=fold):
             train(step)
         if ring.is_main_process:
@@ -157,8 +157,8 @@ def test_second_join_fails_the_command_with_a_hint(sandbox: Sandbox) -> None:
 
 
 FAILS_AFTER_TRAINING = """
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=10, slots=4, seed=0):
         train(step)
     raise ValueError("the final save failed")
@@ -174,8 +174,8 @@ def test_command_fails_when_script_raises_after_its_last_step(sandbox: Sandbox) 
 
 
 FAILS_IN_STEP_5 = """
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=10, slots=4, epochs=3, seed=0):
         if step.index == 5:
             raise ValueError("bad step")
@@ -194,8 +194,8 @@ def test_repeated_error_is_printed_once_and_does_not_quarantine_the_node(sandbox
 
 ENDS_WITH_NAN = """
 model[0].bias.requires_grad_(False)[0] = -float("inf")  # A frozen mask is not reported.
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=10, slots=4, epochs=1, seed=0):
         train(step)
         if step.index == 5:

@@ -32,8 +32,8 @@ data = TensorDataset(x, (x[:, :1] * x[:, 1:2]).sin())
 model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
 optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
 error = torch.nn.functional.mse_loss
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=16, slots=6, epochs=100000, seed=0):
         for inputs, labels in step:
             time.sleep(0.01)

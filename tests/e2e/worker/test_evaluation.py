@@ -39,8 +39,8 @@ def measure(batch):
     return {"mse": F.mse_loss(model(inputs), targets)}
 
 
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=4, slots=4, epochs=3, seed=0):
         for inputs, targets in step:
             step.backward(F.mse_loss(model(inputs), targets))

@@ -66,8 +66,8 @@ class SyncPoint:
 
 
 data, model, optimizer = build()
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer, sync_point=SyncPoint(ring.id))
+state = reknit.State(model=model, optimizer=optimizer, sync_point=SyncPoint(ring.id))
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=MICRO_BATCH, slots=SLOTS, epochs=int(sys.argv[1]), seed=SEED):
         while step.index >= Path("gate").stat().st_size:
             time.sleep(0.02)

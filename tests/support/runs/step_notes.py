@@ -48,8 +48,7 @@ def digest():
     return hasher.hexdigest()
 
 
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     log = (directory / f"{ring.id}.{os.getpid()}.jsonl").open("a", buffering=1)
     for step in ring.steps(data, micro_batch=8, slots=8, epochs=epochs, seed=3):
         computed = 0

@@ -14,6 +14,7 @@ from torch.nn.utils import parametrizations, prune
 from torch.utils.data import TensorDataset
 
 import reknit
+from support.worker.declaration import declare
 
 SAMPLES, MICRO_BATCH, SLOTS, EPOCHS = 200, 4, 4, 5
 STEPS = EPOCHS * -(-SAMPLES // (MICRO_BATCH * SLOTS))
@@ -89,7 +90,7 @@ class BufferModule(nn.Module):
 def initial_model(case: str) -> Net:
     """Return the model as the case sets it up before training."""
     model = Net()
-    if case == "unfrozen":
+    if case.startswith("unfrozen"):
         model.requires_grad_(False)
         model.head.requires_grad_(True)
     if case == "masked":
@@ -97,18 +98,23 @@ def initial_model(case: str) -> Net:
     return model
 
 
+def unfreeze(at: int, model: Any, optimizer: torch.optim.Optimizer) -> None:
+    """Change the parameters that are trained from step `at` on."""
+    if at == CHANGES:
+        model.second.requires_grad_(True)
+        optimizer.add_param_group({"params": model.second.parameters(), "lr": 0.02})
+    if at == 2 * CHANGES:
+        model.first.requires_grad_(True)
+        model.norm.requires_grad_(True)
+        optimizer.add_param_group({"params": [*model.first.parameters(), *model.norm.parameters()]})
+    if at == 3 * CHANGES:
+        model.head.requires_grad_(False)
+
+
 def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, criterion: Any) -> None:
     """Apply the modification that the case makes before the micro-batches of step `at`."""
-    if case == "unfrozen":
-        if at == CHANGES:
-            model.second.requires_grad_(True)
-            optimizer.add_param_group({"params": model.second.parameters(), "lr": 0.02})
-        if at == 2 * CHANGES:
-            model.first.requires_grad_(True)
-            model.norm.requires_grad_(True)
-            optimizer.add_param_group({"params": [*model.first.parameters(), *model.norm.parameters()]})
-        if at == 3 * CHANGES:
-            model.head.requires_grad_(False)
+    if case == "unfrozen too early":
+        unfreeze(at, model, optimizer)
     elif case == "settings" and at == CHANGES:
         model.noise.p, model.sharpness, criterion.label_smoothing = 0.3, 0.5, 0.1
     elif case == "settings" and at == 2 * CHANGES:
@@ -146,8 +152,8 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
     teacher = copy.deepcopy(model).requires_grad_(False) if case == "teacher" else None
     values = reknit.Values(grown=0)
     optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0.01)
-    ring.track(model=model, optimizer=optimizer, criterion=criterion, values=values)
-    ring.track(**{name: one for name, one in {"keeping": keeping, "teacher": teacher}.items() if one is not None})
+    declare(ring, model=model, optimizer=optimizer, criterion=criterion, values=values)
+    declare(ring, **{name: one for name, one in {"keeping": keeping, "teacher": teacher}.items() if one is not None})
     if keeping is not None:
         ring.merge("keeping.*", "mean")  # Later declarations take precedence.
         ring.merge("keeping.counted", "sum")
@@ -156,8 +162,6 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
         ring.merge("*.most", "max")
     for step in ring.steps(data, micro_batch=MICRO_BATCH, slots=SLOTS, epochs=EPOCHS, seed=3):
         change(case, step.index, model, optimizer, criterion)
-        if gate.wanted("changed"):
-            gate.hold("changed")
         for number, (inputs, labels, ids) in enumerate(step):
             gate.hold_if_requested(step.index, number)
             time.sleep(pace)
@@ -176,6 +180,8 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
                     loss = loss + F.mse_loss(out, teacher(inputs).detach())
                 step.backward(loss)
         optimizer.step()
+        if case == "unfrozen":
+            unfreeze(step.index + 1, model, optimizer)
         if case == "counter":
             values.grown += 1
         if teacher is not None:
@@ -212,7 +218,7 @@ def fade(ring: Any, _gate: Any, **_: Any) -> int:
     model = nn.Linear(1, 8_000_000, bias=False)
     nn.init.ones_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     for step in ring.steps(TensorDataset(torch.ones(60, 1)), micro_batch=1, slots=1, epochs=1):
         with torch.no_grad():
             model.weight.mul_(0.5)

@@ -8,6 +8,7 @@ from typing import Any
 from torch import nn
 
 from support.scripts.on_device import SCHEDULE, build, select_device
+from support.worker.declaration import declare
 
 
 def train(ring: Any, _gate: Any, **_: Any) -> dict[str, float]:
@@ -20,7 +21,7 @@ def train(ring: Any, _gate: Any, **_: Any) -> dict[str, float]:
 
     data, model, optimizer = build(device)
     gradient_bytes = sum(parameter.nbytes for parameter in model.parameters())
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     traffic: dict[str, list[float]] = {"to_host": [], "to_device": []}
     options = {"micro_batch": SCHEDULE.micro_batch, "slots": SCHEDULE.slots, "epochs": SCHEDULE.epochs}
     for step in ring.steps(data, block_size=4, **options):

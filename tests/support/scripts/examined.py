@@ -11,6 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import TensorDataset
+from support.worker.declaration import declare
 
 SAMPLES, MICRO = 50, 4
 DATA = TensorDataset(torch.arange(float(SAMPLES)).unsqueeze(1))
@@ -24,7 +25,7 @@ def train(ring: Any, gate: Any, lies: str = "", slow: float = 0.0, stop: bool = 
     torch.manual_seed(0)
     model = nn.Sequential(nn.BatchNorm1d(1), nn.Linear(1, 8), nn.Dropout(0.5), nn.Linear(8, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     found: dict[str, Any] = {}
 
     def measure(batch: Any) -> dict[str, Any]:

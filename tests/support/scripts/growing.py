@@ -12,6 +12,7 @@ from torch.utils.data import TensorDataset
 
 import reknit
 from support.cases import sha
+from support.worker.declaration import declare
 
 SLOTS = 4
 
@@ -31,7 +32,7 @@ def train(ring: Any, gate: Any, accumulate: Any = None, pace: float = 0.0, epoch
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
     values = reknit.Values(trail={})
-    ring.track(model=model, optimizer=optimizer, schedule=schedule, values=values)
+    declare(ring, model=model, optimizer=optimizer, schedule=schedule, values=values)
     grows = {int(k): v for k, v in accumulate.items()} if accumulate else reknit.GradientNoise(largest=4)
     passed: list[int] = []
     steps = ring.steps(data, micro_batch=4, slots=SLOTS, epochs=epochs, seed=1, accumulate=grows, lr_rule="sqrt")

@@ -32,8 +32,8 @@ def train(_gate: Gate, *, leaves: Mapping[str, int], pause: float = 0.0, epochs:
     model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     try:
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(data, micro_batch=2, slots=4, epochs=epochs, seed=1):
                 for x, y in step:
                     step.backward(F.mse_loss(model(x), y))

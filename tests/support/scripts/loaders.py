@@ -11,6 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, Sampler
+from support.worker.declaration import declare
 
 SAMPLES = 150
 
@@ -56,7 +57,7 @@ def train(
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     data = Noisy(gate.directory / f"{ring.id}.loaders")
     sampler = InconsistentSampler(lies=ring.id == lies) if lies else DistributedSampler(data, num_replicas=4, rank=0)
     loader = DataLoader(

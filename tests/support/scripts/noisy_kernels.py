@@ -12,6 +12,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from support.cases import sha
+from support.worker.declaration import declare
 
 FAULT_STEP = 4
 """A step with redundant computation. It follows the first steps, in which a noisy run is marked as inexact."""
@@ -62,7 +63,7 @@ def train(
     data = TensorDataset(features, torch.randn(120, 32))
     model = nn.Linear(32, 32).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     number = int(ring.id[1:])
     calls = itertools.count(200 * number)
     for step in ring.steps(data, micro_batch=2, slots=6, epochs=1, seed=0):

@@ -13,6 +13,7 @@ from torch.utils.data import TensorDataset
 
 from reknit.sampling.sample_order import SampleSchedule
 from support.cases import sha
+from support.worker.declaration import declare
 
 SCHEDULE = SampleSchedule(slots=8, micro_batch=4, samples=117, epochs=4, seed=0)
 """The last step of an epoch has six micro-batches, of which the last has one sample."""
@@ -44,7 +45,7 @@ def train(ring: Any, gate: Any, *, device: str, block_size: int, **_: Any) -> di
     """Train, and return a hash of the weights after each step."""
     target = select_device(device, ring.id)
     data, model, optimizer = build(target)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     trail = {}
     options = {"micro_batch": SCHEDULE.micro_batch, "slots": SCHEDULE.slots, "epochs": SCHEDULE.epochs}
     for step in ring.steps(data, block_size=block_size, **options):

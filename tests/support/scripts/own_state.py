@@ -10,6 +10,7 @@ import torch.nn.functional as F
 
 import reknit
 from support.scripts.passes import ROWS, net
+from support.worker.declaration import declare
 
 STEPS = 48
 
@@ -19,7 +20,7 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[Any]:
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     values = reknit.Values(begun=0, scale=1.0, losses=[], weights=torch.ones(2))
-    ring.track(model=model, optimizer=optimizer, values=values)
+    declare(ring, model=model, optimizer=optimizer, values=values)
     for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=STEPS, seed=3):
         values.begun += 1  # A joining worker executes this line before it has received the state.
         for number, (x, y) in enumerate(step):
@@ -38,7 +39,7 @@ def train_with_untracked_decay(ring: Any, gate: Any, pace: float = 0.0, **_: Any
     """Train with a learning rate that a joining worker gets wrong."""
     model, forgotten_decay = net(), 1.0
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=100_000, seed=3):
         for number, (x, y) in enumerate(step):
             gate.hold_if_requested(step.index, number)

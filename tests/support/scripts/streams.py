@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from support.worker.declaration import declare
 
 LENGTHS = (83, 61, 90, 77, 8)
 
@@ -56,7 +57,7 @@ def train(ring: Any, gate: Any, processes: int = 0, **_: Any) -> dict[str, Any]:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 8), nn.BatchNorm1d(8), nn.Dropout(0.5), nn.Linear(8, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     loader = DataLoader(Files(), batch_size=4, num_workers=processes)
     ends = []
     for step in ring.steps(loader, slots=4, epochs=2, seed=1):

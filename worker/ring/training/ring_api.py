@@ -18,11 +18,11 @@ from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime import _stdlib_compat, torch_features
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
-from reknit.worker.process import current_session, mode, sigterm
+from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.failure import Interrupted, is_script_error
 from reknit.worker.ring.data.batches import Collate
 from reknit.worker.ring.data.inputs import batches_of, resolve_eval_inputs
-from reknit.worker.state.api import State, items_for_ring
+from reknit.worker.state.api import State
 
 from .accumulation import Accumulation, LrRule
 from .accumulation_schedule import GradientNoise
@@ -388,7 +388,7 @@ def _is_a_script() -> bool:
 
 
 def join(state: State | None = None) -> Ring:
-    """Join the job that ``reknit run`` started this process for. Without a launcher, train as a single worker.
+    """Join the job of ``reknit run --ring``. Without a launcher, train as a single worker.
 
     Args:
         state: The training state. The gradients of all its module parameters that require one are reduced. Objects
@@ -397,7 +397,7 @@ def join(state: State | None = None) -> Ring:
 
     Raises:
         StateError: If this process has already joined.
-        UsageError: If ``reknit run`` has no ``--ring`` flag, and the script has already used one of several devices.
+        UsageError: If ``reknit run`` has no ``--ring`` flag.
             Also raised in a child process of ``multiprocessing`` that is importing the script.
         UnsupportedInRingMode: If the script has already finished a training. A run has only one.
         ControlPlaneUnreachable: If the broker does not respond within ten minutes.
@@ -420,7 +420,7 @@ def join(state: State | None = None) -> Ring:
         raise StateError(
             "this process has already called reknit.join()", hint="call reknit.join() only once in a process"
         )
-    mode.select_ring("called reknit.join()")
+    current_session.require_ring_mode("reknit.join()")
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
     if current_session.has_trained() and (context is not None or _is_a_script()):
         raise UnsupportedInRingMode(
@@ -430,7 +430,7 @@ def join(state: State | None = None) -> Ring:
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)
     torch_features.RING_MODE.require()
-    session = Session(context, None if state is None else items_for_ring(state))
+    session = Session(context, state)
     current_session.set_current(session)
     return Ring(session)
 

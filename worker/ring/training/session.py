@@ -35,9 +35,9 @@ from reknit.worker.ring.runtime.event_sink import BusEventSink, EventSink
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from reknit.worker.ring.runtime.ring_thread import RingThread
 from reknit.worker.ring.runtime.step_timeline import Timeline
-from reknit.worker.state.items import Items
+from reknit.worker.state.api import State, items_for_ring
 
-from . import serialization, untracked_state
+from . import serialization
 from .accumulation import Accumulation
 from .checkpointing import Checkpointer
 from .evaluation import Evaluator
@@ -61,7 +61,7 @@ _FLUSH_TIMEOUT = 5.0
 
 ONE_TRAINING_PER_RUN = (
     "a run can train only once, because a replacement worker would start with the first training loop. Use one "
-    "job for each fold or stage, and pass it as an argument: reknit run --job fold$fold train.py $fold"
+    "job for each fold or stage, and pass it as an argument: reknit run --ring --job fold$fold train.py $fold"
 )
 
 
@@ -70,7 +70,7 @@ class Session:
 
     Args:
         context: The worker's configuration from its agent, or None for a single worker without a launcher.
-        items: The items of the script's ``State``, or None if it has joined without one.
+        state: The script's ``State``, or None if it has joined without one.
 
     Attributes:
         slots: The number of slots that overrides the script's argument, or 0.
@@ -79,12 +79,12 @@ class Session:
 
     has_ring = True
 
-    def __init__(self, context: WorkerContext | None, items: Items | None = None) -> None:
+    def __init__(self, context: WorkerContext | None, state: State | None = None) -> None:
         self.context = context or _standalone_context()
         self.slots = self.context.slots
         self.run_name = time.strftime("%Y%m%d-%H%M%S") if context is None else context.first_run or context.run
-        self.items = items
-        self.tracked = Tracked(items)
+        self.state = state
+        self.tracked = Tracked(None if state is None else items_for_ring(state))
         self.loop: StepLoop | None = None
         self.evaluator: Evaluator | None = None
         self.bus: BusThread | None = None
@@ -145,7 +145,7 @@ class Session:
             )
         if self.loop is not None:
             raise UnsupportedInRingMode("ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN)
-        if self.items is None:
+        if self.state is None:
             raise UsageError(
                 "ring.steps needs the training state, but reknit.join was called without it",
                 hint="write `state = reknit.State(model=model, optimizer=optimizer)` and `reknit.join(state)`",
@@ -154,7 +154,7 @@ class Session:
         if not self.tracked.modules:
             raise UsageError("the State has no module to train", hint="assign it before ring.steps: state.model = model")
         self.loop = self._build_loop(batches, accumulation, done, block_size)
-        self.items.has_fixed_objects = True
+        self.tracked.items.has_fixed_objects = True
         self.evaluator = Evaluator(self.loop)
         current_session.mark_training_started()
         self.loop.job.start()
@@ -168,8 +168,7 @@ class Session:
         optimizers = [value for value in tracked.others.values() if isinstance(value, torch.optim.Optimizer)]
 
         # The training state.
-        untracked_parameters = untracked_state.check_script(tracked, init_from=bool(context.init_from))
-        accumulation.wrap_optimizers(optimizers)
+        accumulation.register_hooks(optimizers)
         if accumulation.schedule:
             tracked.items.values[ROUNDS] = accumulation
             tracked.refresh()
@@ -179,17 +178,14 @@ class Session:
             tracked.generators, tracked.submodules(), tracked.others
         )
         tracked.reseeded = batches.generators()
-        untracked = untracked_state.UntrackedVariables(tracked)
-        script_state = ScriptState(batches, untracked)
+        script_state = ScriptState(batches)
         flat = FlatLayout(tracked, slots=schedule.slots, gradient_dtype=context.gradient_dtype)
         digests = StateDigests(tracked, flat)
         snapshotter = Snapshotter(tracked, warm_up_to=largest_resident_state(total_memory(), context.snapshot_memory))
 
         # The ring protocol.
         transport = TransportChoice(context.transport, [parameter for _, parameter in tracked.trained()])
-        data = DataQueries(
-            schedule.used, batches.samples, batches.order_of, batches.auditable, untracked.generator_names
-        )
+        data = DataQueries(schedule.used, batches.samples, batches.order_of, batches.auditable)
         driver = RingDriver(
             context,
             self._sink,
@@ -276,8 +272,7 @@ class Session:
             meter=meter,
             timeline=Timeline(self._sink.step, optimizers),
             hooks=(
-                ScriptChecks(tracked, flat, untracked_parameters),
-                untracked,
+                ScriptChecks(tracked, flat),
                 SampleOrderReporter(driver, batches, driver.ledger),
                 NonFiniteReporter(driver),
                 *([faults] if context.chaos else []),

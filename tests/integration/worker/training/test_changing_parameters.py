@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 
 import reknit
 from reknit.config.child_process_env import Endpoint
-from reknit.events import WorkerRefused
+from reknit.events import WorkerFailed, WorkerRefused
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from reknit.worker.ring.training.module_buffers import UndeclaredBufferError
@@ -69,21 +69,22 @@ def test_result_matches_single_worker_after_death_and_join(case: str, endpoint: 
 
 
 @pytest.mark.slow
-def test_worker_can_join_in_step_that_adds_parameter_group(endpoint: Endpoint, tmp_path: Path) -> None:
-    """The joining worker's script adds the group again, to an optimizer that has already received it."""
-    expected = alone(SCRIPT, tmp_path, case="unfrozen")
-    with WorkerGroup(endpoint, tmp_path, SCRIPT, case="unfrozen", pace=0.005) as group:
+def test_worker_fails_if_it_joins_in_step_that_adds_parameter_group_too_early(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    """The script adds the group before the inner loop, so the joining worker's optimizer already has it."""
+    expected = alone(SCRIPT, tmp_path, case="unfrozen too early")
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, case="unfrozen too early", pace=0.005) as group:
         group.start("w0", "w1", hold={"w1": (2 * CHANGES, 0)})
         group.world("w0", "w1")
         group.held("w1")
-        group.want("w2", point="changed")
         group.start("w2")
-        group.held("w2", point="changed")
-        group.go("w2", point="changed")
+        until(lambda: group.of(WorkerFailed), group.diagnostics)
+        (failed,) = group.of(WorkerFailed)
+        assert failed.worker == "w2"
+        assert "more than one parameter group" in failed.error
         group.go("w1")
-        until(lambda: group.caught_up("w2"), group.diagnostics)
-        group.world("w0", "w1", "w2", planned=True)
-        assert group.finish("w0", "w1", "w2") == dict.fromkeys(("w0", "w1", "w2"), expected)
+        assert group.finish("w0", "w1") == {"w0": expected, "w1": expected}
 
 
 # Single worker
@@ -111,8 +112,8 @@ def test_unfreezing_matches_zero_learning_rate() -> None:
         body.requires_grad_(not frozen)
         groups = [{"params": body.parameters(), "lr": 0.0 if not frozen else 0.1}, {"params": head.parameters()}]
         optimizer = torch.optim.SGD(groups, lr=0.1)
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(rows(), micro_batch=4, slots=4, epochs=2, seed=0):
                 if step.epoch == 1:
                     body.requires_grad_(True)
@@ -164,8 +165,8 @@ class Stack(nn.Module):
 def test_buffer_that_cannot_be_averaged_is_named_in_error(kind: type[nn.Module], name: str) -> None:
     def run() -> None:
         odd, model = kind(), nn.Linear(8, 2)
-        with reknit.join() as ring:
-            ring.track(odd=odd, model=model)
+        state = reknit.State(odd=odd, model=model)
+        with reknit.join(state) as ring:
             for step in ring.steps(rows(), micro_batch=4, slots=4, epochs=2, seed=0):
                 for inputs, labels in step:
                     odd(inputs)
@@ -190,8 +191,8 @@ class RunningMean(nn.Module):
 def train_first_layer(layer: nn.Module, *, slots: int = 4, declare: bool = False) -> None:
     model = nn.Sequential(layer, nn.Linear(8, 2))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         if declare:
             ring.merge("*.mean", "mean")
         for step in ring.steps(rows(), micro_batch=4, slots=slots, seed=0):
@@ -248,8 +249,8 @@ def test_per_channel_observer_is_updated_when_forward_pass_precedes_tracking(fus
 
 
 def test_merge_rejects_unknown_buffer_and_method() -> None:
-    with reknit.join() as ring:
-        ring.track(model=nn.BatchNorm1d(3))
+    state = reknit.State(model=nn.BatchNorm1d(3))
+    with reknit.join(state) as ring:
         with pytest.raises(UsageError, match=r"a buffer model\.running_man") as caught:
             ring.merge("model.running_man", "sum")
         assert "model.running_mean" in caught.value.hint
@@ -264,8 +265,8 @@ def test_optimizer_created_mid_run_triggers_warning(
 ) -> None:
     model = nn.Linear(8, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=momentum)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(rows(), micro_batch=4, slots=4, seed=0):
             for inputs, labels in step:
                 step.backward(F.cross_entropy(model(inputs), labels))
@@ -279,25 +280,6 @@ def test_optimizer_created_mid_run_triggers_warning(
 
 @pytest.mark.usefixtures("one_thread")
 def test_untracked_loss_with_parameters_is_rejected() -> None:
-    model, center = nn.Linear(8, 2), nn.Linear(2, 2)
-    optimizers = [torch.optim.SGD(one.parameters(), lr=0.1) for one in (model, center)]
-
-    def run() -> None:
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizers[0])
-            for step in ring.steps(rows(), micro_batch=4, slots=4, seed=0):
-                for inputs, labels in step:
-                    step.backward(F.cross_entropy(center(model(inputs)), labels))
-                for optimizer in optimizers:
-                    optimizer.step()
-
-    with pytest.raises(UsageError, match=r"^center\.weight is trained but belongs to no tracked") as caught:
-        run()
-    assert "ring.track(center=center" in caught.value.hint
-
-
-@pytest.mark.usefixtures("one_thread")
-def test_untracked_loss_in_attribute_is_rejected() -> None:
     """The loss module's last parameter has no gradient, but the others do."""
     model, kept = nn.Linear(8, 2), SimpleNamespace(center=nn.Linear(2, 2))
     kept.center.bias.requires_grad_(False)
@@ -305,16 +287,13 @@ def test_untracked_loss_in_attribute_is_rejected() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
     def run() -> None:
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(rows(), micro_batch=4, slots=4, seed=0):
                 for inputs, labels in step:
                     step.backward(F.cross_entropy(kept.center(model(inputs)), labels))
                 optimizer.step()
                 kept.optimizer.step()
 
-    with pytest.raises(
-        UsageError, match=r"^parameter 0 of kept\.optimizer is trained but belongs to no tracked"
-    ) as caught:
+    with pytest.raises(UsageError, match=r"^parameter 0 of the SGD is trained but belongs to no tracked"):
         run()
-    assert "ring.track(loss=loss" in caught.value.hint

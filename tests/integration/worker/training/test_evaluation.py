@@ -27,6 +27,7 @@ from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from support.scripts.examined import DATA, MICRO, SAMPLES
 from support.worker_group import WorkerGroup, alone, until
+from support.worker.declaration import declare
 
 SCRIPT = "support.scripts.examined:train"
 BATCHES = -(-SAMPLES // MICRO)
@@ -53,7 +54,7 @@ def measured(group: WorkerGroup, worker: str | None = None) -> list[int]:
 
 
 def ready(ring: reknit.Ring, model: nn.Module | None = None, **more: Any) -> Any:
-    ring.track(model=model or nn.Linear(1, 1))
+    declare(ring, model=model or nn.Linear(1, 1))
     return ring.steps(DATA, micro_batch=8, slots=2, **more)
 
 

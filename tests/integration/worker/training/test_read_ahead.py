@@ -143,8 +143,8 @@ def test_plain_backward_is_accepted_when_only_newly_unfrozen_parameters_get_grad
         first, _, last = model.children()
         last.requires_grad_(False)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(ROWS, micro_batch=8, slots=4):
                 first.requires_grad_(step.index % 2 == 0)
                 last.requires_grad_(step.index % 2 == 1)
@@ -164,8 +164,8 @@ def test_gradient_is_recognized_when_parameter_is_unfrozen_only_inside_micro_bat
     model = net()
     first, _, last = model.children()
     last.requires_grad_(False)
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=1):
             for x, y in step:
                 last.requires_grad_(True)

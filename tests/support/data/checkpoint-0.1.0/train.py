@@ -1,4 +1,4 @@
-"""The script that wrote the checkpoint in this directory. See README.md."""
+"""The script that wrote the checkpoint in this directory, adapted to the current API. See README.md."""
 
 import json
 import sys
@@ -20,8 +20,7 @@ scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=4, gamma=0.5)
 output, seconds_per_step = Path(sys.argv[1]), float(sys.argv[2])
 history = {}
 
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer, scheduler=scheduler)
+with reknit.join(reknit.State(model=model, optimizer=optimizer, scheduler=scheduler)) as ring:
     for step in ring.steps(data, micro_batch=4, slots=2, epochs=2, seed=0):
         for inputs, targets in step:
             step.backward(F.mse_loss(model(inputs), targets))

@@ -115,8 +115,8 @@ def reference(model, make_optimizer, dataset) -> nn.Module:
 
 def through_reknit(model, make_optimizer, dataset, **options) -> nn.Module:
     optimizer = make_optimizer(model)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         if any(isinstance(module, Counting) for module in model.modules()):
             ring.merge("*.mean", "mean")
         for step in ring.steps(dataset, micro_batch=MICRO, slots=SLOTS, epochs=EPOCHS, seed=3, **options):
@@ -175,8 +175,8 @@ def test_nan_reaches_every_gradient_and_the_loss():
     x[7] = float("nan")
     model = nn.Linear(8, 2)
     losses = []
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(TensorDataset(x, y), micro_batch=MICRO, slots=SLOTS, epochs=1, seed=3):
             for bx, by in step:
                 step.backward(F.cross_entropy(model(bx), by))
@@ -196,8 +196,8 @@ def test_sparse_gradients_are_reduced_like_dense_ones():
         head = nn.Linear(4, 2)
         model = nn.ModuleDict({"e": embedding, "h": head})
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(ids, micro_batch=MICRO, slots=SLOTS, epochs=EPOCHS, seed=3):
                 for x, y in step:
                     step.backward(F.cross_entropy(head(embedding(x).mean(1)), y))
@@ -228,8 +228,8 @@ class Two(Dataset):
 def test_fewer_samples_than_slots():
     model = nn.Linear(8, 2)
     seen = []
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(Two(), micro_batch=4, slots=8, epochs=3, seed=0):
             for x, y in step:
                 seen.append(sorted(y.tolist()))
@@ -249,8 +249,8 @@ def test_fewer_samples_than_slots():
 )
 def test_invalid_steps_arguments_are_named_in_error(options, why):
     options = {"dataset": data()} | options
-    with reknit.join() as ring:
-        ring.track(model=nn.Linear(8, 2))
+    state = reknit.State(model=nn.Linear(8, 2))
+    with reknit.join(state) as ring:
         with pytest.raises(UsageError, match=why):
             ring.steps(options.pop("dataset"), **options)
 

@@ -16,8 +16,8 @@ from reknit.sampling.sample_order import SampleSchedule
 def test_each_draw_occurs_once_with_distinct_random_numbers() -> None:
     drawn: list[Any] = []
     model = nn.Linear(2, 1)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=(optimizer := torch.optim.SGD(model.parameters(), lr=0.1)))
+    state = reknit.State(model=model, optimizer=(optimizer := torch.optim.SGD(model.parameters(), lr=0.1)))
+    with reknit.join(state) as ring:
         for step in ring.steps(None, steps=3, slots=2, seed=4):
             for draw in step:
                 batch = torch.randn(5, 2)
@@ -41,16 +41,16 @@ def test_each_draw_occurs_once_with_distinct_random_numbers() -> None:
     ],
 )
 def test_invalid_options_without_dataset_are_rejected(options: dict[str, Any], message: str) -> None:
-    with reknit.join() as ring:
-        ring.track(model=nn.Linear(1, 1))
+    state = reknit.State(model=nn.Linear(1, 1))
+    with reknit.join(state) as ring:
         with pytest.raises(UsageError, match=message):
             ring.steps(None, **options)
 
 
 def test_steps_limit_can_end_run_mid_epoch() -> None:
     seen = []
-    with reknit.join() as ring:
-        ring.track(model=nn.Linear(1, 1))
+    state = reknit.State(model=nn.Linear(1, 1))
+    with reknit.join(state) as ring:
         for step in ring.steps(range(10), micro_batch=2, slots=2, steps=5, seed=1):
             for batch in step:
                 seen += batch.tolist()

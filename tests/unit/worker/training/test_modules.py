@@ -51,8 +51,8 @@ SUPPORTED: dict[str, Callable[[], nn.Module]] = {
 
 def train(model: nn.Module) -> float:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(DATA, micro_batch=2, slots=3):
             for (ids,) in step:
                 step.backward(model(ids))

@@ -19,8 +19,8 @@ def test_hooks_are_called_in_the_order_of_their_definition(monkeypatch: pytest.M
     hook, model = StepHook(), torch.nn.Linear(1, 1)
     for name in POINTS:
         monkeypatch.setattr(hook, name, lambda *_, name=name: calls.append(name))
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         steps = ring.steps(torch.ones(1, 1), micro_batch=1, slots=1)
         loop: Any = ring._session.loop
         loop.hooks = (*loop.hooks, hook)
@@ -36,8 +36,8 @@ def test_slot_is_compared_only_when_its_batch_was_digested_before_the_script_had
 ) -> None:
     """A slot can be selected for comparison while it is computed, because a peer has died."""
     sent: list[Any] = []
-    with reknit.join() as ring, monkeypatch.context() as patch:
-        ring.track(model=torch.nn.Linear(1, 1))
+    state = reknit.State(model=torch.nn.Linear(1, 1))
+    with reknit.join(state) as ring, monkeypatch.context() as patch:
         step = next(ring.steps(torch.ones(1, 1), micro_batch=1, slots=1))
         loop: Any = ring._session.loop
         send = loop.driver.send
