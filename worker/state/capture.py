@@ -106,7 +106,13 @@ class _ItemEncoder:
             is_declared = name in self._items.declared and self._items.declared[name] is item
             self._in_plain_container = not isinstance(item, torch.Tensor)
             coded = ["declared value" if is_declared else "value", self._encode(item, name)]
-            if self._gradients and is_declared and isinstance(item, torch.Tensor) and item.requires_grad and item.is_leaf:
+            if (
+                self._gradients
+                and is_declared
+                and isinstance(item, torch.Tensor)
+                and item.requires_grad
+                and item.is_leaf
+            ):
                 coded.append(self._encode(item.grad, f"{name}.grad"))
         if isinstance(item, torch.optim.Optimizer):
             self._optimizer_indices += range(first, len(self._stored))

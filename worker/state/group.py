@@ -51,7 +51,7 @@ class Group:
             self._work.wait()
         return tensor.tolist()
 
-    def is_true_on_all(self, condition: bool) -> bool:  # noqa: FBT001
+    def is_true_on_all(self, condition: bool) -> bool:
         """Return whether a condition holds on all ranks."""
         return not self.maximum([not condition])[0]
 

@@ -151,7 +151,9 @@ def _match_models(
 
 def _check_writable(name: str, model: nn.Module, tensors: Tensors) -> None:
     """Raise ``UsageError`` if writing to the tensors of a model's state dict would not change the model."""
-    registered = dict(model.named_parameters(remove_duplicate=False)) | dict(model.named_buffers(remove_duplicate=False))
+    registered = dict(model.named_parameters(remove_duplicate=False)) | dict(
+        model.named_buffers(remove_duplicate=False)
+    )
     returned = set(map(id, tensors.values()))
     copied = {key for key, item in tensors.items() if registered.get(key, item) is not item}
     if copied := copied | {key for key, item in _trained_parameters(model).items() if id(item) not in returned}:
@@ -223,7 +225,11 @@ def _match_copy(
 
 
 def _load_optimizer(
-    name: str, optimizer: torch.optim.Optimizer, checkpoint: LazyCheckpoint, groups: Mapping[str, Tensors], pairs: _Pairs
+    name: str,
+    optimizer: torch.optim.Optimizer,
+    checkpoint: LazyCheckpoint,
+    groups: Mapping[str, Tensors],
+    pairs: _Pairs,
 ) -> str:
     """Load the saved state of each parameter that has received weights, and return a description of the result."""
     kind = optimizers.kind_of(optimizer)

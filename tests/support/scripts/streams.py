@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+
 from support.worker.declaration import declare
 
 LENGTHS = (83, 61, 90, 77, 8)

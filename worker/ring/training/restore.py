@@ -7,19 +7,14 @@ it from that worker.
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 
-import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint import restore
-from reknit.checkpoint.formats.read_weights import read_weights
-from reknit.checkpoint.formats.weight_files import weight_files
-from reknit.checkpoint.formats.weight_names import COUNT, Match, choose, match
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Manifest
@@ -27,11 +22,9 @@ from reknit.checkpoint.restore import Restored
 from reknit.events import CheckpointRestored
 from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
-from reknit.runtime.formatting import format_names
 from reknit.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse
 from reknit.worker.process.memory import Sealed
-from reknit.worker.process.object_walker import walk
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue

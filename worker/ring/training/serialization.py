@@ -8,13 +8,13 @@ load(tracked, captured.layout, memory)          # On a different worker, or afte
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+import msgspec
 import torch
 import xxhash
 
-import msgspec
 from reknit.checkpoint.formats import old_skeletons
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, parse_dtype
 from reknit.checkpoint.formats.skeleton import RING, Skeleton

@@ -7,14 +7,13 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
 
 import torch
 
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.runtime import telemetry
-from reknit.runtime.errors import StateError, UnsupportedInRingMode, UsageError
+from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.process import current_session
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.current_session import BROKER_TIMEOUT
@@ -152,7 +151,9 @@ class Session:
             )
         self.tracked.refresh()
         if not self.tracked.modules:
-            raise UsageError("the State has no module to train", hint="assign it before ring.steps: state.model = model")
+            raise UsageError(
+                "the State has no module to train", hint="assign it before ring.steps: state.model = model"
+            )
         self.loop = self._build_loop(batches, accumulation, done, block_size)
         self.tracked.items.has_fixed_objects = True
         self.evaluator = Evaluator(self.loop)

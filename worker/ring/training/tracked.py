@@ -13,9 +13,8 @@ import functools
 import itertools
 import operator
 import weakref
-from collections.abc import Callable, Iterator, Mapping
-from types import SimpleNamespace
-from typing import Any, Literal, Protocol, runtime_checkable
+from collections.abc import Callable, Iterator
+from typing import Any, Literal, Protocol
 
 import torch
 

@@ -95,9 +95,7 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
     if what != ALL:
         what = find_model(state, what)
         left_out = [
-            name
-            for name in read_skeleton(restored.layout).declared
-            if name != what and not name.startswith("reknit_")
+            name for name in read_skeleton(restored.layout).declared if name != what and not name.startswith("reknit_")
         ]
         state = {name: state[what][original] for original, name in unwrap_names(state[what]).items()}
     with _atomic_output(to) as temp:

@@ -74,7 +74,9 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
         if not _behaves_like_plain_tensor(tensor):
             raise StateError(f"{path} is a {_type_name(tensor)}, but only plain tensors can be serialized", hint=_HINT)
     if tensor.is_meta:
-        raise StateError(f"{path} is on the meta device and has no data", hint="materialize the module before training starts")
+        raise StateError(
+            f"{path} is on the meta device and has no data", hint="materialize the module before training starts"
+        )
     if tensor.layout != torch.strided or tensor.is_quantized or dtype_name(tensor.dtype) not in ITEM_BYTES:
         raise StateError(
             f"{path} is {tensor.dtype} with layout {tensor.layout}, which cannot be serialized",

@@ -173,16 +173,14 @@ def test_lr_rule_rejects_optimizer_closure() -> None:
 
 def test_gradient_noise_requires_several_micro_batches() -> None:
     state = reknit.State(model=nn.Linear(5, 1))
-    with reknit.join(state) as ring:
-        with pytest.raises(UsageError, match="has only one"):
-            ring.steps(DATA, micro_batch=3, slots=1, accumulate=reknit.GradientNoise(largest=4))
+    with reknit.join(state) as ring, pytest.raises(UsageError, match="has only one"):
+        ring.steps(DATA, micro_batch=3, slots=1, accumulate=reknit.GradientNoise(largest=4))
 
 
 def test_unknown_lr_rule_is_rejected() -> None:
     state = reknit.State(model=nn.Linear(5, 1))
-    with reknit.join(state) as ring:
-        with pytest.raises(UsageError, match="unknown lr_rule 'cubic'"):
-            ring.steps(DATA, micro_batch=3, lr_rule="cubic")  # type: ignore[arg-type]
+    with reknit.join(state) as ring, pytest.raises(UsageError, match="unknown lr_rule 'cubic'"):
+        ring.steps(DATA, micro_batch=3, lr_rule="cubic")  # type: ignore[arg-type]
 
 
 # Failures and joins

@@ -26,8 +26,8 @@ from reknit.events import (
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from support.scripts.examined import DATA, MICRO, SAMPLES
-from support.worker_group import WorkerGroup, alone, until
 from support.worker.declaration import declare
+from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT = "support.scripts.examined:train"
 BATCHES = -(-SAMPLES // MICRO)

@@ -18,8 +18,8 @@ from reknit.events import StepNotFinite
 from reknit.runtime.errors import UsageError
 from reknit.sampling.sample_order import SampleSchedule
 from support.cases import SEED
-from support.worker_group import WorkerGroup, alone, until
 from support.worker.declaration import declare
+from support.worker_group import WorkerGroup, alone, until
 
 DATA = TensorDataset(torch.arange(12.0).unsqueeze(1))
 

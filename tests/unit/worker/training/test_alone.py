@@ -250,9 +250,8 @@ def test_fewer_samples_than_slots():
 def test_invalid_steps_arguments_are_named_in_error(options, why):
     options = {"dataset": data()} | options
     state = reknit.State(model=nn.Linear(8, 2))
-    with reknit.join(state) as ring:
-        with pytest.raises(UsageError, match=why):
-            ring.steps(options.pop("dataset"), **options)
+    with reknit.join(state) as ring, pytest.raises(UsageError, match=why):
+        ring.steps(options.pop("dataset"), **options)
 
 
 def test_api_misuse_raises_specific_errors():

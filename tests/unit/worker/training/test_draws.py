@@ -42,9 +42,8 @@ def test_each_draw_occurs_once_with_distinct_random_numbers() -> None:
 )
 def test_invalid_options_without_dataset_are_rejected(options: dict[str, Any], message: str) -> None:
     state = reknit.State(model=nn.Linear(1, 1))
-    with reknit.join(state) as ring:
-        with pytest.raises(UsageError, match=message):
-            ring.steps(None, **options)
+    with reknit.join(state) as ring, pytest.raises(UsageError, match=message):
+        ring.steps(None, **options)
 
 
 def test_steps_limit_can_end_run_mid_epoch() -> None:
