@@ -59,12 +59,11 @@ def main() -> None:
     model, data = workload.model(), workload.data()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     took, previous = [], 0.0
-    state = reknit.State()
+    state = reknit.State(model=model, optimizer=optimizer)
     with reknit.join(state) as ring:
         faulty = ring.id == args.worker
         if args.files:
             data = Files(args.directory / "samples", args.files, swapped=faulty and args.fault == "files")
-        state.model, state.optimizer = model, optimizer
         for step in ring.steps(data, micro_batch=workload.batch // args.slots, slots=args.slots, epochs=1_000_000):
             if faulty and args.fault == "product" and step.index == args.from_step:
                 break_products(model)

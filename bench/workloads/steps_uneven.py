@@ -37,11 +37,10 @@ def with_reknit(args: argparse.Namespace) -> None:
     workload = WORKLOADS[args.model]
     model = workload.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    state = reknit.State()
+    state = reknit.State(model=model, optimizer=optimizer)
     with reknit.join(state) as ring:
         number = int(ring.id.rpartition("-")[2])
         enter(args.groups, number)
-        state.model, state.optimizer = model, optimizer
         step_log = StepLog(args.directory, ring.id)
         for step in ring.steps(workload.data(), micro_batch=BATCH // args.slots, slots=args.slots, steps=args.steps):
             computed = 0

@@ -216,8 +216,7 @@ for url, response in {
 
 # Input from disk
 
-TRACKED = Tracked()
-TRACKED.add(model=torch.nn.BatchNorm1d(2))
+TRACKED = Tracked(model=torch.nn.BatchNorm1d(2))
 LAYOUT = serialization.capture(TRACKED).layout
 CHUNK = json.dumps({"flat": {"data_offsets": [0, LAYOUT.total]}}).encode()
 INDEX = Index(layout=LAYOUT, chunk_bytes=1 << 62).encode()

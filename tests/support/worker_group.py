@@ -9,7 +9,7 @@ Example:
         group.world("w0")
         results = group.finish("w0")  # The script's return value, by worker.
 
-The script is given as `module:function` and called as `function(ring, gate, **options)` inside `with reknit.join() as
+The script is given as `module:function` and called as `function(ring, gate, **options)` inside `with reknit.join(…) as
 ring`. With the option `joins=False`, it is called as `function(gate, **options)` and must join by itself. It must be
 importable, because workers are forked from a forkserver that has preloaded torch, not from the test process.
 """

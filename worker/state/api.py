@@ -105,6 +105,11 @@ class State:
             )
         return Loop(iterable, self._runner.run)
 
+    @property
+    def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
+        """The plain values, so that ring mode notices a change in them if a dataset refers to the ``State``."""
+        return self._runner.items.plain_values()
+
     def __getattr__(self, name: str) -> Any:
         """Return the declared item with this name."""
         if name != "_runner" and name in self._runner.items.values:

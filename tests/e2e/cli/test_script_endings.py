@@ -48,9 +48,8 @@ def start(sandbox: Sandbox, source: str, workers: int) -> Command:
 
 # The metric improves until epoch 15. With a patience of 8 epochs and 6 steps per epoch, the last step is 143.
 EARLY_STOPPING = """
-values = reknit.Values(best=float("inf"), bad_epochs=0)
 kill = pathlib.Path("kill")
-state = reknit.State(model=model, optimizer=optimizer, values=values)
+state = reknit.State(model=model, optimizer=optimizer, best=float("inf"), bad_epochs=0)
 with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=10, slots=4, epochs=60, seed=0):
         if step.index == 100 and ring.id == "n-1" and kill.exists():
@@ -59,9 +58,9 @@ with reknit.join(state) as ring:
         train(step, 0.1 if step.index >= 100 and ring.id.startswith("n-") else 0.0)
         if step.ends_epoch:
             metric = max(0.5, 2 - 0.1 * step.epoch)
-            values.bad_epochs = 0 if metric < values.best else values.bad_epochs + 1
-            values.best = min(values.best, metric)
-            if values.bad_epochs == 8:
+            state.bad_epochs = 0 if metric < state.best else state.bad_epochs + 1
+            state.best = min(state.best, metric)
+            if state.bad_epochs == 8:
                 break
     weights = b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())
     print("END", step.index, hashlib.sha256(weights).hexdigest(), flush=True)

@@ -51,8 +51,8 @@ with reknit.join(state) as ring:
         if mine:
             out.mkdir(parents=True)
             torch.save(X, out / "rows.pt")
-    values = reknit.Values(best=float("inf"), bad_epochs=0)
-    state.model, state.optimizer, state.values = model, optimizer, values
+    state.best, state.bad_epochs = float("inf"), 0
+    state.model, state.optimizer = model, optimizer
     for step in ring.steps(Noisy(torch.load(out / "rows.pt")), micro_batch=10, slots=4, epochs=40, seed=0):
         for x, y in step:
             if step.index >= 20 and ring.id == "n-2" and not os.path.exists("died"):
@@ -67,9 +67,9 @@ with reknit.join(state) as ring:
         pool.submit((out / f"log-{os.getpid()}").write_text, str(step.loss))
         if step.ends_epoch:
             metric = max(0.5, 2 - 0.1 * step.epoch)
-            values.bad_epochs = 0 if metric < values.best else values.bad_epochs + 1
-            values.best = min(metric, values.best)
-            if values.bad_epochs == 8:
+            state.bad_epochs = 0 if metric < state.best else state.bad_epochs + 1
+            state.best = min(metric, state.best)
+            if state.bad_epochs == 8:
                 break
     print("RESULT", digest(model), step.index, flush=True)
 """

@@ -32,11 +32,10 @@ class Rows:
 rows, system_generator = Rows(), random.SystemRandom()
 model = nn.Sequential(nn.Linear(12, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Dropout(0.1), nn.Linear(32, 4))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-with reknit.join() as ring:
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     fault = json.loads(os.environ.get("FAULTS", "{}")).get(ring.id)
     if fault == "swapped":
         rows.order[7], rows.order[400] = 400, 7
-    ring.track(model=model, optimizer=optimizer)
     for step in ring.steps(rows, micro_batch=8, slots=6, epochs=25, seed=0):
         if fault == "reordered" and step.index == 1:
             rows.order.reverse()

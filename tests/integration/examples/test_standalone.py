@@ -28,5 +28,5 @@ def test_charlm_trains_and_generates_text(sandbox: Sandbox) -> None:
 
 def test_readme_script_runs(sandbox: Sandbox) -> None:
     blocks = re.findall(r"```python[^\n]*\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    script = sandbox.script("train.py", next(block for block in blocks if "reknit.join()" in block))
+    script = sandbox.script("train.py", next(block for block in blocks if "reknit.join(" in block))
     assert "loss" in run_python(sandbox, script)

@@ -220,3 +220,24 @@ def test_object_can_be_created_between_loops_but_not_inside_one() -> None:
 def test_skip_restore_check_must_list_declared_items(names: Any) -> None:
     with pytest.raises(UsageError, match="skip_restore_check"):
         reknit.State(model=nn.Linear(1, 1), skip_restore_check=names)
+
+
+def with_buffers() -> nn.Module:
+    module = nn.Module()
+    module.register_buffer("grown", torch.zeros(1))
+    module.register_buffer("lazy", None)
+    module.register_buffer("scale", torch.ones(2), persistent=False)
+    module.register_buffer("sparse", torch.eye(2).to_sparse(), persistent=False)
+    return module
+
+
+@pytest.mark.parametrize("world_size", [1, 2])
+def test_buffers_that_load_state_dict_cannot_restore(world_size: int) -> None:
+    source, target = with_buffers(), with_buffers()
+    source.grown, source.lazy, source.scale = torch.arange(3.0), torch.ones(4), torch.full((2,), 5.0)
+    source.register_buffer("late", torch.ones(()))
+    scale = target.scale
+    transfer({"model": source}, {"model": target}, world_size=world_size)
+    torch.testing.assert_close(target.state_dict(), source.state_dict(), rtol=0, atol=0)
+    assert target.scale is scale
+    assert scale.tolist() == ([5.0, 5.0] if world_size == 1 else [1.0, 1.0])

@@ -66,8 +66,9 @@ class SyncPoint:
 
 
 data, model, optimizer = build()
-state = reknit.State(model=model, optimizer=optimizer, sync_point=SyncPoint(ring.id))
+state = reknit.State(model=model, optimizer=optimizer)
 with reknit.join(state) as ring:
+    state.sync_point = SyncPoint(ring.id)
     for step in ring.steps(data, micro_batch=MICRO_BATCH, slots=SLOTS, epochs=int(sys.argv[1]), seed=SEED):
         while step.index >= Path("gate").stat().st_size:
             time.sleep(0.02)

@@ -13,7 +13,6 @@ from torch import nn
 from torch.nn.utils import parametrizations, prune
 from torch.utils.data import TensorDataset
 
-import reknit
 from support.worker.declaration import declare
 
 SAMPLES, MICRO_BATCH, SLOTS, EPOCHS = 200, 4, 4, 5
@@ -115,10 +114,11 @@ def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, cri
     """Apply the modification that the case makes before the micro-batches of step `at`."""
     if case == "unfrozen too early":
         unfreeze(at, model, optimizer)
-    elif case == "settings" and at == CHANGES:
+    elif case == "settings" and at >= CHANGES:
+        # Attributes are not state, so they are set in every step. The training mode is state.
         model.noise.p, model.sharpness, criterion.label_smoothing = 0.3, 0.5, 0.1
-    elif case == "settings" and at == 2 * CHANGES:
-        model.norm.eval()
+        if at == 2 * CHANGES:
+            model.norm.eval()
     elif case == "in turns":
         model.first.requires_grad_(at % 3 == 0)
         model.head.requires_grad_(at % 3 != 0)
@@ -150,9 +150,8 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
     keeping = BufferModule() if case == "buffers" else None
     criterion = nn.CrossEntropyLoss()
     teacher = copy.deepcopy(model).requires_grad_(False) if case == "teacher" else None
-    values = reknit.Values(grown=0)
     optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0.01)
-    declare(ring, model=model, optimizer=optimizer, criterion=criterion, values=values)
+    values = declare(ring, model=model, optimizer=optimizer, criterion=criterion, grown=0)
     declare(ring, **{name: one for name, one in {"keeping": keeping, "teacher": teacher}.items() if one is not None})
     if keeping is not None:
         ring.merge("keeping.*", "mean")  # Later declarations take precedence.

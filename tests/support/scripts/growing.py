@@ -31,8 +31,7 @@ def train(ring: Any, gate: Any, accumulate: Any = None, pace: float = 0.0, epoch
     model = nn.Sequential(nn.Linear(6, 12), nn.BatchNorm1d(12), nn.Dropout(0.2), nn.ReLU(), nn.Linear(12, 2))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
-    values = reknit.Values(trail={})
-    declare(ring, model=model, optimizer=optimizer, schedule=schedule, values=values)
+    values = declare(ring, model=model, optimizer=optimizer, schedule=schedule, trail={})
     grows = {int(k): v for k, v in accumulate.items()} if accumulate else reknit.GradientNoise(largest=4)
     passed: list[int] = []
     steps = ring.steps(data, micro_batch=4, slots=SLOTS, epochs=epochs, seed=1, accumulate=grows, lr_rule="sqrt")

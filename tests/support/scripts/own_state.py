@@ -8,7 +8,6 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 
-import reknit
 from support.scripts.passes import ROWS, net
 from support.worker.declaration import declare
 
@@ -19,8 +18,7 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[Any]:
     """Train, and return the tracked values and the sums of the weights."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    values = reknit.Values(begun=0, scale=1.0, losses=[], weights=torch.ones(2))
-    declare(ring, model=model, optimizer=optimizer, values=values)
+    values = declare(ring, model=model, optimizer=optimizer, begun=0, scale=1.0, losses=[], weights=torch.ones(2))
     for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=STEPS, seed=3):
         values.begun += 1  # A joining worker executes this line before it has received the state.
         for number, (x, y) in enumerate(step):
@@ -48,3 +46,18 @@ def train_with_untracked_decay(ring: Any, gate: Any, pace: float = 0.0, **_: Any
         forgotten_decay *= 0.999
         optimizer.param_groups[0]["lr"] = 0.1 * forgotten_decay
         optimizer.step()
+
+
+def train_with_changed_dropout(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> None:
+    """Change a module attribute in one step, which a worker that joins later does not repeat."""
+    model = torch.nn.Sequential(torch.nn.Dropout(0.0), net())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    declare(ring, model=model, optimizer=optimizer)
+    for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=100_000, seed=3):
+        for number, (x, y) in enumerate(step):
+            gate.hold_if_requested(step.index, number)
+            time.sleep(pace)
+            step.backward(F.cross_entropy(model(x), y))
+        optimizer.step()
+        if step.index == 2:
+            model[0].p = 0.5

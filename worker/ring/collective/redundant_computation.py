@@ -241,7 +241,7 @@ HINT = (
 )
 _SHOWN = 8
 _GRADIENT_HINT = (
-    "Check whether the script depends on untracked state (pass it to ring.track), a file, the time, an "
+    "Check whether the script depends on untracked state (declare it in State), a file, the time, an "
     "environment variable or ring.id. If it does not, test the CPU and memory of that machine"
 )
 _KERNELS_HINT = (

@@ -222,7 +222,7 @@ class Batches:
         return [*self._own.generators, *(generator for _, generator in self.declared_generators)]
 
     def seed_all(self, seed: int) -> None:
-        """Seed the global random number generators, those of the dataset, and those passed to ``ring.track``."""
+        """Seed the global random number generators, those of the dataset, and those in the ``State``."""
         self.seed(seed)
         if self.declared_generators:
             seed_each(self.declared_generators, seed)

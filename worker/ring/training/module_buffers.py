@@ -167,7 +167,7 @@ class ModuleBuffers:
                     f"{place.name} changes its shape in the forward pass from {tuple(committed.shape)} to "
                     f"{form[1]}, so its values from different micro-batches cannot be combined",
                     hint="if only the first forward pass resizes the buffer, as in quantization observers, run one "
-                    "forward pass before ring.track, with the same input on every worker; if the buffer is a cache, "
+                    "forward pass before ring.steps, with the same input on every worker; if the buffer is a cache, "
                     "register it with persistent=False; otherwise allocate its final size at the start",
                 )
             self.entries.append(self._make_entry(place.name, place.module, place.attribute, form, committed))

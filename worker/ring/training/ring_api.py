@@ -80,8 +80,8 @@ class Ring:
         several elements and changes in the forward pass must be declared. See docs/how-to/ring-recipes.md.
 
         Args:
-            name: The buffer's name, starting with the name of its module in the ``State``, such as ``model.bank.seen``. Shell
-                patterns such as ``*.seen`` are allowed.
+            name: The buffer's name, starting with the name of its module in the ``State``, such as ``model.bank.seen``.
+                Shell patterns such as ``*.seen`` are allowed.
             how: ``"mean"`` (for each element, over the micro-batches that wrote it), ``"sum"`` (of the increments),
                 ``"min"``, ``"max"``, ``"first"``, ``"last"``, or a function. The function receives the value before the
                 step and the list of the micro-batches' values in slot order, and returns a tensor of the buffer's

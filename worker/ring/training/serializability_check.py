@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
@@ -18,8 +19,9 @@ from torch.utils.hooks import RemovableHandle
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.process.object_walker import walk
+from reknit.worker.state.items import has_state_dict
 
-from .tracked import Stateful, Tracked
+from .tracked import Tracked
 
 SHARE = 0.002
 """Fraction of the training time that may be spent on checking that the tracked state is serializable."""
@@ -79,8 +81,8 @@ class SerializabilityCheck:
             )
         self._tracked.obstacle = f"the {type(optimizer).__name__} that has started to update {name} is not tracked"
         self._warn(
-            f"{self._tracked.obstacle}, {_CONSEQUENCE}. Create the optimizer before ring.steps and pass it to "
-            "ring.track. It may contain frozen parameters, or you can add them later with add_param_group"
+            f"{self._tracked.obstacle}, {_CONSEQUENCE}. Create the optimizer before ring.steps and declare it in "
+            "the State. It may contain frozen parameters, or you can add them later with add_param_group"
         )
 
     def look(self) -> None:
@@ -96,7 +98,8 @@ class SerializabilityCheck:
         if sizes != self._sizes:
             self._sizes = sizes
             self._tracked.check()
-        for name, other in self._tracked.others.items():
+        checked = self._tracked.others | self._tracked.items.plain_values()
+        for name, other in checked.items():
             form = _state_size(other)
             if form == self._forms.get(name) and now < self._due.get(name, 0.0):
                 continue
@@ -104,7 +107,7 @@ class SerializabilityCheck:
             started = self._clock()
             problem = serialization_problem(name, other)
             ended = self._clock()
-            self._due[name] = ended + (ended - started) * len(self._tracked.others) / SHARE
+            self._due[name] = ended + (ended - started) * len(checked) / SHARE
             if problem and name not in self.found:
                 self._warn(f"{problem}, {_CONSEQUENCE}")
             if problem:
@@ -121,22 +124,22 @@ def is_tracked(one: object, others: Iterable[object]) -> bool:
     return any(value is one for _, _, value in walk(roots, 4, lambda held: not isinstance(held, skipped)))
 
 
-def _state_size(other: Stateful) -> tuple[int, ...]:
+def _state_size(other: Any) -> tuple[int, ...]:
     """Return the number of an optimizer's state entries and groups, as a cheap way to detect that it has grown."""
     if not isinstance(other, torch.optim.Optimizer):
         return ()
     return len(other.state), len(other.param_groups)
 
 
-def serialization_problem(name: str, other: Stateful) -> str:
-    """Return the reason why an object's state cannot be serialized, or an empty string if it can."""
+def serialization_problem(name: str, other: Any) -> str:
+    """Return the reason why an object's state or a plain value cannot be serialized, or an empty string if it can."""
 
     def take(tensor: torch.Tensor, path: str) -> int:
         check_tensor(tensor, path)
         return 0
 
     try:
-        Encoder(take).encode(other.state_dict(), name)
+        Encoder(take).encode(other.state_dict() if has_state_dict(other) else other, name)
     except StateError as error:
         return str(error)
     except Exception as error:  # noqa: BLE001 - reknit made this call, so it must not fail the script

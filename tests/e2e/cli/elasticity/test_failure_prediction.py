@@ -26,7 +26,7 @@ def leak(ring):
         if pages * os.sysconf("SC_PAGE_SIZE") > {LIMIT_MIB} << 20:
             os.kill(os.getpid(), signal.SIGKILL)
 '''
-LEAKY = SCRIPT.replace("\nwith reknit.join() as ring:", f"{LEAK}\n\nwith reknit.join() as ring:").replace(
+LEAKY = SCRIPT.replace("\nstate = reknit.State(", f"{LEAK}\n\nstate = reknit.State(").replace(
     "        optimizer.step()\n", "        optimizer.step()\n        leak(ring)\n"
 )
 

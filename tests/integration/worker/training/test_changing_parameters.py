@@ -235,7 +235,7 @@ def per_channel_layer(*, fused: bool) -> nn.Module:
 def test_per_channel_observer_is_named_in_error_when_first_step_resizes_it(fused: bool) -> None:
     with pytest.raises(UsageError, match=r"model\.0\.weight_fake_quant\.scale changes its shape") as caught:
         train_first_layer(per_channel_layer(fused=fused))
-    assert "forward pass before ring.track" in caught.value.hint
+    assert "forward pass before ring.steps" in caught.value.hint
 
 
 @pytest.mark.usefixtures("one_thread")

@@ -59,7 +59,7 @@ def ready(ring: reknit.Ring, model: nn.Module | None = None, **more: Any) -> Any
 
 
 def test_evaluate_supports_means_and_sum_count_pairs() -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in ready(ring):
             for _ in step:
                 step.skip()
@@ -81,7 +81,7 @@ def test_evaluate_supports_means_and_sum_count_pairs() -> None:
 
 def test_evaluate_accepts_data_loader() -> None:
     half = DataLoader(DATA, batch_size=MICRO, sampler=SubsetRandomSampler(range(10)))
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in ready(ring):
             for _ in step:
                 step.skip()
@@ -93,7 +93,7 @@ def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
     def measure(batch: Any) -> dict[str, float]:
         return {"all": 1.0} | ({"some": float(len(batch[0]))} if float(batch[0][0]) < 2 * MICRO else {})
 
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         next(ready(ring))
         assert ring.evaluate(DATA, measure, micro_batch=MICRO) == {"all": 1.0, "some": float(MICRO)}
 
@@ -116,7 +116,7 @@ class Noisy(nn.Module):
 def test_evaluation_has_no_side_effects() -> None:
     """Buffers (even reassigned ones), RNG states and gradients are unchanged, and no graph is built."""
     model = Noisy()
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in ready(ring, model):
             for (x,) in step:
                 step.backward(model(x).mean())
@@ -145,7 +145,7 @@ def test_evaluation_has_no_side_effects() -> None:
 
 def test_evaluate_rejects_invalid_calls() -> None:
     measure = lambda batch: {"one": 1.0}  # noqa: E731
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         with pytest.raises(UsageError, match=r"before ring\.steps"):
             ring.evaluate(DATA, measure, micro_batch=2)
         run = ready(ring)

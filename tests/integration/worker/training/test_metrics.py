@@ -46,7 +46,7 @@ def test_metrics_are_sample_weighted_means_over_global_batch() -> None:
 
 
 def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in steps(ring, micro_batch=4):
             for number, (x,) in enumerate(step):
                 step.skip()
@@ -58,7 +58,7 @@ def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
 
 
 def test_metrics_are_kept_in_fp64_and_may_be_nan() -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in steps(ring, micro_batch=4):
             for number, _ in enumerate(step):
                 step.skip()
@@ -81,7 +81,7 @@ def test_metrics_are_kept_in_fp64_and_may_be_nan() -> None:
     ],
 )
 def test_non_scalar_metric_is_rejected_with_its_name(value: Any, why: str) -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         step = next(steps(ring))
         next(iter(step))
         with pytest.raises(UsageError, match=why):
@@ -89,7 +89,7 @@ def test_non_scalar_metric_is_rejected_with_its_name(value: Any, why: str) -> No
 
 
 def test_log_and_backward_are_rejected_outside_micro_batch_loop() -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         run = steps(ring)
         step = next(run)
         for call in (lambda: step.log(a=1.0), lambda: step.backward(torch.ones((), requires_grad=True))):

@@ -60,12 +60,11 @@ def test_once_restores_random_generators(tmp_path: Path) -> None:
 
 
 def test_is_main_process_and_size_raise_before_first_step() -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State(model=torch.nn.Linear(1, 1))) as ring:
         with pytest.raises(UsageError):
             print(ring.is_main_process)
         with pytest.raises(UsageError):
             print(ring.size)
-        ring.track(model=torch.nn.Linear(1, 1))
         for _ in ring.steps([0, 1], micro_batch=1, slots=2):
             assert ring.is_main_process
             break

@@ -48,10 +48,9 @@ def test_previous_file_survives_when_main_process_dies_while_writing(endpoint: E
 
 def test_failed_save_raises_and_keeps_previous_file(tmp_path: Path) -> None:
     path = tmp_path / "best.pt"
-    with reknit.join() as ring:
+    with reknit.join(reknit.State(model=torch.nn.Linear(1, 1))) as ring:
         with pytest.raises(UsageError, match="before the first training step"):
             ring.save(torch.ones(3), path)
-        ring.track(model=torch.nn.Linear(1, 1))
         next(ring.steps([0, 1], micro_batch=1))
         assert ring.save(torch.ones(3), path)
         with pytest.raises((AttributeError, PicklingError)):  # PicklingError since Python 3.14.

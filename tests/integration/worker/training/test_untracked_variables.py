@@ -16,7 +16,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import RingBroken, WorkerDiverged, WorkerRefused
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import StateError, UsageError
+from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.ring.training import flat_state, serialization
 from reknit.worker.ring.training.tracked import Tracked
@@ -56,6 +56,18 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
         assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
+def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(endpoint: Endpoint, tmp_path: Path) -> None:
+    with WorkerGroup(endpoint, tmp_path, f"{SCRIPT}_with_changed_dropout", pace=0.01) as group:
+        group.verifies = True
+        group.start("w0", "w1", hold={"w1": (5, 0)})
+        group.world("w0", "w1")
+        group.held("w1")
+        group.go("w1")
+        group.join("w2", "w0", "w1")
+        until(lambda: group.of(WorkerRefused) or group.of(WorkerDiverged), group.diagnostics)
+        assert {event.worker for event in (*group.of(WorkerRefused), *group.of(WorkerDiverged))} == {"w2"}
+
+
 def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Path) -> None:
     with WorkerGroup(endpoint, tmp_path, f"{SCRIPT}_with_untracked_decay", pace=0.01) as group:
         group.verifies = True
@@ -88,17 +100,10 @@ def transfer(source: Tracked, target: Tracked) -> None:
 
 
 def test_values_may_be_added_to_a_script_that_has_a_checkpoint(capsys: pytest.CaptureFixture[str]) -> None:
-    counters = reknit.Values(count=3)
-    transfer(Tracked(model=net()), Tracked(model=net(), counters=counters))
-    assert counters.count == 3
-    assert "counters" in capsys.readouterr().err
-    with pytest.raises(StateError):
-        transfer(Tracked(model=net(), counters=counters), Tracked(model=net()))
-
-
-def test_settings_of_an_untracked_module_in_an_old_checkpoint_are_named(capsys: pytest.CaptureFixture[str]) -> None:
-    Tracked(model=net()).settings.take({"the script's criterion": {"label_smoothing": (0.0, 0.1)}})
-    assert "label_smoothing" in capsys.readouterr().err
+    target = Tracked(model=net(), count=3)
+    transfer(Tracked(model=net()), target)
+    assert target.items.values["count"] == 3
+    assert "does not contain count" in capsys.readouterr().err
 
 
 def resume_with(old_variables: bytes) -> None:

@@ -14,11 +14,11 @@ from safetensors.torch import save_file
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
-import reknit
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.runtime.errors import CheckpointError, ReknitError, UsageError
-from reknit.worker.ring.training.restore import load_initial_weights, reject_tracked_copies
 from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.state import initial_state
+from reknit.worker.state.items import Items
 from support.checkpoints import save
 
 
@@ -28,7 +28,7 @@ def net(seed: int, width: int = 4) -> nn.Module:
 
 
 def initialize(path: Path, **objects: Any) -> str:
-    return load_initial_weights(Tracked(**objects), str(path), weight_files(str(path)).digest())
+    return initial_state.initialize(Items(objects), str(path), weight_files(str(path)).digest())
 
 
 def same(a: nn.Module, b: nn.Module) -> bool:
@@ -74,7 +74,7 @@ def test_weights_load_from_checkpoint_url(tmp_path: Path, monkeypatch: pytest.Mo
     save(tmp_path / "f", 3, tracked=Tracked(net=net(1)))
     model = net(2)
     address = f"file://{tmp_path}/f/job"
-    load_initial_weights(Tracked(model=model), address, weight_files(address).digest())
+    initial_state.initialize(Items({"model": model}), address, weight_files(address).digest())
     assert same(model, net(1))
 
 
@@ -111,7 +111,7 @@ def test_invalid_weights_file_is_rejected(tmp_path: Path, content: bytes | None)
 def test_file_with_different_digest_is_rejected(tmp_path: Path) -> None:
     torch.save(net(1).state_dict(), tmp_path / "x.pt")
     with pytest.raises(CheckpointError, match="different weights"):
-        load_initial_weights(Tracked(model=net(2)), str(tmp_path / "x.pt"), "0" * 32)
+        initial_state.initialize(Items({"model": net(2)}), str(tmp_path / "x.pt"), "0" * 32)
 
 
 def test_copies_of_model_are_initialized_and_other_modules_are_not(tmp_path: Path) -> None:
@@ -157,9 +157,36 @@ def test_tied_weights_must_be_equal_in_file(tmp_path: Path) -> None:
         initialize(tmp_path / "x.pt", model=model)
 
 
-def test_copy_of_the_weights_in_a_tracked_object_is_rejected() -> None:
+def test_copy_of_the_weights_outside_a_module_is_rejected(tmp_path: Path) -> None:
+    torch.save(net(1).state_dict(), tmp_path / "x.pt")
     model = net(2)
-    reject_tracked_copies(Tracked(model=model, optimizer=torch.optim.Adam(model.parameters())))
-    average = reknit.Values(weights=[parameter.detach().clone() for parameter in model.parameters()])
+    average = [parameter.detach().clone() for parameter in model.parameters()]
     with pytest.raises(UsageError, match=r"average\..*model\.0\.weight"):
-        reject_tracked_copies(Tracked(model=model, average=average))
+        initialize(tmp_path / "x.pt", model=model, average=average)
+
+
+def test_optimizer_state_follows_the_parameters_and_needs_the_same_class(tmp_path: Path) -> None:
+    source = net(1)
+    saved = torch.optim.Adam(source.parameters(), lr=0.1)
+    source(torch.randn(4, 3)).square().sum().backward()
+    saved.step()
+    path = save(tmp_path, 3, tracked=Tracked(net=source, adam=saved, best=1.0))
+    model = net(2)
+    optimizer = torch.optim.Adam([{"params": model[2].parameters()}, {"params": [model[0].weight]}], lr=0.5)
+    other = torch.optim.SGD(model[1].parameters(), momentum=0.9)
+    message = initialize(path, model=model, optimizer=optimizer, other=other)
+    assert "loaded the state of optimizer for 3 of 3 parameters; other starts without state" in message
+    for name in ("2.weight", "2.bias", "0.weight"):
+        expected = saved.state[source.get_parameter(name)]
+        torch.testing.assert_close(optimizer.state[model.get_parameter(name)], expected, rtol=0, atol=0)
+    assert [group["lr"] for group in optimizer.param_groups] == [0.5, 0.5]
+    assert not other.state
+
+
+def test_damaged_checkpoint_is_rejected(tmp_path: Path) -> None:
+    path = save(tmp_path, 3, tracked=Tracked(model=net(1)))
+    chunk = min(path.glob("chunk-*"))
+    data = chunk.read_bytes()
+    chunk.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+    with pytest.raises(CheckpointError, match=chunk.name):
+        initialize(path, model=net(2))

@@ -96,7 +96,7 @@ def test_loaded_optimizer_state_does_not_alias_source_memory() -> None:
 
 def test_optimizer_with_different_groups_is_rejected() -> None:
     donor, receiver = small(1), small(2)
-    with pytest.raises(StateError, match="failed to load the state of o"):
+    with pytest.raises(StateError, match="failed to restore o"):
         send(
             Tracked(m=donor, o=two_groups(donor)),
             Tracked(m=receiver, o=torch.optim.AdamW(receiver.parameters())),

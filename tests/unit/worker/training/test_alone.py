@@ -255,17 +255,16 @@ def test_invalid_steps_arguments_are_named_in_error(options, why):
 
 
 def test_api_misuse_raises_specific_errors():
-    with reknit.join() as ring:
+    state = reknit.State()
+    with reknit.join(state) as ring:
         with pytest.raises(StateError, match="already called"):
             reknit.join()
-        with pytest.raises(UsageError, match="no trainable parameters"):
+        with pytest.raises(UsageError, match="no module to train"):
             ring.steps(data(), micro_batch=4)
-        with pytest.raises(StateError, match="state_dict"):
-            ring.track(model=3)
-        ring.track(model=nn.Linear(8, 2))
+        state.model = nn.Linear(8, 2)
         steps = ring.steps(data(), micro_batch=4)
-        with pytest.raises(UsageError, match=r"before ring\.steps"):
-            ring.track(other=nn.Linear(1, 1))
+        with pytest.raises(UsageError, match=r"after ring\.steps"):
+            state.other = nn.Linear(1, 1)
         with pytest.raises(UsageError, match="second time"):
             ring.steps(data(), micro_batch=4)
         step = next(steps)
