@@ -93,8 +93,8 @@ def main() -> None:
     text = Text("\n".join(pydoc_data.topics.topics.values())[: args.characters], args.block)
     model = Writer(len(text.alphabet), args.block)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(text, micro_batch=16, slots=4, epochs=args.epochs, seed=0):
             for codes, targets in step:
                 step.backward(F.cross_entropy(model(codes).flatten(0, 1), targets.flatten()))

@@ -79,8 +79,8 @@ def main() -> None:
     model = net()
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=args.epochs)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer, scheduler=scheduler)
+    state = reknit.State(model=model, optimizer=optimizer, scheduler=scheduler)
+    with reknit.join(state) as ring:
         for step in ring.steps(train, micro_batch=args.micro_batch, slots=args.slots, epochs=args.epochs, seed=0):
             for images, labels in step:
                 step.backward(F.cross_entropy(model(images), labels))

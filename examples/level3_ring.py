@@ -15,8 +15,8 @@ data = TensorDataset(x, x.sum(1, keepdim=True))
 model = nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 1))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=32, slots=3, epochs=10, seed=0):
         for inputs, targets in step:
             step.backward(nn.functional.mse_loss(model(inputs), targets))

@@ -26,8 +26,8 @@ texts = torch.randint(0, model.config.vocab_size, (args.steps * args.slots, args
 if args.system == "ring":
     import reknit
 
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(TensorDataset(texts), micro_batch=1, slots=args.slots):
             for (tokens,) in step:
                 step.backward(model(tokens, labels=tokens).loss)

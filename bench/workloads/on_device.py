@@ -39,8 +39,8 @@ optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
 gradient_bytes = sum(parameter.nbytes for parameter in model.parameters())
 result: dict[str, object] = {}
 
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=8, slots=8, block_size=4, steps=STEPS):
         if step.index == MEASURED.start:
             counters.clear()

@@ -109,8 +109,7 @@ def train_reknit(workload: Workload, optimizer_of: Callable[..., Optimizer], arg
     model = workload.model()
     optimizer = optimizer_of(model.parameters())
     ended: list[float] = []
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
         micro_batch = workload.batch // args.slots
         for step in ring.steps(workload.data(), micro_batch=micro_batch, slots=args.slots, epochs=1_000_000):
             for x, y in step:

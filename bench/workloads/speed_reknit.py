@@ -23,8 +23,8 @@ def main() -> None:
     workload = WORKLOADS[args.model]
     model, data = workload.model(), workload.data()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         meter = Meter(args.directory, ring.id, args.warm, args.seconds)
         for step in ring.steps(data, micro_batch=workload.batch // args.slots, slots=args.slots, epochs=1_000_000):
             for x, y in step:

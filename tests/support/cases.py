@@ -21,6 +21,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import Dataset, TensorDataset
 
 from reknit.sampling.sample_order import SampleSchedule
+from support.worker.declaration import declare
 
 SEED = 3
 
@@ -352,7 +353,7 @@ def train(
         pace: Extra seconds per micro-batch, which give the test time to inject a fault.
     """
     c = make(case, (seeds or {}).get(ring.id, 0))
-    ring.track(**c.objects())
+    declare(ring, **c.objects())
     if isinstance(c, Odd):
         ring.merge("model.mean", "mean")
     trail = {}

@@ -16,7 +16,7 @@ def examples() -> dict[str, str]:
     return {
         str(block): program(block.page, "setup_model.py").code + block.code
         for block in code_blocks("python")
-        if block.page in PAGES and not block.title and "reknit.join()" in block.code
+        if block.page in PAGES and not block.title and "reknit.join(" in block.code
     }
 
 

@@ -9,7 +9,7 @@ Example:
         group.world("w0")
         results = group.finish("w0")  # The script's return value, by worker.
 
-The script is given as `module:function` and called as `function(ring, gate, **options)` inside `with reknit.join() as
+The script is given as `module:function` and called as `function(ring, gate, **options)` inside `with reknit.join(…) as
 ring`. With the option `joins=False`, it is called as `function(gate, **options)` and must join by itself. It must be
 importable, because workers are forked from a forkserver that has preloaded torch, not from the test process.
 """
@@ -296,7 +296,7 @@ def _run_worker(context: str, directory: str, script: str, at: tuple[int, int] |
     run = getattr(importlib.import_module(module), function)
     try:
         if options.pop("joins", True):
-            with reknit.join() as ring:
+            with reknit.join(reknit.State()) as ring:
                 result = run(ring, Gate(path, name, at), **options)
         else:
             result = run(Gate(path, name, at), **options)
@@ -321,7 +321,7 @@ def alone(script: str, directory: Path, **options: Any) -> Any:
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        with reknit.join() as ring:
+        with reknit.join(reknit.State()) as ring:
             result = run(ring, Gate(directory, ring.id), **options)
     finally:
         torch.set_num_threads(threads)

@@ -20,8 +20,8 @@ torch.manual_seed(0)
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 data = torch.utils.data.TensorDataset(torch.ones(160, 2))
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for number, step in enumerate(ring.steps(data, micro_batch=2, slots=2, epochs=1, seed=0)):
         for (batch,) in step:
             step.backward(model(batch).pow(2).mean())

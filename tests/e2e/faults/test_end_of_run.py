@@ -12,8 +12,8 @@ import reknit
 data = torch.utils.data.TensorDataset(torch.randn(80, 4), torch.randn(80, 1))
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     late_in_loop, late_after_loop = ring.id in ("n-0", "n-1"), ring.id in ("n-0", "n-2")
     for step in ring.steps(data, micro_batch=1, slots=4, epochs=1, seed=0):
         for x, y in step:

@@ -37,8 +37,7 @@ optimizer = torch.optim.SGD(module.parameters(), lr=0.01)
 """
 RING_SCRIPT = f"""{COMMON}
 data = torch.utils.data.TensorDataset(torch.randn(100, 8), torch.randn(100, 1))
-with reknit.join() as ring:
-    ring.track(model=module, optimizer=optimizer)
+with reknit.join(reknit.State(model=module, optimizer=optimizer)) as ring:
     for step in ring.steps(data, micro_batch=4, slots=6, steps=STEPS, seed=0):
         wait_at_gate(step.index)
         for x, y in step:

@@ -52,8 +52,8 @@ torch.manual_seed(0)
 data = TensorDataset(torch.randn(120, 8), torch.randn(120, 1))
 model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer, saved=Saved())
+state = reknit.State(model=model, optimizer=optimizer, saved=Saved())
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=4, slots=6, epochs=100000, seed=0):
         for x, y in step:
             time.sleep(0.05 if requested("slow") else 0.005)

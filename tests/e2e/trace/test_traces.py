@@ -26,8 +26,8 @@ torch.manual_seed(0)
 data = TensorDataset(torch.randn(240, 8), torch.randn(240, 1))
 model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=4, slots=6, epochs=100_000, seed=0):
         for x, y in step:
             time.sleep(0.01)  # Makes it likely that a kill interrupts a micro-batch.

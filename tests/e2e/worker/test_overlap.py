@@ -32,8 +32,8 @@ def die(_gradient):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=8, slots=4, epochs=2, seed=0):
         for x, y in step:
             hidden = model[:6](x)

@@ -44,14 +44,15 @@ class Noisy:
 torch.manual_seed(0)
 model, pool = nn.Linear(8, 7), ThreadPoolExecutor(2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-with reknit.join() as ring:
+state = reknit.State()
+with reknit.join(state) as ring:
     out = pathlib.Path("runs", ring.run)
     with ring.once("rows") as mine:
         if mine:
             out.mkdir(parents=True)
             torch.save(X, out / "rows.pt")
-    values = reknit.Values(best=float("inf"), bad_epochs=0)
-    ring.track(model=model, optimizer=optimizer, values=values)
+    state.best, state.bad_epochs = float("inf"), 0
+    state.model, state.optimizer = model, optimizer
     for step in ring.steps(Noisy(torch.load(out / "rows.pt")), micro_batch=10, slots=4, epochs=40, seed=0):
         for x, y in step:
             if step.index >= 20 and ring.id == "n-2" and not os.path.exists("died"):
@@ -66,9 +67,9 @@ with reknit.join() as ring:
         pool.submit((out / f"log-{os.getpid()}").write_text, str(step.loss))
         if step.ends_epoch:
             metric = max(0.5, 2 - 0.1 * step.epoch)
-            values.bad_epochs = 0 if metric < values.best else values.bad_epochs + 1
-            values.best = min(metric, values.best)
-            if values.bad_epochs == 8:
+            state.bad_epochs = 0 if metric < state.best else state.bad_epochs + 1
+            state.best = min(metric, state.best)
+            if state.bad_epochs == 8:
                 break
     print("RESULT", digest(model), step.index, flush=True)
 """
@@ -82,8 +83,8 @@ torch.manual_seed(0)
 G = torch.compile(nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 8)), backend="aot_eager")
 D = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 1))
 g_optimizer, d_optimizer = (torch.optim.Adam(model.parameters(), lr=1e-3) for model in (G, D))
-with reknit.join() as ring:
-    ring.track(G=G, D=D, g_optimizer=g_optimizer, d_optimizer=d_optimizer)
+state = reknit.State(G=G, D=D, g_optimizer=g_optimizer, d_optimizer=d_optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(X, micro_batch=10, slots=4, epochs=2, seed=0):
         for real in step:
             fake = G(torch.randn(len(real), 4))
@@ -103,9 +104,10 @@ def draw():
 first = draw()
 model = nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-with reknit.join() as ring:
+state = reknit.State()
+with reknit.join(state) as ring:
     print("RESULT start", ring.job, ring.run, first, flush=True)
-    ring.track(model=model, optimizer=optimizer)
+    state.model, state.optimizer = model, optimizer
     for step in ring.steps(X, micro_batch=10, slots=4, epochs=int(sys.argv[1])):
         before = draw()
         for x in step:

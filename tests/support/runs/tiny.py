@@ -11,8 +11,8 @@ data = TensorDataset(torch.randn(64, 4), torch.randn(64, 1))
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 gate = pathlib.Path(sys.argv[1])
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=4, slots=4, epochs=int(sys.argv[2]), seed=0):
         for x, y in step:
             step.backward(torch.nn.functional.mse_loss(model(x), y))

@@ -10,6 +10,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from support.scripts.passes import ROWS, net
+from support.worker.declaration import declare
 
 STEPS = 18
 
@@ -18,7 +19,7 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[str]:
     """Train and return the weight sums. Sample 5 always fails, and step 8 always fails on w1."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     for step in ring.steps(ROWS, micro_batch=8, slots=4, epochs=6, seed=0):
         for number, (x, y) in enumerate(step):
             gate.hold_if_requested(step.index, number)
@@ -39,7 +40,7 @@ def count_skipped(ring: Any, *_: Any, **__: Any) -> int:
     """Skip all micro-batches of step 11, which has no redundant computation, and return how many were received."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     skipped = 0
     for step in ring.steps([ROWS[index] for index in range(32)], micro_batch=8, slots=4, steps=12, seed=0):
         for x, y in step:

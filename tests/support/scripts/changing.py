@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.utils import parametrizations, prune
 from torch.utils.data import TensorDataset
 
-import reknit
+from support.worker.declaration import declare
 
 SAMPLES, MICRO_BATCH, SLOTS, EPOCHS = 200, 4, 4, 5
 STEPS = EPOCHS * -(-SAMPLES // (MICRO_BATCH * SLOTS))
@@ -114,10 +114,11 @@ def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, cri
     """Apply the modification that the case makes before the micro-batches of step `at`."""
     if case == "unfrozen too early":
         unfreeze(at, model, optimizer)
-    elif case == "settings" and at == CHANGES:
+    elif case == "settings" and at >= CHANGES:
+        # Attributes are not state, so they are set in every step. The training mode is state.
         model.noise.p, model.sharpness, criterion.label_smoothing = 0.3, 0.5, 0.1
-    elif case == "settings" and at == 2 * CHANGES:
-        model.norm.eval()
+        if at == 2 * CHANGES:
+            model.norm.eval()
     elif case == "in turns":
         model.first.requires_grad_(at % 3 == 0)
         model.head.requires_grad_(at % 3 != 0)
@@ -149,10 +150,9 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
     keeping = BufferModule() if case == "buffers" else None
     criterion = nn.CrossEntropyLoss()
     teacher = copy.deepcopy(model).requires_grad_(False) if case == "teacher" else None
-    values = reknit.Values(grown=0)
     optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0.01)
-    ring.track(model=model, optimizer=optimizer, criterion=criterion, values=values)
-    ring.track(**{name: one for name, one in {"keeping": keeping, "teacher": teacher}.items() if one is not None})
+    values = declare(ring, model=model, optimizer=optimizer, criterion=criterion, grown=0)
+    declare(ring, **{name: one for name, one in {"keeping": keeping, "teacher": teacher}.items() if one is not None})
     if keeping is not None:
         ring.merge("keeping.*", "mean")  # Later declarations take precedence.
         ring.merge("keeping.counted", "sum")
@@ -217,7 +217,7 @@ def fade(ring: Any, _gate: Any, **_: Any) -> int:
     model = nn.Linear(1, 8_000_000, bias=False)
     nn.init.ones_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     for step in ring.steps(TensorDataset(torch.ones(60, 1)), micro_batch=1, slots=1, epochs=1):
         with torch.no_grad():
             model.weight.mul_(0.5)

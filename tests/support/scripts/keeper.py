@@ -9,12 +9,13 @@ import torch
 from torch.utils.data import TensorDataset
 
 from reknit.runtime.atomic_file import DurableFile
+from support.worker.declaration import declare
 
 
 def train(ring: Any, gate: Any, path: str, **_: Any) -> list[bool]:
     """Save the step index after each step, and return for each save whether this worker wrote the file."""
     model = torch.nn.Linear(2, 1)
-    ring.track(model=model)
+    declare(ring, model=model)
     wrote = []
     write = DurableFile.write
 

@@ -32,8 +32,8 @@ def lbfgs(gate: Any, **_: Any) -> list[str]:
     model = net()
     optimizer = torch.optim.LBFGS(model.parameters(), max_iter=6, line_search_fn="strong_wolfe")
     losses = []
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(ROWS, micro_batch=24, slots=4, epochs=5):
 
             def closure(step: Any = step) -> torch.Tensor:

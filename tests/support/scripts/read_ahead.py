@@ -10,6 +10,7 @@ import torch
 import torch.nn.functional as F
 
 from support.scripts.passes import ROWS, net
+from support.worker.declaration import declare
 
 
 def one_ahead(step: Any) -> Iterator[Any]:
@@ -33,7 +34,7 @@ def train(ring: Any, _gate: Any, reader: str, slots: int, plain_backward: bool, 
     """Train on the micro-batches that the named reader yields."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     for step in ring.steps(ROWS, micro_batch=8, slots=slots):
         for x, y in READERS[reader](step):
             loss = F.cross_entropy(model(x), y)
@@ -48,7 +49,7 @@ def continue_on_one_worker(ring: Any, _gate: Any, **_: Any) -> list[str]:
     """Train and return the weight sums. In step 1, w1 leaves out its micro-batches without `step.skip`."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    ring.track(model=model, optimizer=optimizer)
+    declare(ring, model=model, optimizer=optimizer)
     for step in ring.steps(ROWS, micro_batch=8, slots=4):
         for x, y in step:
             if (ring.id, step.index) == ("w1", 1):

@@ -16,9 +16,10 @@ def train(in_step: Callable[[Any, nn.Module, torch.optim.Optimizer], None], **mo
     """Train a small model, calling `in_step` for each step, and return the model."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with reknit.join() as ring:
+    state = reknit.State()
+    with reknit.join(state) as ring:
         teacher = net().requires_grad_(False)
-        ring.track(model=model, optimizer=optimizer, teacher=teacher)
+        state.model, state.optimizer, state.teacher = model, optimizer, teacher
         for step in ring.steps(ROWS, **({"micro_batch": 8, "slots": 4, "epochs": 2} | more)):
             step.teacher = teacher
             in_step(step, model, optimizer)

@@ -167,7 +167,7 @@ class ModuleBuffers:
                     f"{place.name} changes its shape in the forward pass from {tuple(committed.shape)} to "
                     f"{form[1]}, so its values from different micro-batches cannot be combined",
                     hint="if only the first forward pass resizes the buffer, as in quantization observers, run one "
-                    "forward pass before ring.track, with the same input on every worker; if the buffer is a cache, "
+                    "forward pass before ring.steps, with the same input on every worker; if the buffer is a cache, "
                     "register it with persistent=False; otherwise allocate its final size at the start",
                 )
             self.entries.append(self._make_entry(place.name, place.module, place.attribute, form, committed))
@@ -326,12 +326,10 @@ def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
     """Restore the module buffers and the global random generators at the end of the block."""
     places = [(p, p.tensor) for p in tracked.places() if p.kind != "parameter" and p.tensor is not None]
     values = {id(tensor): tensor.detach().clone() for _, tensor in places}
-    tracked.settings.before_micro_batches()
     try:
         with preserve_rng():
             yield
     finally:
-        tracked.settings.after_micro_batches()
         with torch.no_grad():
             for place, tensor in places:
                 tensor.copy_(values[id(tensor)])

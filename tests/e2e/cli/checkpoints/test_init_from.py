@@ -25,8 +25,8 @@ if weights:
     model.load_state_dict(torch.load(weights[0])["state_dict"])
 average = AveragedModel(model)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer, average=average)
+state = reknit.State(model=model, optimizer=optimizer, average=average)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=8, slots=4, epochs=int(epochs), seed=0):
         for x, y in step:
             step.backward(torch.nn.functional.mse_loss(model(x), y))

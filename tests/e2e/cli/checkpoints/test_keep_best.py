@@ -18,8 +18,8 @@ data = TensorDataset(torch.randn(320, 4), torch.randn(320, 1))
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 seen = pathlib.Path("seen.json")
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
+state = reknit.State(model=model, optimizer=optimizer)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=4, slots=2, epochs=3):
         for x, y in step:
             step.backward(torch.nn.functional.mse_loss(model(x), y))

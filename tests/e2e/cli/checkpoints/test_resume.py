@@ -177,8 +177,8 @@ data = TensorDataset(torch.randn(240, 4), torch.randn(240, 1))
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=60 // micro_batch * epochs)
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer, cosine=cosine)
+state = reknit.State(model=model, optimizer=optimizer, cosine=cosine)
+with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=micro_batch, slots=4, epochs=epochs, seed=0):
         for x, y in step:
             step.backward(torch.nn.functional.mse_loss(model(x), y))

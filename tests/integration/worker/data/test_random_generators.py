@@ -174,8 +174,7 @@ def test_tracked_generators_do_not_depend_on_earlier_draws(capsys: pytest.Captur
         for _ in range(skipped):
             rng.random(), model[0].noise.random()
         found = []
-        with reknit.join() as ring:
-            ring.track(model=model, stateful=stateful, rng=rng)
+        with reknit.join(reknit.State(model=model, stateful=stateful, rng=rng)) as ring:
             for step in ring.steps(range(24), micro_batch=2, slots=3):
                 found += [rng.random(), model[0].noise.random()]
                 for _ in step:
@@ -194,8 +193,7 @@ def test_untracked_generator_is_not_reseeded(kind: str) -> None:
     make, draw = KINDS[kind]
     forgotten, reference, dataset = make(), make(), Noisy(make, draw)
     expected, found = [draw(reference) for _ in range(4)], []
-    with reknit.join() as ring:
-        ring.track(model=torch.nn.Linear(1, 1))
+    with reknit.join(reknit.State(model=torch.nn.Linear(1, 1))) as ring:
         for step in ring.steps(dataset, micro_batch=2, slots=3):
             for _ in step:
                 step.skip()

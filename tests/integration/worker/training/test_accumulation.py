@@ -38,8 +38,8 @@ def gradients(data: Any = DATA, **options: Any) -> list[tuple[Any, ...]]:
     """Return the index, rounds, batch size, loss, metrics and gradient of each step, without updating the model."""
     torch.manual_seed(0)
     model, found = nn.Linear(5, 1), []
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(data, micro_batch=3, seed=2, **options):
             for x, y in step:
                 step.backward(F.mse_loss(model(x), y))
@@ -82,8 +82,8 @@ def test_nonfinite_samples_are_reported_by_slot_within_whole_step() -> None:
     bad[:] = 1.0
     bad[7] = math.nan
     model = nn.Linear(5, 1)
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(TensorDataset(bad), micro_batch=11, slots=1, accumulate=4):
             for (x,) in step:
                 step.backward(model(x).mean())
@@ -101,9 +101,10 @@ def test_lr_rule_scales_rate_without_affecting_scheduler(rule: Any, factor: floa
     model = nn.Linear(5, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     first = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
-    with reknit.join() as ring, warnings.catch_warnings():
+    state = reknit.State()
+    with reknit.join(state) as ring, warnings.catch_warnings():
         warnings.simplefilter("error")
-        ring.track(model=model, optimizer=optimizer, first=first)
+        state.model, state.optimizer, state.first = model, optimizer, first
         steps = ring.steps(DATA, micro_batch=3, slots=1, accumulate={0: 1, 2: 4}, lr_rule=rule)
         for number, step in enumerate(steps):
             for x, y in step:
@@ -128,8 +129,8 @@ def test_lr_rule_rejects_a_script_that_catches_errors_of_the_optimizer() -> None
     optimizer = Fails(model.parameters(), lr=0.5)
 
     def catch() -> None:
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(DATA, micro_batch=11, slots=2, accumulate=2, lr_rule="linear"):
                 for x, y in step:
                     step.backward(F.mse_loss(model(x), y))
@@ -147,8 +148,8 @@ def test_lr_rule_rejects_a_script_that_catches_errors_of_the_optimizer() -> None
 def test_accumulated_step_cannot_be_iterated_twice() -> None:
     def twice() -> None:
         model = nn.Linear(5, 1)
-        with reknit.join() as ring:
-            ring.track(model=model)
+        state = reknit.State(model=model)
+        with reknit.join(state) as ring:
             for step in ring.steps(DATA, micro_batch=11, slots=2, accumulate=2):
                 for x, y in itertools.chain(step, step):
                     step.backward(F.mse_loss(model(x), y))
@@ -161,8 +162,8 @@ def test_lr_rule_rejects_optimizer_closure() -> None:
     def with_closure() -> None:
         model = nn.Linear(5, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for _ in ring.steps(DATA, micro_batch=11, slots=2, accumulate=2, lr_rule="linear"):
                 optimizer.step(lambda: 0.0)
 
@@ -171,17 +172,15 @@ def test_lr_rule_rejects_optimizer_closure() -> None:
 
 
 def test_gradient_noise_requires_several_micro_batches() -> None:
-    with reknit.join() as ring:
-        ring.track(model=nn.Linear(5, 1))
-        with pytest.raises(UsageError, match="has only one"):
-            ring.steps(DATA, micro_batch=3, slots=1, accumulate=reknit.GradientNoise(largest=4))
+    state = reknit.State(model=nn.Linear(5, 1))
+    with reknit.join(state) as ring, pytest.raises(UsageError, match="has only one"):
+        ring.steps(DATA, micro_batch=3, slots=1, accumulate=reknit.GradientNoise(largest=4))
 
 
 def test_unknown_lr_rule_is_rejected() -> None:
-    with reknit.join() as ring:
-        ring.track(model=nn.Linear(5, 1))
-        with pytest.raises(UsageError, match="unknown lr_rule 'cubic'"):
-            ring.steps(DATA, micro_batch=3, lr_rule="cubic")  # type: ignore[arg-type]
+    state = reknit.State(model=nn.Linear(5, 1))
+    with reknit.join(state) as ring, pytest.raises(UsageError, match="unknown lr_rule 'cubic'"):
+        ring.steps(DATA, micro_batch=3, lr_rule="cubic")  # type: ignore[arg-type]
 
 
 # Failures and joins

@@ -112,8 +112,8 @@ def test_unfreezing_matches_zero_learning_rate() -> None:
         body.requires_grad_(not frozen)
         groups = [{"params": body.parameters(), "lr": 0.0 if not frozen else 0.1}, {"params": head.parameters()}]
         optimizer = torch.optim.SGD(groups, lr=0.1)
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(rows(), micro_batch=4, slots=4, epochs=2, seed=0):
                 if step.epoch == 1:
                     body.requires_grad_(True)
@@ -165,8 +165,8 @@ class Stack(nn.Module):
 def test_buffer_that_cannot_be_averaged_is_named_in_error(kind: type[nn.Module], name: str) -> None:
     def run() -> None:
         odd, model = kind(), nn.Linear(8, 2)
-        with reknit.join() as ring:
-            ring.track(odd=odd, model=model)
+        state = reknit.State(odd=odd, model=model)
+        with reknit.join(state) as ring:
             for step in ring.steps(rows(), micro_batch=4, slots=4, epochs=2, seed=0):
                 for inputs, labels in step:
                     odd(inputs)
@@ -191,8 +191,8 @@ class RunningMean(nn.Module):
 def train_first_layer(layer: nn.Module, *, slots: int = 4, declare: bool = False) -> None:
     model = nn.Sequential(layer, nn.Linear(8, 2))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         if declare:
             ring.merge("*.mean", "mean")
         for step in ring.steps(rows(), micro_batch=4, slots=slots, seed=0):
@@ -235,7 +235,7 @@ def per_channel_layer(*, fused: bool) -> nn.Module:
 def test_per_channel_observer_is_named_in_error_when_first_step_resizes_it(fused: bool) -> None:
     with pytest.raises(UsageError, match=r"model\.0\.weight_fake_quant\.scale changes its shape") as caught:
         train_first_layer(per_channel_layer(fused=fused))
-    assert "forward pass before ring.track" in caught.value.hint
+    assert "forward pass before ring.steps" in caught.value.hint
 
 
 @pytest.mark.usefixtures("one_thread")
@@ -249,8 +249,8 @@ def test_per_channel_observer_is_updated_when_forward_pass_precedes_tracking(fus
 
 
 def test_merge_rejects_unknown_buffer_and_method() -> None:
-    with reknit.join() as ring:
-        ring.track(model=nn.BatchNorm1d(3))
+    state = reknit.State(model=nn.BatchNorm1d(3))
+    with reknit.join(state) as ring:
         with pytest.raises(UsageError, match=r"a buffer model\.running_man") as caught:
             ring.merge("model.running_man", "sum")
         assert "model.running_mean" in caught.value.hint
@@ -265,8 +265,8 @@ def test_optimizer_created_mid_run_triggers_warning(
 ) -> None:
     model = nn.Linear(8, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=momentum)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(rows(), micro_batch=4, slots=4, seed=0):
             for inputs, labels in step:
                 step.backward(F.cross_entropy(model(inputs), labels))
@@ -287,8 +287,8 @@ def test_untracked_loss_with_parameters_is_rejected() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
     def run() -> None:
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(rows(), micro_batch=4, slots=4, seed=0):
                 for inputs, labels in step:
                     step.backward(F.cross_entropy(kept.center(model(inputs)), labels))

@@ -26,6 +26,7 @@ from reknit.events import (
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from support.scripts.examined import DATA, MICRO, SAMPLES
+from support.worker.declaration import declare
 from support.worker_group import WorkerGroup, alone, until
 
 SCRIPT = "support.scripts.examined:train"
@@ -53,12 +54,12 @@ def measured(group: WorkerGroup, worker: str | None = None) -> list[int]:
 
 
 def ready(ring: reknit.Ring, model: nn.Module | None = None, **more: Any) -> Any:
-    ring.track(model=model or nn.Linear(1, 1))
+    declare(ring, model=model or nn.Linear(1, 1))
     return ring.steps(DATA, micro_batch=8, slots=2, **more)
 
 
 def test_evaluate_supports_means_and_sum_count_pairs() -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in ready(ring):
             for _ in step:
                 step.skip()
@@ -80,7 +81,7 @@ def test_evaluate_supports_means_and_sum_count_pairs() -> None:
 
 def test_evaluate_accepts_data_loader() -> None:
     half = DataLoader(DATA, batch_size=MICRO, sampler=SubsetRandomSampler(range(10)))
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in ready(ring):
             for _ in step:
                 step.skip()
@@ -92,7 +93,7 @@ def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
     def measure(batch: Any) -> dict[str, float]:
         return {"all": 1.0} | ({"some": float(len(batch[0]))} if float(batch[0][0]) < 2 * MICRO else {})
 
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         next(ready(ring))
         assert ring.evaluate(DATA, measure, micro_batch=MICRO) == {"all": 1.0, "some": float(MICRO)}
 
@@ -115,7 +116,7 @@ class Noisy(nn.Module):
 def test_evaluation_has_no_side_effects() -> None:
     """Buffers (even reassigned ones), RNG states and gradients are unchanged, and no graph is built."""
     model = Noisy()
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in ready(ring, model):
             for (x,) in step:
                 step.backward(model(x).mean())
@@ -144,7 +145,7 @@ def test_evaluation_has_no_side_effects() -> None:
 
 def test_evaluate_rejects_invalid_calls() -> None:
     measure = lambda batch: {"one": 1.0}  # noqa: E731
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         with pytest.raises(UsageError, match=r"before ring\.steps"):
             ring.evaluate(DATA, measure, micro_batch=2)
         run = ready(ring)

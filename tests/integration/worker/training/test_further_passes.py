@@ -101,8 +101,8 @@ def test_failure_names_slot_when_script_raises_in_further_pass() -> None:
                 raise ValueError("bad sample")
 
     model = net()
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(ROWS, micro_batch=24, slots=4, epochs=2):
             loop = ring._session.loop
             assert (loop.failed_slot, loop.samples) == (-1, ())

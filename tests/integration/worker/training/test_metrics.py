@@ -18,13 +18,14 @@ from reknit.events import StepNotFinite
 from reknit.runtime.errors import UsageError
 from reknit.sampling.sample_order import SampleSchedule
 from support.cases import SEED
+from support.worker.declaration import declare
 from support.worker_group import WorkerGroup, alone, until
 
 DATA = TensorDataset(torch.arange(12.0).unsqueeze(1))
 
 
 def steps(ring: reknit.Ring, micro_batch: int = 2, slots: int = 3, **more: Any) -> Any:
-    ring.track(model=nn.Linear(1, 1))
+    declare(ring, model=nn.Linear(1, 1))
     return ring.steps(DATA, micro_batch=micro_batch, slots=slots, **more)
 
 
@@ -32,8 +33,8 @@ def test_metrics_are_sample_weighted_means_over_global_batch() -> None:
     """Each of the 11 samples counts once, although the last step is smaller."""
     data = TensorDataset(torch.arange(11.0).unsqueeze(1) ** 2)
     seen: list[float] = []
-    with reknit.join() as ring:
-        ring.track(model=nn.Linear(1, 1))
+    state = reknit.State(model=nn.Linear(1, 1))
+    with reknit.join(state) as ring:
         for step in ring.steps(data, micro_batch=2, slots=4):
             for (x,) in step:
                 step.skip()
@@ -45,7 +46,7 @@ def test_metrics_are_sample_weighted_means_over_global_batch() -> None:
 
 
 def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in steps(ring, micro_batch=4):
             for number, (x,) in enumerate(step):
                 step.skip()
@@ -57,7 +58,7 @@ def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
 
 
 def test_metrics_are_kept_in_fp64_and_may_be_nan() -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         for step in steps(ring, micro_batch=4):
             for number, _ in enumerate(step):
                 step.skip()
@@ -80,7 +81,7 @@ def test_metrics_are_kept_in_fp64_and_may_be_nan() -> None:
     ],
 )
 def test_non_scalar_metric_is_rejected_with_its_name(value: Any, why: str) -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         step = next(steps(ring))
         next(iter(step))
         with pytest.raises(UsageError, match=why):
@@ -88,7 +89,7 @@ def test_non_scalar_metric_is_rejected_with_its_name(value: Any, why: str) -> No
 
 
 def test_log_and_backward_are_rejected_outside_micro_batch_loop() -> None:
-    with reknit.join() as ring:
+    with reknit.join(reknit.State()) as ring:
         run = steps(ring)
         step = next(run)
         for call in (lambda: step.log(a=1.0), lambda: step.backward(torch.ones((), requires_grad=True))):
@@ -110,8 +111,8 @@ def test_parameter_update_inside_micro_batch_loop_is_rejected() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
     def train() -> None:
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
             for step in ring.steps(DATA, micro_batch=2, slots=3):
                 for (x,) in step:
                     step.backward(model(x).mean())
@@ -162,8 +163,8 @@ def test_nonfinite_gradient_or_loss_is_attributed_to_its_slot(where: str, value:
     model = nn.Linear(1, 1)
     named = {}
     ids = {step: tuple(SampleSchedule(12, 2, 3, 1, 0).slot_samples(step, 1).tolist()) for step in (0, 1)}
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(DATA, micro_batch=2, slots=3):
             for (x,) in step:
                 second = tuple(x.flatten().tolist()) == ids[step.index]
@@ -188,8 +189,8 @@ def test_nonfinite_gradient_or_loss_is_attributed_to_its_slot(where: str, value:
 def test_infinite_mask_buffer_is_not_reported() -> None:
     model = nn.Linear(1, 1)
     model.register_buffer("mask", torch.full((4, 4), -math.inf).triu(1))
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(DATA, micro_batch=2, slots=3):
             for (x,) in step:
                 step.backward(model(x).mean())

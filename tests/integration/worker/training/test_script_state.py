@@ -125,8 +125,7 @@ def test_joining_worker_replays_metrics_averages_and_scales(endpoint: Endpoint, 
 def test_state_loads_into_new_objects_at_any_step_without_changing_source(case: str) -> None:
     """Optimizers have no state before the first step. Loading must work whether or not either side has state."""
     c = make(case)
-    with reknit.join() as ring:
-        ring.track(**c.objects())
+    with reknit.join(reknit.State(**c.objects())) as ring:
         if case == "odd":
             ring.merge("model.mean", "mean")
         for step in ring.steps(c.dataset, micro_batch=c.micro, slots=c.slots, epochs=c.epochs, seed=3):

@@ -21,10 +21,11 @@ def test_clipping_is_allowed_only_after_micro_batch_loop() -> None:
     model = nn.Linear(3, 1)
     other = nn.Linear(3, 1)
     data = TensorDataset(torch.ones(8, 3))
-    with reknit.join() as ring:
+    state = reknit.State()
+    with reknit.join(state) as ring:
         with pytest.raises(UsageError, match="no gradient to clip"):
             ring.clip_grad_norm_(1.0)
-        ring.track(model=model, other=other)
+        state.model, state.other = model, other
         for step in ring.steps(data, micro_batch=2, slots=4):
             with pytest.raises(UsageError, match="not available yet"):
                 ring.clip_grad_norm_(1.0)
@@ -41,8 +42,8 @@ def test_clipping_is_allowed_only_after_micro_batch_loop() -> None:
 
 def test_error_if_nonfinite_leaves_gradients_unchanged() -> None:
     model = nn.Linear(1, 1)
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(TensorDataset(torch.full((2, 1), math.inf)), micro_batch=2, slots=1):
             for (x,) in step:
                 step.backward(model(x).square().sum())

@@ -30,8 +30,8 @@ def compare(dataset: Any, in_slot: InSlot, whole: Whole, **more: Any) -> None:
     torch.manual_seed(0)
     model = nn.Linear(4, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with reknit.join() as ring:
-        ring.track(model=model, optimizer=optimizer)
+    state = reknit.State(model=model, optimizer=optimizer)
+    with reknit.join(state) as ring:
         for step in ring.steps(dataset, micro_batch=6, slots=4, **more):
             seen = []
             for batch in step:
@@ -88,8 +88,8 @@ def test_weighted_loss_matches_mean_over_tokens() -> None:
 
 def test_metrics_use_loss_weight_or_their_own_count() -> None:
     model = nn.Linear(4, 2)
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         for step in ring.steps(Rows(), micro_batch=6, slots=4):
             seen = []
             for batch in step:
@@ -136,8 +136,8 @@ def test_batch_shrunk_by_collate_is_weighted_by_actual_size(
 
 def test_evaluation_weights_batches_by_actual_size() -> None:
     model = nn.Linear(4, 2)
-    with reknit.join() as ring:
-        ring.track(model=model)
+    state = reknit.State(model=model)
+    with reknit.join(state) as ring:
         steps = ring.steps(Rows(), micro_batch=6)
         next(steps)
         found = ring.evaluate(

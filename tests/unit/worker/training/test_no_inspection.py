@@ -29,8 +29,8 @@ def test_attributes_of_tracked_optimizers_are_unchanged() -> None:
         return [{name: id(value) for name, value in vars(optimizer).items()} for optimizer in (first, second)]
 
     before = attributes()
-    with reknit.join() as ring:
-        ring.track(model=model, first=first, second=second)
+    state = reknit.State(model=model, first=first, second=second)
+    with reknit.join(state) as ring:
         for step in ring.steps(ROWS, micro_batch=8, slots=2, accumulate=2, lr_rule="linear"):
             assert attributes() == before
             for x, y in step:

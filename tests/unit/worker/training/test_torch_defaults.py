@@ -38,8 +38,7 @@ def train(*, dtype: torch.dtype | None, device: str | None, at: int) -> list[tor
     with held:
         if at < 0:
             change()
-        with reknit.join() as ring:
-            ring.track(model=model, optimizer=optimizer)
+        with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
             for step in ring.steps(data, micro_batch=4, slots=4, epochs=2, seed=1):
                 if step.index == at:
                     change()

@@ -244,8 +244,8 @@ def two_optimizers(after: Callable[[Any, Any, Any], None], **more: Any) -> None:
     """Train with a separate optimizer for the last layer, calling `after` at the end of each step."""
     model = net()
     first, second = (torch.optim.SGD(model[n].parameters(), lr=0.1) for n in (0, 2))  # type: ignore[index]
-    with reknit.join() as ring:
-        ring.track(model=model, first=first, second=second)
+    state = reknit.State(model=model, first=first, second=second)
+    with reknit.join(state) as ring:
         for step in ring.steps(ROWS, micro_batch=8, slots=4, **more):
             for batch in step:
                 backward(step, model, batch)
