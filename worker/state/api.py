@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from torch.nn.parallel import DistributedDataParallel
 
-from reknit.config.child_process_env import RANK, WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import agent_channel
 
@@ -161,8 +161,9 @@ class _Runner:
         self._loops: Loops | None = None
         self._checked = False
         self._agent = agent_channel.to_agent()
-        self.in_ring_mode = WORKER in os.environ and RANK not in os.environ
-        if self._agent is None and RANK in os.environ:
+        mode = from_env(WORKER, WorkerContext).mode if os.environ.get(WORKER) else None
+        self.in_ring_mode = mode == "ring"
+        if self._agent is None and mode == "restart":
             report(
                 "warning: State saves nothing in this process. It works in restart mode, in the Python process that "
                 "`reknit run` starts, and not in a child process or with --no-python."
