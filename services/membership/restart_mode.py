@@ -55,6 +55,8 @@ NODE_TIMEOUT_WHILE_STOPPING = 2.0
 """Replaces `NODE_TIMEOUT` while all ranks are being stopped anyway, when a false alarm causes no extra restart."""
 RETURN_TIMEOUT = 30.0
 """Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new processes."""
+SAVE_TIMEOUT = 1800.0
+"""Seconds for which a failing run may try to write its latest snapshot, for example to a file system that hangs."""
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
 
 Proposal = WorldChanged | WorkerFailed | JobFinished
@@ -264,7 +266,8 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     """Return the next event to publish for a job in restart mode, such as a restart of all ranks, or ``None``."""
     log_state = state.log_state
     attempt = log_state.attempts.latest
-    if attempt is not None and attempt.running:
+    is_overdue = attempt is not None and attempt.saves_snapshot and now - state.local.world_at > SAVE_TIMEOUT
+    if attempt is not None and attempt.running and not is_overdue:
         return _supervise(state, attempt, now)
     if attempt is not None and log_state.attempts.fatal_failure is not None:
         return _give_up(state, attempt, log_state.attempts.fatal_failure, now)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import resource
 import threading
 from typing import TYPE_CHECKING, TypedDict
 
@@ -16,6 +17,8 @@ from reknit.worker.state.snapshots import header, transfer
 
 if TYPE_CHECKING:
     from reknit.links.listener import Listener
+
+_MAX_CONNECTIONS = 16_384  # After a restart, every rank of a DDP job reads from every node at the same time.
 
 
 class SnapshotMetrics(TypedDict):
@@ -38,7 +41,7 @@ class SnapshotStore:
         self._ring_files: list[int] = []
         self._lock = threading.Lock()
         serve = functools.partial(transfer.serve, hold=self.hold, borrow=self._borrow)
-        self._server = SideServer(transfer.PURPOSE, serve)
+        self._server = SideServer(transfer.PURPOSE, serve, limit=_MAX_CONNECTIONS)
         self._listener: Listener | None = None
 
     def listen(self) -> str:
@@ -47,6 +50,8 @@ class SnapshotStore:
         if self._listener is None and context.max_nodes > 1:
             from reknit.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
 
+            _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
             tls = MutualTls.of(context)
             self._listener = Listener(
                 context.job, context.node, context.secret, context.host, self._accept, share_memory=False, tls=tls

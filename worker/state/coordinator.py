@@ -195,6 +195,9 @@ class Coordinator:
         assert saved is not None
         self._memory.latest = part.snapshot
         self._resume(saved)
+        # Frequent failures must not postpone the periodic checkpoints forever.
+        self._checkpoint_step, age = self._checkpoints.latest_step_and_age()
+        self._checkpoint_at -= age
         reached = max(copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot)
         repeated = format_count(reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")

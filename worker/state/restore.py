@@ -117,7 +117,11 @@ class Restorer:
         if kind == "unstarted loader":
             _torchdata_compat.set_pending_state(self._object(name), self.decode(value))
         elif kind in ("object", "generator"):
-            accessors(self._object(name)).load(self.decode(value))
+            item = self._object(name)
+            # torch's method replaces the whole state. Freeing it first keeps it from being on the device twice.
+            if getattr(type(item), "load_state_dict", None) is torch.optim.Optimizer.load_state_dict:
+                item.state.clear()
+            accessors(item).load(self.decode(value))
         elif kind == "declared value" and name in self._items.declared:
             values[name] = _update_in_place(self._items.declared[name], self.decode(value))
             if gradient:

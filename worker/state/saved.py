@@ -5,6 +5,8 @@ from __future__ import annotations
 import bisect
 import collections
 import functools
+import os
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol
@@ -69,12 +71,24 @@ class SavedState:
         self.resized = world_size != self.world_size
         self.rank_is_new = rank >= self.world_size
         self.description = read_description(source, rank % self.world_size)
-        descriptions = [read_description(source, old) for old in range(self.world_size)] if self.resized else []
-        self._is_replicated = len({description.replicated_digest for description in descriptions}) <= 1
         self._shards: dict[str, dict[object, StoredTensor]] = collections.defaultdict(dict)
-        for description in descriptions:
-            for stored in description.tensors:
-                self._shards[stored.path][stored.global_offset, stored.shape] = stored
+        self._is_replicated = not self.resized or len({part.replicated_digest for part in source.parts}) == 1
+        is_sharded = any(stored.sharded_like for stored in self.description.tensors)
+        if self.resized and (is_sharded or self.description.replicated_digest):
+            self._collect_shards()
+        # A loader's worker processes would otherwise keep the tensors in memory after this rank has freed them.
+        close = weakref.WeakMethod(self.close)
+        os.register_at_fork(after_in_child=lambda: (method := close()) and method())
+
+    def _collect_shards(self) -> None:
+        for rank in range(self.world_size):
+            description = read_description(self._source, rank)
+            self._is_replicated &= description.replicated_digest == self.description.replicated_digest
+            parameters = {description.tensors[index].path for index in description.parameters}
+            for stored in (stored for stored in description.tensors if stored.sharded_like):
+                other = self._shards[stored.path].setdefault((stored.global_offset, stored.shape), stored)
+                # The stages of a pipeline can use the same names for different parameters.
+                self._is_replicated &= other.checksum == stored.checksum or stored.path not in parameters
 
     @property
     def bytes_read(self) -> int:
@@ -86,7 +100,7 @@ class SavedState:
         if not self._is_replicated:
             raise StateError(
                 f"a state saved with {self.world_size} ranks cannot be loaded with world size {self._new_world_size}, "
-                "because parameters or optimizer states differ between ranks and are not DTensors",
+                "because parameters or optimizer states differ between ranks and are not shards of one DTensor",
                 hint=f"run with {self.world_size} ranks, or shard with DTensor (for example, fully_shard)",
             )
 
@@ -135,11 +149,11 @@ class SavedState:
     def _bytes(self, stored: StoredTensor) -> Buffer:
         location = stored.segment, stored.offset
         if location not in self._verified:
-            self._verified[location] = _first_intact(
+            self._verified[location] = first_intact(
                 self._source,
                 stored.path,
                 functools.partial(self._read_slices, stored),
-                lambda data: self._checksum(stored, data) == stored.checksum,
+                lambda data: has_checksum(stored, data, self._accelerator),
             )
         return self._verified[location]
 
@@ -154,17 +168,19 @@ class SavedState:
             pieces.append(self._source.read(rank, one.offset + start - one.start, end - start, copy))
         return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
 
-    def _checksum(self, stored: StoredTensor, data: Buffer) -> int:
-        if stored.device_checksum:
-            return device_checksums([torch.from_numpy(data).to(self._accelerator or "cpu")])[0]
-        return xxhash.xxh3_64_intdigest(data.data)
+
+def has_checksum(stored: StoredTensor, data: Buffer, accelerator: torch.device | None) -> bool:
+    """Return whether the bytes of a saved tensor are intact. ``accelerator`` can speed up the check."""
+    if stored.device_checksum:
+        return device_checksums([torch.from_numpy(data).to(accelerator or "cpu")]) == [stored.checksum]
+    return xxhash.xxh3_64_intdigest(data.data) == stored.checksum
 
 
 def read_description(source: Source, rank: int) -> Description:
     """Read and verify the metadata that a rank has saved. Raises ``CheckpointError`` if it is damaged."""
     part = source.parts[rank]
     size = part.description_size or part.size - part.description_offset
-    data = _first_intact(
+    data = first_intact(
         source,
         f"the metadata of rank {rank}",
         functools.partial(source.read, rank, part.description_offset, size),
@@ -174,9 +190,10 @@ def read_description(source: Source, rank: int) -> Description:
     return description
 
 
-def _first_intact(
+def first_intact(
     source: Source, name: str, read: Callable[[int], Buffer], is_intact: Callable[[Buffer], bool]
 ) -> Buffer:
+    """Return the first copy of some data that is intact, and raise ``CheckpointError`` if there is none."""
     problem = ""
     for copy in range(source.copies):
         try:

@@ -344,6 +344,19 @@ def test_failing_run_saves_its_snapshot_unless_a_resume_differed(steps: tuple, *
     assert (cluster.end.outcome, len(cluster.failures)) == ("failed", 1)
 
 
+def test_run_fails_when_saving_its_snapshot_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("reknit.services.membership.restart_mode.SAVE_TIMEOUT", 10.0)
+    cluster = Cluster("a", max_restarts=0, stop_on_repeat=False)
+    cluster.steps = {0: 9, 1: 9}
+    cluster.exit(0, 1, VALUE_ERROR)
+    cluster.stop_others(0)
+    cluster.ready("a")
+    cluster.wait(9)
+    assert cluster.end is None
+    cluster.wait(2)
+    assert "bad batch" in cluster.end.reason
+
+
 def test_remaining_nodes_save_the_snapshot_and_their_failure_does_not_replace_the_root_cause() -> None:
     cluster = Cluster("ab", max_restarts=0, stop_on_repeat=False)
     cluster.steps = {0: 9, 1: 9}

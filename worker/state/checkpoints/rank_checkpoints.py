@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import math
 import os
 import queue
 import socket
@@ -95,6 +96,7 @@ class Checkpoints:
         """The CPU time that this rank spent on the files of the latest checkpoint."""
         self._pending: _Pending | None = None
         self._parent = ""
+        self._listed: Manifest | None = None
 
     @property
     def has_pending(self) -> bool:
@@ -121,12 +123,22 @@ class Checkpoints:
         self._parent = manifest.checkpoint if manifest is not None else ""
         return manifest
 
+    def latest_step_and_age(self) -> tuple[int, float]:
+        """Return the step of the checkpoint that :meth:`has_newer` found, and the seconds since its commit.
+
+        Without a checkpoint, the step is 0 and the age is infinite.
+        """
+        latest = self._listed
+        ours = (latest.step, max(0.0, time.time() - latest.created)) if latest is not None else (0, math.inf)
+        step, age = self._group.maximum(ours if self._group.rank == 0 else (0, 0.0))
+        return int(step), age
+
     def has_newer(self, part: Part) -> bool:
         """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale."""
         latest = None
         if self._group.rank == 0:
             with suppress(StoreUnreachable):
-                latest = self._latest()
+                latest = self._listed = self._latest()
         newer = (
             latest is not None
             and latest.run == self._context.run
@@ -176,7 +188,9 @@ class Checkpoints:
         self.finish(wait=True)
         gathered = self._group.all_gather([one.part for one in written], list[Part])
         parts = sorted(itertools.chain.from_iterable(gathered), key=lambda part: part.rank)
-        descriptions = self._group.gather({one.part.rank: one.encoded_description for one in written})
+        # The index describes the state of rank 0, and needs only the shards of the other ranks.
+        indexed = [one for one in written if one.part.rank == 0 or any(t.sharded_like for t in one.description.tensors)]
+        descriptions = self._group.gather({one.part.rank: one.encoded_description for one in indexed})
         plan = ChunkPlan(parts, CHUNK_BYTES)
         generation, number = parts[0].snapshot
         checkpoint = f"{self._context.run}-g{generation}n{number}{'f' if after_failure else ''}"

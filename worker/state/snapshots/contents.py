@@ -71,7 +71,6 @@ class PartContents:
             description,
             tensors=tuple(stored),
             position=position,
-            replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode()),
         )
         self._encoded = msgpack_codec.encode(self._description)
         private = slices.pop()
@@ -79,6 +78,7 @@ class PartContents:
         self.part = msgspec.structs.replace(
             header,
             slices=tuple(slices),
+            replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode()),
             description_offset=private.offset + private.size,
             description_size=len(self._encoded),
             description_digest=xxhash.xxh3_64_intdigest(self._encoded),

@@ -11,6 +11,7 @@ import mmap
 import os
 import struct
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import numpy as np
@@ -29,6 +30,7 @@ _COUNTS = struct.Struct("<QQ")  # The last completed step, and the number of rec
 _RECORD = struct.Struct(f"<{1 + len(StepDigests._fields)}Q")  # A step and its digests.
 _RECORDS = _JOURNAL + _COUNTS.size
 _MAX_RECORDS = (DATA - _RECORDS) // _RECORD.size
+_PORTABLE = 1  # cudaHostRegisterPortable
 _log = log.get("state")
 
 
@@ -106,7 +108,10 @@ def read_journal(descriptor: int) -> tuple[int, dict[int, StepDigests]]:
 def _pin(data: Buffer) -> None:
     """Page-lock an array until it is deleted. Without that, copies are merely slower."""
     runtime, address, owner = torch.cuda.cudart(), data.ctypes.data, os.getpid()
-    if int(error := runtime.cudaHostRegister(address, data.nbytes, 1)):  # 1 is cudaHostRegisterPortable.
+    # CUDA keeps the last error for each thread. On the training thread, the next kernel launch would raise it.
+    with ThreadPoolExecutor(1, initializer=torch.cuda.set_device, initargs=(torch.cuda.current_device(),)) as thread:
+        error = thread.submit(runtime.cudaHostRegister, address, data.nbytes, _PORTABLE).result()
+    if int(error):
         _log.warning("failed to pin the memory for snapshots", reason=runtime.cudaGetErrorString(error))
         return
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import socket
 import threading
+import time
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -16,6 +17,8 @@ from reknit.runtime.large_buffers import Buffer
 from . import transfer
 from .file import DATA
 from .parts import Copy, Part
+
+_RETRY_PAUSES = (0.0, 0.5, 2.0, 5.0)  # Seconds.
 
 
 class MemorySource:
@@ -40,7 +43,10 @@ class MemorySource:
             for copy in copies
             if copy.node == context.node
         }
-        self._connections: dict[tuple[int, str], socket.socket] = {}  # By thread and node.
+        # One connection to each node suffices, and keeps their number small for the agents of a large job.
+        self._connections: dict[str, socket.socket] = {}
+        self._locks = {copy.node: threading.Lock() for copy in copies}
+        self._errors: dict[str, str] = {}  # Why a node is unreachable.
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:
         """Return a byte range of a rank's part. Raises ``CheckpointError`` if its node does not respond."""
@@ -48,11 +54,14 @@ class MemorySource:
         if chosen.node == self._context.node:
             return self._mapped[chosen.name][DATA + offset : DATA + offset + size]
         data = np.empty(size, np.uint8)
-        try:
-            self._download(chosen, DATA + offset, data.data)
-        except (OSError, ReknitError) as error:
-            raise CheckpointError(f"failed to read from node {chosen.node}: {error}") from error
-        return data
+        with self._locks[chosen.node]:
+            if chosen.node not in self._errors:
+                try:
+                    self._download(chosen, DATA + offset, data.data)
+                    return data
+                except (OSError, ReknitError) as error:
+                    self._errors[chosen.node] = str(error)
+        raise CheckpointError(f"failed to read from node {chosen.node}: {self._errors[chosen.node]}")
 
     def close(self) -> None:
         """Close the connections to other nodes."""
@@ -61,12 +70,16 @@ class MemorySource:
             self._connections.popitem()[1].close()
 
     def _download(self, copy: Copy, offset: int, target: memoryview) -> None:
-        key = threading.get_ident(), copy.node
-        if (connection := self._connections.get(key)) is not None:
+        """Read from another node. The agent may have closed an idle connection, or be too busy for a new one."""
+        for pause in (*_RETRY_PAUSES, None):
             try:
-                transfer.get(connection, copy.name, offset, target)
+                if copy.node not in self._connections:
+                    self._connections[copy.node] = transfer.connect(self._context, copy.node, copy.address)
+                transfer.get(self._connections[copy.node], copy.name, offset, target)
                 return
-            except (OSError, ReknitError):  # The agent closes idle connections.
-                self._connections.pop(key).close()
-        self._connections[key] = transfer.connect(self._context, copy.node, copy.address)
-        transfer.get(self._connections[key], copy.name, offset, target)
+            except (OSError, ReknitError):
+                if (connection := self._connections.pop(copy.node, None)) is not None:
+                    connection.close()
+                if pause is None:
+                    raise
+                time.sleep(pause)

@@ -39,6 +39,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     description_size: int = 0
     description_digest: int = 0  # It is 0 in checkpoints of version 0.2.0.
     size: int = 0
+    replicated_digest: int = 0  # Covers the parameters and optimizer states that are not DTensors.
     previous: SnapshotId | None = None
     seconds_since_previous: float = 0.0
     planned: bool = False  # The ranks stopped after this snapshot.

@@ -95,6 +95,7 @@ class MemorySnapshots:
         self.allocation_seconds = 0.0
         """The time that the latest snapshot spent on new memory, which later snapshots do not repeat."""
         self._warned = False
+        os.register_at_fork(after_in_child=self._close_inherited)  # A loader must not keep released files alive.
 
     def source(self, snapshot: SnapshotId) -> MemorySource:
         """Return a reader for a complete snapshot."""
@@ -127,6 +128,7 @@ class MemorySnapshots:
                     f"{budget >> 20} MiB are available (see --snapshot-memory), so a failure costs all steps since the "
                     "latest checkpoint"
                 )
+                self._release_inherited()
                 self._release_older_file()
                 return False
         return True
@@ -171,8 +173,7 @@ class MemorySnapshots:
     def _next_file(self, in_use: SnapshotId | None) -> _NamedFile:
         """Return the file for the next snapshot, and release obsolete files from before the restart."""
         if len(self._files) < 2:
-            here = [copy for copy in self.copies if copy.node == self._context.node]
-            self._release_inherited(keep={copy.name for copy in here if copy.part.snapshot == self.latest})
+            self._release_inherited()
             self._files.append(self._create_file(f"{self._generation}-{self._group.rank}-{len(self._files)}"))
         elif in_use is not None and self._files[1].snapshot == in_use:
             self._files[1] = self._create_file(self._files[1].name)  # The writer keeps the old pages alive.
@@ -184,7 +185,15 @@ class MemorySnapshots:
         agent_channel.send(self._agent, agent_channel.HoldFile(name), [file.descriptor])
         return _NamedFile(name, file)
 
-    def _release_inherited(self, keep: set[str]) -> None:
+    def _close_inherited(self) -> None:
+        while self._inherited:
+            os.close(self._inherited.popitem()[1])
+
+    def _release_inherited(self) -> None:
+        """Release the files from before the restart, except for those of the latest snapshot."""
+        keep = {
+            copy.name for copy in self.copies if (copy.node, copy.part.snapshot) == (self._context.node, self.latest)
+        }
         for name in self._inherited.keys() - keep:
             os.close(self._inherited.pop(name))
             agent_channel.send(self._agent, agent_channel.ReleaseFile(name))
