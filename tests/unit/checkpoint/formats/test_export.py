@@ -184,7 +184,7 @@ def test_wrapper_prefixes_are_removed(tmp_path: Path) -> None:
     net, _ = trained()
     wrapped: Any = nn.parallel.DistributedDataParallel.__new__(nn.parallel.DistributedDataParallel)
     nn.Module.__init__(wrapped)  # DistributedDataParallel.__init__ would require a process group.
-    wrapped.module = net
+    wrapped.module, wrapped.require_forward_param_sync = net, True
     for model in (wrapped, torch.compile(net), nn.DataParallel(net)):
         path = save(tmp_path, 3, f"a-{id(model)}", tracked=Tracked(model=model))
         assert same(reknit.load(path)["model"], net.state_dict())
