@@ -53,7 +53,7 @@ class ScriptChecks(StepHook):
         self._optimizer_stepped = self._optimizer_ever_stepped = False
         self._no_contribution = False
         self._nonfinite = False
-        self._named_parameters = tracked.parameters()
+        self._named_parameters: list[tuple[str, torch.nn.Parameter]] = []
         self._probes: list[bytes] = []
         self._versions: list[int] = []
         self._versions_after_backward: list[int] = []
@@ -150,7 +150,8 @@ class ScriptChecks(StepHook):
 
     def before_slot(self, step: int) -> None:
         """In the first steps of a run, record one element of each parameter to detect changes during a micro-batch."""
-        self._probes = self._probe() if step < script_misuse.EARLY else []
+        self._named_parameters = self._tracked.parameters() if step < script_misuse.EARLY else []
+        self._probes = self._probe()
 
     def after_backward(self, step: int, scaler: torch.amp.GradScaler | None) -> None:
         """In the first steps of a run, check the scaler, and record the gradients' versions to detect later changes."""

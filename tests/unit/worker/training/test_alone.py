@@ -290,4 +290,4 @@ def test_second_join_raises_with_cross_validation_hint(monkeypatch):
     monkeypatch.setattr("reknit.worker.ring.training.ring_api._is_a_script", lambda: True)
     with pytest.raises(UsageError, match="again after training") as error:
         reknit.join()
-    assert "reknit run --job fold$fold" in error.value.hint
+    assert "reknit run --ring --job fold$fold" in error.value.hint
