@@ -34,6 +34,7 @@ class CapturedState:
     description: Description  # Its tensors have no checksums and no locations yet.
     tensors: list[torch.Tensor]
     optimizer_tensors: list[int]  # The indices of the tensors that belong to optimizers.
+    indices: Mapping[Any, int]  # The index of each tensor, by its `identity`.
 
 
 def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) -> CapturedState:
@@ -130,7 +131,7 @@ class _ItemEncoder:
             parallel=tuple(name for name, module in modules.items() if is_parallel(module)),
             configurations={name: config_files(module) for name, module in modules.items()},
         )
-        return CapturedState(description, self._tensors, self._optimizer_indices)
+        return CapturedState(description, self._tensors, self._optimizer_indices, self._indices)
 
     def _take(self, tensor: Any, path: str) -> int:
         if self._in_plain_container and tensor.requires_grad and tensor.is_leaf:
@@ -138,8 +139,8 @@ class _ItemEncoder:
         shard = local(tensor)
         check_tensor(shard, path)
         key = path if is_dtensor(tensor) and not shard.numel() else identity(shard)
-        if key not in self._indices:
-            self._indices[key] = len(self._stored)
+        index = self._indices.setdefault(key, len(self._stored))
+        if index == len(self._stored):
             self._tensors.append(shard)
             self._stored.append(
                 StoredTensor(
@@ -152,7 +153,7 @@ class _ItemEncoder:
                     **(self._sharding(tensor, path) if is_dtensor(tensor) else {}),
                 )
             )
-        return self._indices[key]
+        return index
 
     def _sharding(self, tensor: Any, path: str) -> dict[str, Any]:
         if not self._templates:

@@ -19,6 +19,8 @@ _Block = tuple[tuple[int, ...], tuple[int, ...]]
 
 def is_dtensor(tensor: object) -> bool:
     """Return whether an object is a DTensor, without importing that package."""
+    if type(tensor) in (torch.Tensor, torch.nn.Parameter):  # This is much faster, and runs for each saved tensor.
+        return False
     return isinstance(tensor, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
 
 

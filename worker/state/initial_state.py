@@ -26,7 +26,7 @@ from . import dtensors, optimizers
 from .capture import identity
 from .checkpoints.lazy import LazyCheckpoint
 from .dtensors import is_dtensor, local
-from .items import Items, accessors, has_state_dict, is_data_source
+from .items import Items
 
 Tensors = Mapping[str, torch.Tensor]
 _Pairs = dict[int, tuple[torch.Tensor, torch.Tensor]]
@@ -290,21 +290,26 @@ def _allocate(path: str, value: Any, parameter: torch.Tensor, copies: list[tuple
 def _reject_copies_outside_modules(items: Items) -> None:
     """Raise ``UsageError`` if an item other than a module, such as an optimizer with master weights, has a copy."""
     weights = collections.defaultdict(list)
+    declared = {id(parameter) for module in items.modules().values() for parameter in module.parameters()}
     for root, module in items.modules().items():
         for name, parameter in module.named_parameters(root):
             # A constant tensor, such as a zero bias, can equal other state without being its source.
             if (shard := local(parameter)).numel() > 1 and (shard != shard.reshape(-1)[0]).any():
                 weights[parameter.shape].append((name, parameter))
-    states = {
-        name: accessors(item).read()
-        for name, item in items.values.items()
-        if has_state_dict(item) and not isinstance(item, nn.Module) and not is_data_source(item)
-    }
-    for root, path, value in walk(states | items.plain_values(), 3):
-        for name, parameter in weights.get(value.shape, ()) if isinstance(value, torch.Tensor) else ():
-            if _same_values(value, parameter) and identity(local(value)) != identity(local(parameter)):
-                message = f"--init-from would not update {root}.{path}, which is a copy of {name}"
-                raise UsageError(message, hint=_LOAD_IN_SCRIPT_HINT)
+    # The attributes are searched, because `state_dict()` may have side effects before the first step.
+    others = {name: item for name, item in items.values.items() if not isinstance(item, nn.Module)}
+    for root, path, held in walk(others, 3, lambda one: not isinstance(one, nn.Module | torch.Tensor)):
+        for value in held.parameters() if isinstance(held, nn.Module) else [held]:
+            if not isinstance(value, torch.Tensor) or id(value) in declared:
+                continue
+            for name, parameter in weights.get(value.shape, ()):
+                if _is_copy(local(value), local(parameter)):
+                    message = f"--init-from would not update {root}.{path}, which is a copy of {name}"
+                    raise UsageError(message, hint=_LOAD_IN_SCRIPT_HINT)
+
+
+def _is_copy(value: torch.Tensor, original: torch.Tensor) -> bool:
+    return _same_values(value, original) and identity(value) != identity(original)
 
 
 def _same_values(a: torch.Tensor, b: torch.Tensor) -> bool:

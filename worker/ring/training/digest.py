@@ -13,8 +13,8 @@ import torch
 import xxhash
 
 from reknit.worker.process.accelerator import HOST, Downloads, checksum, hash_bytes
+from reknit.worker.state.capture import capture
 
-from .serialization import capture
 from .tracked import Tracked
 
 Named = tuple[str, torch.Tensor]
@@ -135,7 +135,9 @@ class OptimizerDigest:
         Raises:
             StateError: If the state cannot be serialized.
         """
-        return self.of(capture(self._tracked).by_path())
+        captured = capture(self._tracked.items, self._tracked.saved(), gradients=False)
+        paths = (stored.path for stored in captured.description.tensors)
+        return self.of(dict(zip(paths, captured.tensors, strict=True)))
 
     def of(self, tensors: Tensors) -> int:
         """Return the hash of the optimizer tensors of a state, as `take` would after loading that state."""

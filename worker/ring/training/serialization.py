@@ -28,7 +28,7 @@ from reknit.worker.state.restore import Restorer
 from reknit.worker.state.tensor_bytes import raw
 
 from .optimizer_metadata import check_order, has_same_groups, regroup
-from .tracked import ROUNDS, Tracked, signature_line
+from .tracked import ROUNDS, Tracked, signature_line, signature_of
 
 Memory = memoryview | bytearray | bytes
 
@@ -59,7 +59,8 @@ def capture(tracked: Tracked) -> Capture:
     tracked.check()
     if tracked.obstacle:
         raise StateError(tracked.obstacle)
-    signature = tracked.signature()
+    tensors = tracked.tensors()
+    signature = signature_of(tensors)
     ring = {
         "initially_trained": tracked.built.trained,
         "initial_groups": tracked.built.groups,
@@ -67,9 +68,8 @@ def capture(tracked: Tracked) -> Capture:
     }
     captured = serializer.capture(tracked.items, tracked.saved() | {RING: ring}, gradients=False)
     # The digests find a module tensor by its location, which is not always its key in `state_dict()`.
-    locations = {serializer.identity(tensor): name for name, tensor in (*tracked.buffers(), *tracked.parameters())}
-    keys = map(serializer.identity, captured.tensors)
-    names = {index: locations[key] for index, key in enumerate(keys) if key in locations}
+    indices = ((captured.indices.get(serializer.identity(tensor)), name) for name, tensor in reversed(tensors))
+    names = {index: name for index, name in indices if index is not None}
     steady = {*captured.description.parameters, *captured.optimizer_tensors}
     return Capture(
         msgspec.structs.replace(flat_layout(captured.description, names), signature=signature),

@@ -182,7 +182,7 @@ class Tracked:
             self._walked = [part for root in self.modules.values() for part in root.modules()]
             self._kept = list(self._held())
             self._seen = [id(x) for x in self._kept]
-            self._ever |= {id(x): x for x in self._kept if isinstance(x, torch.Tensor)}
+            self._ever.update({id(x): x for x in self._kept if isinstance(x, torch.Tensor)})
             self._structure += 1
         return self._structure
 
@@ -257,14 +257,13 @@ class Tracked:
         """Return (name, buffer) for each distinct buffer, including non-persistent ones."""
         return [(p.name, p.tensor) for p in self._once() if p.kind != "parameter" and p.tensor is not None]
 
+    def tensors(self) -> list[tuple[str, torch.Tensor]]:
+        """Return (name, tensor) for each distinct parameter and then each distinct buffer."""
+        return [(place.name, place.tensor) for place in self._once() if place.tensor is not None]
+
     def signature(self) -> tuple[str, ...]:
         """Return a `name dtype shape` string for each parameter and then each buffer of the tracked modules."""
-        lines = []
-        for place in self._once():
-            if place.tensor is not None:
-                check_tensor(place.tensor, place.name)
-                lines.append(signature_line(place.name, place.tensor))
-        return tuple(lines)
+        return signature_of(self.tensors())
 
     def begin(self) -> None:
         """Record the `requires_grad` flags and the optimizer groups from before the first step."""
@@ -281,7 +280,8 @@ class Tracked:
             StateError: If an optimizer updates any other tensor, which would differ between workers.
         """
         self.structure()
-        known = {id(place.tensor) for place in self.places()} | set(self._ever)
+        known = {id(buffer) for part in self._walked for buffer in _torch_compat.own_buffers(part).values()}
+        known |= set(self._ever)
         for name, optimizer in self.others.items():
             if not isinstance(optimizer, torch.optim.Optimizer):
                 continue
@@ -311,6 +311,13 @@ class Tracked:
             if place.tensor is not None and id(place.tensor) not in seen:
                 seen.add(id(place.tensor))
                 yield place
+
+
+def signature_of(tensors: list[tuple[str, torch.Tensor]]) -> tuple[str, ...]:
+    """Return the `signature_line` of each named tensor. Raise `StateError` if one cannot be serialized."""
+    for name, tensor in tensors:
+        check_tensor(tensor, name)
+    return tuple(itertools.starmap(signature_line, tensors))
 
 
 def signature_line(name: str, tensor: torch.Tensor) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-import msgspec
 import torch
 
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
@@ -35,28 +34,34 @@ def build_layout(descriptions: Sequence[Description], segment_starts: Mapping[in
         key=lambda stored: (segment_starts[stored.segment] + stored.offset, stored.size),
     )
     numbers = {id(stored): number for number, stored in enumerate(ordered)}
-    skeleton = Skeleton(
-        format=FORMAT,
-        tensors=tuple(
-            SavedTensor(
-                stored.global_shape,
-                tuple((numbers[id(shard)], shard.global_offset) for shard in own.values()),
-                stored.device,
-                stored.declared_index,
-            )
-            for stored, own in zip(first.tensors, shards, strict=True)
-        ),
-        items={name: coded for name, coded in first.items.items() if name != LOOPS},
-        optimizers=first.optimizers,
-        parallel=first.parallel,
-        configurations=first.configurations,
-        has_all_parameters=len(set(map(_unsharded_checksums, descriptions))) == 1,
-    )
+    tensors = [
+        SavedTensor(
+            stored.global_shape,
+            tuple((numbers[id(shard)], shard.global_offset) for shard in own.values()),
+            stored.device,
+            stored.declared_index,
+        )
+        for stored, own in zip(first.tensors, shards, strict=True)
+    ]
     entries = tuple(
         Entry(stored.path, stored.dtype, stored.shape, segment_starts[stored.segment] + stored.offset, stored.size)
         for stored in ordered
     )
-    return Layout(entries=entries, skeleton=msgpack_codec.encode(skeleton), total=total)
+    is_complete = len(set(map(_unsharded_checksums, descriptions))) == 1
+    return Layout(entries=entries, skeleton=_skeleton(first, tensors, has_all_parameters=is_complete), total=total)
+
+
+def _skeleton(description: Description, tensors: Sequence[SavedTensor], *, has_all_parameters: bool = True) -> bytes:
+    skeleton = Skeleton(
+        format=FORMAT,
+        tensors=tuple(tensors),
+        items={name: coded for name, coded in description.items.items() if name != LOOPS},
+        optimizers=description.optimizers,
+        parallel=description.parallel,
+        configurations=description.configurations,
+        has_all_parameters=has_all_parameters,
+    )
+    return msgpack_codec.encode(skeleton)
 
 
 def _unsharded_checksums(description: Description) -> tuple[int, ...]:
@@ -71,13 +76,14 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
         description: The state.
         names: The names of those entries that must not have the path of their tensor, by index.
     """
-    placed, total = [], 0
+    entries, tensors, total = [], [], 0
     for index, stored in enumerate(description.tensors):
         if stored.sharded_like:
             raise StateError(f"{stored.path} is a DTensor, which only restart mode can save")
-        placed.append(msgspec.structs.replace(stored, path=names.get(index, stored.path), segment=0, offset=total))
+        entries.append(Entry(names.get(index, stored.path), stored.dtype, stored.shape, total, stored.size))
+        tensors.append(SavedTensor((), ((index, ()),), stored.device, stored.declared_index))
         total = aligned(total + stored.size)
-    return build_layout([msgspec.structs.replace(description, tensors=tuple(placed))], {0: 0}, total)
+    return Layout(entries=tuple(entries), skeleton=_skeleton(description, tensors), total=total)
 
 
 class FlatState:
