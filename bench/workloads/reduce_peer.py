@@ -35,7 +35,7 @@ from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.ring.collective import all_reduce
 from reknit.worker.ring.collective.all_reduce import route
 from reknit.worker.ring.collective.server_transport import ServerTransport
-from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
+from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 
 TILE = 997
 """Period, in elements, with which the test data repeats, so that the expected sum is cheap to compute."""
@@ -189,7 +189,7 @@ class RingPeer:
             chain=self._chain,
             own=lambda: [SlotSum(n, n + 1, buffer) for n, buffer in enumerate(self._own, self._where.before)],
             requests=lambda: StepRequests(chain=self._chain),
-            settle=lambda requests: Settled(self._owners, chain=requests.chain, servers=requests.servers),
+            decide=lambda requests: StepDecision(self._owners, chain=requests.chain, servers=requests.servers),
         )
         _, self._chain = work.run() if self._transport is None else self._transport.reduce(work)
         self._step += 1

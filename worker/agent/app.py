@@ -108,7 +108,7 @@ class Agent:
         self._forking = asyncio.Lock()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._event_cache = EventCache(context.run)
-        self._ranks = Ranks(context, self._snapshots, self._running, self._feed, self._post)
+        self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
         self._store: ForkServerProcess | None = None
         self._imports_file = packages_to_preload.imports_path(forkserver.sources)
         self._recorded_imports = self._imports_file.with_suffix(".recorded")
@@ -180,7 +180,7 @@ class Agent:
         self._gossip.start(seq)
         bus.on_loss.append(lambda: self._tasks.start(self._restore_event_log(bus)))
         await bus.follow(self._on_event, job=context.job, areas=("job", "node", "worker", "world", "reduction"))
-        self._feed(StartupCompleted(time.monotonic()))
+        self._dispatch(StartupCompleted(time.monotonic()))
         return bus
 
     async def _announce(self, bus: Bus) -> int:
@@ -225,7 +225,7 @@ class Agent:
 
     # ------------------------------------------------------------------------------------------------------ inputs
 
-    def _feed(self, trigger: Input) -> None:
+    def _dispatch(self, trigger: Input) -> None:
         decision = decide(self._state, trigger)
         self._state = decision.state
         for action in decision.do:
@@ -245,7 +245,7 @@ class Agent:
         self._ranks.on_event(event)
         self._publisher.on_event(event, received.trace)
         ahead = self._bus.ahead if self._bus is not None else 0.0
-        self._feed(EventReceived(received.event, received.seq, time.monotonic(), ahead))
+        self._dispatch(EventReceived(received.event, received.seq, time.monotonic(), ahead))
 
     async def _subscribe_heartbeats(self, worker: str) -> None:
         """Subscribe to the heartbeats of one worker on this node."""
@@ -275,7 +275,7 @@ class Agent:
             if not self._ended.done():
                 self._ended.set_result(End(128 + number))
             return
-        self._feed(Signaled(number, time.monotonic()))
+        self._dispatch(Signaled(number, time.monotonic()))
 
     async def _tick(self, bus: Bus) -> None:
         count, contact = 0, OutageReporter()
@@ -285,7 +285,7 @@ class Agent:
             samples = {
                 w: sample for w, r in self._running.items() if (sample := procfs.sample(r.handle.pid)) is not None
             }
-            self._feed(Ticked(time.monotonic(), samples))
+            self._dispatch(Ticked(time.monotonic(), samples))
             if count % _OBSERVE_EVERY == 1:
                 self._orphan_killer.observe(self._pids(), self._forkserver.guard)
                 self._disk.refresh()
@@ -313,7 +313,7 @@ class Agent:
                 if not preloader.address:  # The previous holder of the lock has restarted the forkservers.
                     return
                 self._forkserver.take_over()
-            self._feed(Preloaded(time.monotonic()))
+            self._dispatch(Preloaded(time.monotonic()))
         elif preloader.wanted and not self._forking.locked():
             async with self._forking:
                 with suppress(OSError, EOFError):  # The next fork of a worker reports the cause.
@@ -356,7 +356,7 @@ class Agent:
         if worker in self._ranks:
             exited = self._ranks.exited(exited)
         self._running.pop(worker, None)
-        self._feed(exited)
+        self._dispatch(exited)
         # Kill orphans after the exit is published and before the replacement is forked by another task.
         self._orphan_killer.start(worker, running.handle.pid, self._pids(), self._forkserver.guard)
         self._tasks.start(self._clean_up_worker(worker, running))
@@ -435,7 +435,7 @@ class Agent:
         if not running.ended:
             rest = {w: r.handle.pid for w, r in self._running.items() if w != worker and not r.ended}
             others = tuple(w for w, pid in rest.items() if procfs.is_terminating(pid))
-            self._feed(Dying(worker, running.handle.pid, time.monotonic(), others))
+            self._dispatch(Dying(worker, running.handle.pid, time.monotonic(), others))
 
     async def _fork(self, action: Fork) -> None:
         worker = action.worker
@@ -473,7 +473,7 @@ class Agent:
                 self._forkserver.lost = isinstance(error, EOFError | ConnectionError)
                 if line is not None:
                     line.close()
-                self._feed(ForkFailed(worker, f"{type(error).__name__}: {error}", time.monotonic()))
+                self._dispatch(ForkFailed(worker, f"{type(error).__name__}: {error}", time.monotonic()))
                 return
             finally:
                 waiting.cancel()
@@ -493,7 +493,9 @@ class Agent:
         running.hook(asyncio.get_running_loop(), lambda: self._on_exit(worker, running), self._report)
         if rank is not None:
             self._ranks.add(worker, rank)
-        self._feed(Forked(worker, incarnation, handle.pid, time.monotonic(), rank.address if rank is not None else ""))
+        self._dispatch(
+            Forked(worker, incarnation, handle.pid, time.monotonic(), rank.address if rank is not None else "")
+        )
 
     def _report(self, text: str) -> None:
         self._display.report(self._context.node, text)

@@ -148,7 +148,7 @@ class Forkserver:
             return False
         _stdlib_compat.switch_forkserver(self._first)
         self._first, self.lost = "", False
-        self.preloader.again()
+        self.preloader.reset()
         return True
 
     def exit_code(self, handle: ProcessHandle) -> int | None:
@@ -175,7 +175,7 @@ class Forkserver:
             sweep(frozenset(pid for pid in (tracker, self.guard) if pid), seconds=1.0)
         self.ensure_running()
         self._first, self.lost = "", False
-        self.preloader.again()
+        self.preloader.reset()
 
     def stop(self, seconds: float) -> bool:
         """Stop the orphan guard, the forkserver and their descendants. Returns False on timeout."""
@@ -284,21 +284,21 @@ class PreloadingForkserver:
         try:
             status = self._status_pipe.recv()
         except (EOFError, OSError):
-            self.again()
+            self.reset()
             return "the forkserver that preloads the script's imports has exited"
         if status == preloading_forkserver.READY:
             self.address = self._path
             return ""
         packages, why = status
         self._without |= frozenset(packages)
-        self.again()
+        self.reset()
         return f"new workers start more slowly, because {format_names(packages, 4)} cannot be preloaded: {why}"
 
     def is_base_running(self) -> bool:
         """Return whether the base forkserver is still running, after the connection to the preloading one was lost."""
         return bool(self.address) and not procfs.is_ending(self._first)
 
-    def again(self) -> None:
+    def reset(self) -> None:
         """Discard the handle of the current preloading forkserver, so that a new one can be started."""
         if self._status_pipe is not None:
             self._status_pipe.close()

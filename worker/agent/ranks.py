@@ -80,7 +80,7 @@ class Ranks:
         context: The agent's configuration.
         snapshots: Keeps the snapshots of ``reknit.State``.
         running: The agent's processes by worker name.
-        feed: Passes an input to the agent's reducer.
+        dispatch: Passes an input to the agent's reducer.
         post: Publishes an event.
     """
 
@@ -89,11 +89,11 @@ class Ranks:
         context: AgentContext,
         snapshots: SnapshotStore,
         running: Mapping[str, WorkerProcess],
-        feed: Callable[[Input], None],
+        dispatch: Callable[[Input], None],
         post: Callable[[Post], None],
     ) -> None:
         self._context, self._options = context, context.ranks
-        self._running, self._feed, self._post = running, feed, post
+        self._running, self._dispatch, self._post = running, dispatch, post
         self._snapshots = snapshots
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._processes: dict[str, RankProcess] = {}
@@ -338,7 +338,7 @@ class Ranks:
             case agent_channel.Raised() if not process.stop_requested:
                 process.error = message.error
             case agent_channel.Connecting():
-                self._feed_soon(Connecting(worker, time.monotonic()))
+                self._dispatch_soon(Connecting(worker, time.monotonic()))
             case agent_channel.Attach():
                 process.step_counter = descriptors[0]
                 self._attach(worker)
@@ -374,11 +374,11 @@ class Ranks:
         if not test.finished:
             self._processes[worker].awaits_kill = True
             self._set_looping(worker, agent_channel.Looping(looping=False))
-            self._feed_soon(RestartRequested("--test-resume repeats some steps", time.monotonic()))
+            self._dispatch_soon(RestartRequested("--test-resume repeats some steps", time.monotonic()))
 
-    def _feed_soon(self, trigger: Input) -> None:
+    def _dispatch_soon(self, trigger: Input) -> None:
         # The reducer may be running now, because it asked to stop this process.
-        asyncio.get_running_loop().call_soon(self._feed, trigger)
+        asyncio.get_running_loop().call_soon(self._dispatch, trigger)
 
     def _attach(self, worker: str) -> None:
         attached = agent_channel.Attached(

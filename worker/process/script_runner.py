@@ -132,5 +132,5 @@ class WorkerSpec:
     args: tuple[str, ...]  # The user's arguments, unmodified.
     module: bool  # Whether `script` is a module name.
     threads: int  # Number of intra-op threads.
-    lifeline: LivenessLock | None = None  # The liveness lock that the worker holds and the agent waits on.
+    liveness_lock: LivenessLock | None = None  # The liveness lock that the worker holds and the agent waits on.
     low_priority: bool = False  # Whether to run at lower CPU priority until the worker is a member.

@@ -25,7 +25,7 @@ from reknit.worker.reduction.flat_layout import Chunk, Section, Shape
 from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.ring.collective.all_reduce import Reduction, route
 from reknit.worker.ring.collective.server_transport import ServerTransport
-from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
+from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from support.agents import until
 from support.ring.pairs import pair
 
@@ -121,7 +121,7 @@ class Cluster:
             own=lambda: own,
             blocks=Blocks(BLOCK_SIZE, self.used),
             requests=lambda: StepRequests(chain=self.chain),
-            settle=lambda requests: Settled(self.next_owners, chain=requests.chain, servers=requests.servers),
+            decide=lambda requests: StepDecision(self.next_owners, chain=requests.chain, servers=requests.servers),
         )
         try:
             _, chain = self.transports[rank].reduce(work)

@@ -17,7 +17,7 @@ from reknit.events import Member, Range, WorldChanged
 from reknit.links.listener import Listener
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Section, Shape
-from reknit.worker.ring.collective.step_agreement import Committed, Settled
+from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Apply, Begin, Copy, Load, Result, StateCopy
 from reknit.worker.ring.runtime.joining.catch_up_client import CatchUpClient
@@ -73,7 +73,7 @@ class ReferenceRun:
     def committed(self, step: int) -> Committed:
         self.until(step + 1)
         owners = (Range(worker="nobody", first=0, end=1),)
-        return Committed(step, 1, owners, Settled(owners, chain=self.chains[step]), self.chains[step + 1], 0)
+        return Committed(step, 1, owners, StepDecision(owners, chain=self.chains[step]), self.chains[step + 1], 0)
 
 
 def digest(weights: np.ndarray) -> str:
@@ -210,7 +210,7 @@ class FakeJoiningWorker(Script):
         super().__init__(name, reference, pace=pace, weights=np.zeros(reference.floats, np.float32))
         self.received: list[int] = []
         self.client = CatchUpClient(self.driver, limit=limit or BacklogLimit(1 << 30))
-        intercept(self.driver, ev.CatchUpResultReceived, lambda event: self.received.append(event.result.of.step))
+        intercept(self.driver, ev.CatchUpResultReceived, lambda event: self.received.append(event.result.commit.step))
         self.thread.start()
 
     @property

@@ -130,7 +130,7 @@ class Worker:
                     self.last_commit = None
                 case op.Commit(result):
                     in_ring = not self.state.catching_up
-                    self.last_commit = (result.of.step, self.state.incarnation, self.links) if in_ring else None
+                    self.last_commit = (result.commit.step, self.state.incarnation, self.links) if in_ring else None
                     self.cluster.check_commit(self, result)
                     for stream in self.streams.values():
                         if not stream.end:
@@ -179,7 +179,7 @@ class Worker:
             case tasks.Apply(step, result):
                 assert not result.released or self.state.syncing, "a result was released before it was applied"
                 assert self.weights == WEIGHTS[step], "a result was applied to the wrong weights"
-                self.weights, self.chain = _digest(result.buffer), result.of.chain
+                self.weights, self.chain = _digest(result.buffer), result.commit.chain
                 self.send(ev.StepStarted(step + 1))
             case tasks.Copy(step):
                 self.send(ev.CopyStarted(step))
@@ -244,7 +244,7 @@ class Worker:
                 result = yield from self._receive()
                 if forward:
                     self._transmit(result)
-                return ev.ResultReceived(tasks.Result(result.buffer, result.of, SHAPE))
+                return ev.ResultReceived(tasks.Result(result.buffer, result.commit, SHAPE))
             case op.AllReduce():
                 return (yield from self._all_reduce(operation))
             case op.StoreLedger():
@@ -313,17 +313,17 @@ class Worker:
             if where.place < where.last:
                 self._transmit((total, requests))
         if where.place == where.last:
-            settled = state.settle(requests)
-            self._transmit((total, settled))
+            decision = state.decide(requests)
+            self._transmit((total, decision))
             if where.last == 0 and where.size > 1:
                 yield from self._receive()
         else:
-            total, settled = yield from self._receive()
+            total, decision = yield from self._receive()
             if where.last == 0 and state.up_to_date:
                 yield from self._wait(state.weights_digest, in_ring=True)
             if where.forwards_result or where.last == 0:
-                self._transmit((total, settled))
-        return ev.AllReduceFinished(settled, _digest((operation.chain, total)), total, SHAPE)
+                self._transmit((total, decision))
+        return ev.AllReduceFinished(decision, _digest((operation.chain, total)), total, SHAPE)
 
     # ---------------------------------------------------------------------------------------------- State transfer
 
@@ -362,7 +362,7 @@ class Worker:
                 self.send(ev.CatchUpRestarted(source.state.step, source.state.chain))
                 self._start("fetch", self._fetch(source.state.step))
             while source in self._sources():
-                if stream.results and stream.results[0].of.step != self.state.step:
+                if stream.results and stream.results[0].commit.step != self.state.step:
                     break
                 if stream.results:
                     self.send(ev.CatchUpResultReceived(stream.results.popleft()))
@@ -568,12 +568,14 @@ class Cluster:
                 assert not (survived and step >= operation.step), "a step that a survivor has committed was lost"
 
     def check_commit(self, worker: Worker, result: tasks.Result) -> None:
-        step = result.of.step
+        step = result.commit.step
         assert [slot for _, slot, _ in result.buffer] == list(range(SLOTS)), "a step must add each slot exactly once"
         assert _digest(result.buffer) == WEIGHTS[step + 1], "a step was committed with a second result"
         self.committed.add(step)
-        self._agreed_order.setdefault(step + 1, (result.of.generation, [r.worker for r in result.of.settled.owners]))
-        for owned in result.of.settled.owners:
+        self._agreed_order.setdefault(
+            step + 1, (result.commit.generation, [r.worker for r in result.commit.decision.owners])
+        )
+        for owned in result.commit.decision.owners:
             if owned.worker == worker.name:
                 for slot in range(owned.first, owned.end):
                     self._agreed_owners[step + 1, slot] = worker, worker.state.incarnation

@@ -226,7 +226,7 @@ class FakeWorker:
                     total = host_buffer(result)[: 4 * FLOATS].view(np.float32)
                     self.weights = self.weights - np.float32(1e-3) * total / np.float32(self.slots)
                     self.counter += int(result.buffer[4 * FLOATS + 16 :].view(np.int64)[0])
-                    self.chain = result.of.chain
+                    self.chain = result.commit.chain
                     self.applied.append(step)
                     self.note(f"apply {step}", self.weights)
                     self.on_phase("applied", step)

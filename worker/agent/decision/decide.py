@@ -268,7 +268,7 @@ def _fork_due(state: State, now: float) -> Decision:
     for record in state.records:
         if record.phase == "waiting" and record.due <= now:
             device = lease_device(decision.state.records, record.worker)
-            forking = replace(record, phase="forking", device=device, again=False, why="", stall=type(record.stall)())
+            forking = replace(record, phase="forking", device=device, respawn=False, why="", stall=type(record.stall)())
             fork = Fork(record.worker, record.attempt, record.incarnation, device, low_priority=state.training)
             decision = Decision(decision.state.with_record(forking), (*decision.do, fork))
     return decision

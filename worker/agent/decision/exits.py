@@ -29,7 +29,7 @@ UNREGISTERED_LIMIT = 5
 class RestartDecision:
     """Whether and when to restart a worker that has exited."""
 
-    # `again`: restart after `pause`. `done`: the worker exited normally. `given_up`: a restart would fail again.
+    # `respawn`: restart after `pause`. `done`: the worker exited normally. `given_up`: a restart would fail again.
     verdict: Literal["again", "done", "given_up"]
     pause: float  # Seconds to wait before the restart.
     failures: int  # Consecutive failures, including this one; 0 after a normal exit.
@@ -158,7 +158,7 @@ def on_fork_failed(state: State, trigger: ForkFailed) -> Decision:
 
 def _is_exit_expected(state: State, record: WorkerRecord) -> bool:
     """Return whether a worker's exit is expected, because it finished or was drained or stopped."""
-    requested = bool(record.why) and not record.again
+    requested = bool(record.why) and not record.respawn
     over = state.mode in {"draining", "finishing", "failing"}
     return requested or over or record.finished or record.leaving
 
@@ -181,7 +181,7 @@ def _next(state: State, record: WorkerRecord, trigger: Exited, expected: bool) -
         return Decision(
             state.with_record(gone), (Report(f"{record.worker} {description} {alive}; {record.successor} replaces it"),)
         )
-    if record.again and state.mode == "running" and record.wanted:
+    if record.respawn and state.mode == "running" and record.wanted:
         killed_by = f"{record.worker} was killed by its agent ({record.why})"
         return _restart(state, record, trigger, killed_by)
     if state.mode != "running" or not record.wanted or record.refused or expected:
@@ -203,7 +203,7 @@ def _next(state: State, record: WorkerRecord, trigger: Exited, expected: bool) -
 
 def _restart(state: State, record: WorkerRecord, trigger: Exited, what: str) -> Decision:
     # A worker that its agent killed counts as failed, even if it managed to exit with code 0.
-    code = -9 if record.again else trigger.code
+    code = -9 if record.respawn else trigger.code
     after = after_exit(
         code,
         registered=record.registered or record.leasing,
@@ -235,5 +235,5 @@ def _reset_record(record: WorkerRecord) -> WorkerRecord:
         dying=False,
         evicted_at=None,
         why="",
-        again=False,
+        respawn=False,
     )

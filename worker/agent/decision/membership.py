@@ -103,7 +103,7 @@ def on_declared_lost(state: State, event: WorkerUnreachable, now: float) -> Deci
     record = state.record(event.worker)
     if record is None or record.phase != "alive" or event.incarnation < record.incarnation:
         return Decision(state)
-    return kill(state, record, now, "it was declared lost while this node was unreachable", again=True)
+    return kill(state, record, now, "it was declared lost while this node was unreachable", respawn=True)
 
 
 def replace_evicted(state: State, now: float) -> Decision:
@@ -112,7 +112,7 @@ def replace_evicted(state: State, now: float) -> Decision:
     for record in state.records:
         if record.phase == "alive" and record.evicted_at is not None and now - record.evicted_at > state.evict_grace:
             why = f"it was evicted and did not rejoin within {state.evict_grace:g} s"
-            decision = kill(decision.state, record, now, why, again=True).onto(decision.do)
+            decision = kill(decision.state, record, now, why, respawn=True).onto(decision.do)
     return decision
 
 

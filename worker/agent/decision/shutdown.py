@@ -25,24 +25,24 @@ def request_exit(state: State, record: WorkerRecord, now: float, seconds: float,
             return Decision(state.with_record(replace(record, phase="empty", why=why)))
         case "forking":
             # The request is sent as soon as the process exists.
-            return Decision(state.with_record(replace(record, why=why, again=False, deadline=now + seconds)))
+            return Decision(state.with_record(replace(record, why=why, respawn=False, deadline=now + seconds)))
         case "alive":
-            gone = replace(record, phase="ending", why=why, again=False, leaving=True, deadline=now + seconds)
+            gone = replace(record, phase="ending", why=why, respawn=False, leaving=True, deadline=now + seconds)
             return Decision(state.with_record(gone), (RequestExit(record.worker),))
         case "ending":
             sooner = min(record.deadline, now + seconds)
-            return Decision(state.with_record(replace(record, why=why, again=False, deadline=sooner)))
+            return Decision(state.with_record(replace(record, why=why, respawn=False, deadline=sooner)))
         case _:
-            return Decision(state.with_record(replace(record, again=False)))
+            return Decision(state.with_record(replace(record, respawn=False)))
 
 
-def kill(state: State, record: WorkerRecord, now: float, why: str, *, again: bool = False) -> Decision:
-    """Kill a worker immediately. If `again` is set, a new process replaces it."""
+def kill(state: State, record: WorkerRecord, now: float, why: str, *, respawn: bool = False) -> Decision:
+    """Kill a worker immediately. If `respawn` is set, a new process replaces it."""
     if record.phase == "waiting":
         return Decision(state.with_record(replace(record, phase="empty", why=why)))
     if record.phase not in {"alive", "ending"}:
-        return Decision(state.with_record(replace(record, why=why, again=again)))
-    dying = replace(record, phase="killed", why=why, again=again, deadline=now + REAP_SECONDS, evicted_at=None)
+        return Decision(state.with_record(replace(record, why=why, respawn=respawn)))
+    dying = replace(record, phase="killed", why=why, respawn=respawn, deadline=now + REAP_SECONDS, evicted_at=None)
     return Decision(state.with_record(dying), (Kill(record.worker),))
 
 
@@ -99,7 +99,7 @@ def enforce_deadlines(state: State, now: float) -> Decision:
             continue
         if record.phase == "ending":
             detail = f"(pid {record.pid}) did not exit in time ({record.why}) and was killed"
-            after = kill(decision.state, record, now, record.why, again=record.again)
+            after = kill(decision.state, record, now, record.why, respawn=record.respawn)
             decision = after.then(Report(f"{record.worker} {detail}")).onto(decision.do)
         elif record.phase == "killed" or (record.phase == "forking" and decision.state.mode != "running"):
             decision = _give_up(decision.state, record, now).onto(decision.do)
@@ -145,8 +145,8 @@ def _give_up(state: State, record: WorkerRecord, now: float) -> Decision:
     messages: tuple[Action, ...] = (
         Report(f"{record.worker}: PID {record.pid} not reaped: still running {REAP_SECONDS:g} s after SIGKILL"),
     )
-    if record.again and state.mode == "running":
-        return Decision(state.with_record(replace(record, phase="waiting", due=now, again=False, why="")), messages)
+    if record.respawn and state.mode == "running":
+        return Decision(state.with_record(replace(record, phase="waiting", due=now, respawn=False, why="")), messages)
     return Decision(state.with_record(replace(record, phase="empty", result="failed")), messages)
 
 

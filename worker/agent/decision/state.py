@@ -64,7 +64,7 @@ class WorkerRecord:
     refused: str = ""  # The reason why the job rejected this worker.
     error: str = ""  # One-line summary of the exception that the script raised.
     why: str = ""  # The reason why the agent is stopping the process; empty otherwise.
-    again: bool = False  # Whether to start a new process after the agent has killed this one.
+    respawn: bool = False  # Whether to start a new process after the agent has killed this one.
     tail: str = ""  # The last stderr lines of the latest failure.
     log: str = ""  # Path of the worker's log file.
     result: Literal["", "ok", "failed"] = ""  # Outcome of the most recent process; empty if there is none.
@@ -157,7 +157,7 @@ def add_worker(state: State, now: float) -> tuple[State, str]:
             continue
         if record.living:
             # The previous process is still exiting. The new one is forked after that.
-            return state.with_record(dataclasses.replace(record, wanted=True, again=True)), record.worker
+            return state.with_record(dataclasses.replace(record, wanted=True, respawn=True)), record.worker
         fresh = WorkerRecord(record.worker, due=now, attempt=record.attempt, incarnation=record.incarnation)
         return state.with_record(dataclasses.replace(fresh, ever_registered=record.ever_registered)), record.worker
     new = WorkerRecord(_worker_id(state.node, len(state.records)), due=now)

@@ -39,12 +39,12 @@ from reknit.worker.reduction.flat_layout import Chunk, SchemaMismatch, Shape
 
 from . import step_agreement
 from .recovery_collectives import all_gather
-from .step_agreement import Settled, StepRequests
+from .step_agreement import StepDecision, StepRequests
 
 if TYPE_CHECKING:
     import torch
 
-C = TypeVar("C", StepRequests, Settled)
+C = TypeVar("C", StepRequests, StepDecision)
 
 WINDOW = 8
 """If this many chunks are queued for sending, the first worker prefers receiving results to producing more chunks."""
@@ -122,11 +122,11 @@ class Reduction:
     # Blocks until this worker's nonempty slots are computed, and returns their sums in order.
     own: Callable[[], Sequence[SlotSum]]
     requests: Callable[[], StepRequests]  # Blocks until this worker can contribute to the control message.
-    settle: Callable[[StepRequests], Settled]  # Called only on the owner of the last slot.
+    decide: Callable[[StepRequests], StepDecision]  # Called only on the owner of the last slot.
     blocks: Blocks = dataclasses.field(default_factory=Blocks)
     # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has no weights). This is
     # only called if a single worker owns all slots, because no other worker would check its weights.
-    witness: Callable[[], int] = lambda: 0
+    weights_digest: Callable[[], int] = lambda: 0
     arrivals: GradientChunkSource | None = None  # If None, only complete slots are used.
     own_shape: Callable[[], Shape] | None = None  # Returns the shape of this worker's slots. By default it is `shape`.
     take: Callable[[Shape], Buffer] = Shape.empty  # Allocates a buffer.
@@ -143,7 +143,7 @@ class Reduction:
     _incoming_requests: bytes = dataclasses.field(default=b"", init=False)
     _checked: bool = dataclasses.field(default=False, init=False)
     _complete_slots: Sequence[SlotSum] | None = dataclasses.field(default=None, init=False)
-    _settled: Settled | None = dataclasses.field(default=None, init=False)
+    _step_decision: StepDecision | None = dataclasses.field(default=None, init=False)
 
     def __post_init__(self) -> None:
         """Split the gradient buffer into the chunks that are sent around the ring."""
@@ -157,7 +157,7 @@ class Reduction:
         return self._result
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
-    def run(self) -> tuple[Settled, int]:
+    def run(self) -> tuple[StepDecision, int]:
         """Run the all-reduce, and return the workers' decision for the step and the new rolling hash."""
         if self.route.place == 0:
             self.local_sums(1)
@@ -225,7 +225,7 @@ class Reduction:
         return own
 
     @np.errstate(invalid="ignore", over="ignore")
-    def conclude(self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes) -> tuple[Settled, int]:
+    def conclude(self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes) -> tuple[StepDecision, int]:
         """Reduce the trailer and exchange the control message, after another transport has reduced the gradients.
 
         `sent` and `received` are checksums of the partial sums that have left and reached this worker.
@@ -244,7 +244,7 @@ class Reduction:
         """Whether the next worker continues a block whose first slots belong to this worker or an earlier one."""
         return self.route.place < self.route.last and self.blocks.is_open(self.route.before + self.route.own)
 
-    def _exchange(self, digest: xxhash.xxh3_64, first: int) -> tuple[Settled, int]:
+    def _exchange(self, digest: xxhash.xxh3_64, first: int) -> tuple[StepDecision, int]:
         """Reduce and receive gradient chunks from index `first` on, and then exchange the control message."""
         self._reduced = first
         # Place 0 receives no partial sums, and place L no final chunks. Kinds that are missing here are rejected.
@@ -261,8 +261,8 @@ class Reduction:
                 self._add(None, own, digest)
             else:
                 self._conclude(digest.intdigest())
-        assert self._settled is not None
-        return self._settled, digest.intdigest()
+        assert self._step_decision is not None
+        return self._step_decision, digest.intdigest()
 
     def _done(self, end: int) -> bool:
         adds_last = self.route.place == self.route.last
@@ -328,7 +328,9 @@ class Reduction:
             self.previous.receive_into(self._open_block(self.chunks[header.piece]).data)
         elif header.kind is Kind.FINAL:
             if is_control:
-                self._settled = self._take_settled(self.previous.receive_payload(header), digest.intdigest())
+                self._step_decision = self._take_step_decision(
+                    self.previous.receive_payload(header), digest.intdigest()
+                )
             else:
                 self._take_final(header.piece, digest)
         elif is_control:
@@ -399,8 +401,8 @@ class Reduction:
             requests = replace(requests, sent=self._sent.intdigest())
             self._send(Kind.REDUCE, number, route.before + route.own, step_agreement.encode(requests))
         else:
-            self._settled = replace(self.settle(requests), after=after)
-            self._send(Kind.FINAL, number, self.slots, step_agreement.encode(self._settled))
+            self._step_decision = replace(self.decide(requests), after=after)
+            self._send(Kind.FINAL, number, self.slots, step_agreement.encode(self._step_decision))
         if route.last == 0 and self.previous is not None:  # The only active worker waits for the message to return.
             self._frames[Kind.FINAL] = number
             header = self.previous.receive_header()
@@ -408,20 +410,20 @@ class Reduction:
             self.previous.receive_payload(header)
         self._reduced += 1
 
-    def _take_settled(self, payload: bytes, after: int) -> Settled:
-        settled = _decode_control(payload, Settled)
-        weights = self.witness() if self.route.last == 0 else 0
-        _compare_digests(settled, self.step, chain=self.chain, weights=weights)
-        if settled.after != after:
+    def _take_step_decision(self, payload: bytes, after: int) -> StepDecision:
+        decision = _decode_control(payload, StepDecision)
+        weights = self.weights_digest() if self.route.last == 0 else 0
+        _compare_digests(decision, self.step, chain=self.chain, weights=weights)
+        if decision.after != after:
             raise LinkBroken(
                 "previous",
                 f"diverged: the result of step {self.step} has rolling hash {after:016x} on this worker, but "
-                f"{settled.after:016x} on the last active worker",
+                f"{decision.after:016x} on the last active worker",
                 diverged=True,
             )
         if self.route.forwards_result or self.route.last == 0:
             self._send(Kind.FINAL, len(self.chunks), self.slots, payload)
-        return settled
+        return decision
 
     def _take_final(self, number: int, digest: xxhash.xxh3_64) -> None:
         view = self._receive(self.chunks[number])
@@ -505,7 +507,9 @@ def _decode_control(payload: bytes, kind: type[C]) -> C:
     return value
 
 
-def _compare_digests(other: StepRequests | Settled, step: int, *, chain: int, weights: int, state: int = 0) -> None:
+def _compare_digests(
+    other: StepRequests | StepDecision, step: int, *, chain: int, weights: int, state: int = 0
+) -> None:
     """Raise `LinkBroken` if a peer's state digests differ from this worker's. A digest of 0 is not compared."""
     if other.chain != chain:
         why = f"the rolling hash before step {step} is {other.chain:016x} on the peer, but {chain:016x} on this worker"

@@ -39,7 +39,7 @@ from reknit.worker.reduction.link_monitor import LinkMonitor
 
 from .all_reduce import Reduction, Route
 from .recovery_collectives import all_gather
-from .step_agreement import Settled
+from .step_agreement import StepDecision
 
 
 class Group(Protocol):
@@ -293,7 +293,7 @@ class GroupTransport:
         self._failures = 0
         _keep_garbage_in_forked_children()
 
-    def reduce(self, work: Reduction) -> tuple[Settled, int]:
+    def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
         try:
             work.assemble()

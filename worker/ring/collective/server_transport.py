@@ -31,7 +31,7 @@ from reknit.worker.reduction.plan import Workload
 
 from .all_reduce import Reduction
 from .recovery_collectives import all_gather
-from .step_agreement import Settled
+from .step_agreement import StepDecision
 
 
 @dataclasses.dataclass(slots=True)
@@ -76,7 +76,7 @@ class ServerTransport:
         self._owners: tuple[Range, ...] = ()
         self._must_agree = False
 
-    def reduce(self, work: Reduction) -> tuple[Settled, int]:
+    def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
         exchange, requests = self._exchange, work.requests
         if self._peers is None or self._peers.previous is not work.previous:
@@ -93,14 +93,14 @@ class ServerTransport:
         if is_complete:
             digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
             digest.update(work.result[: work.shape.gradient_bytes].data)
-            settled, chain = work.conclude(digest, sent=b"", received=b"")
+            decision, chain = work.conclude(digest, sent=b"", received=b"")
         else:
-            settled, chain = work.run()
+            decision, chain = work.run()
         # A step that is not committed may be repeated with other owners than those in the control message.
-        keeps_owners = settled.commits and settled.owners == self._owners
-        self._must_agree = settled.servers or (exchange.has_servers and not keeps_owners)
-        self._owners = settled.owners if settled.commits else ()
-        return settled, chain
+        keeps_owners = decision.commits and decision.owners == self._owners
+        self._must_agree = decision.servers or (exchange.has_servers and not keeps_owners)
+        self._owners = decision.owners if decision.commits else ()
+        return decision, chain
 
     def close(self) -> None:
         """Close the connections to the servers."""

@@ -1,7 +1,7 @@
 """The control message that workers exchange after each all-reduce to agree on checkpoints and other actions.
 
 Each worker that computed micro-batches adds its requests to the message (`merge`). The worker that computed the last
-micro-batch derives a decision from them (`settle`), which is sent to all workers with the all-reduce result. No
+micro-batch derives a decision from them (`decide`), which is sent to all workers with the all-reduce result. No
 external service or additional round trip is needed.
 
 All functions are pure. The field names and the names of the two message classes are part of the wire format.
@@ -46,7 +46,7 @@ class SlotNote:
     metrics: Sums = dataclasses.field(default_factory=dict)
     nonfinite: tuple[int, ...] = ()  # The slot's sample IDs if its gradient or loss is not finite.
     lane: LaneNote | None = None  # The progress of the slot's stream partition, if it needs reporting.
-    goes_on: bool = False  # The optimizer step accumulates another round of slots after this one.
+    accumulates: bool = False  # The optimizer step accumulates another round of slots after this one.
 
 
 class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -61,15 +61,15 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     weights: int = 0
     notes: tuple[SlotNote, ...] = ()  # In slot order.
     switch: int = 0  # The generation of a graceful change that all of these workers have received, or 0.
-    fed: bool = False  # A worker outside the ring is syncing from one of these workers.
+    has_joining_worker: bool = False  # A worker outside the ring is syncing from one of these workers.
     stopping: bool = False  # The job was asked to stop.
     # The first owner's digest of the optimizers' tensors if a checkpoint was taken before this step, or 0.
     state: int = 0
     sent: int = 0  # The digest of the partial sums that the previous worker has sent.
     unsaved: bool = False  # A leaving worker waits for a last checkpoint, in case no worker remains.
-    tries: tuple[Attempt, ...] = ()  # The results of the redundant computation.
-    exact_gradients: bool = True  # All of these workers expect bitwise identical gradients in `tries`.
-    away: frozenset[str] = frozenset()  # The workers whose scripts have left the loop. Their slots are empty.
+    attempts: tuple[Attempt, ...] = ()  # The results of the redundant computation.
+    exact_gradients: bool = True  # All of these workers expect bitwise identical gradients in `attempts`.
+    left_loop: frozenset[str] = frozenset()  # The workers whose scripts have left the loop. Their slots are empty.
     # The earliest step at which one of the scripts that have left on their own had entered the loop.
     left_since: int = NEVER
     runs_since: int = NEVER  # The same for the scripts that are still in the loop.
@@ -79,8 +79,11 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     servers: bool = False  # A worker's connections to the reduction servers have changed.
 
 
-class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The workers' joint decision at the end of a step, such as whether to take a checkpoint or to stop."""
+class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The workers' joint decision at the end of a step, such as whether to take a checkpoint or to stop.
+
+    Checkpoints store it as part of `Committed`, so its encoded field names must not change.
+    """
 
     owners: tuple[Range, ...]  # The assignment of the next step, in ring order. It is empty if the run ends.
     leaving: frozenset[str] = frozenset()  # The workers whose request to leave is granted. They have no slots.
@@ -99,28 +102,28 @@ class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
     # If this verdict does not commit, all other fields must be ignored.
     audit: Verdict = AGREED
     # See `StepRequests`. If this is not empty, the step is not committed, and `owners` applies to its repetition.
-    away: frozenset[str] = frozenset()
-    over: bool = False  # The run ends with the state before this step.
+    left_loop: frozenset[str] = msgspec.field(default=frozenset(), name="away")
+    ends_run: bool = msgspec.field(default=False, name="over")  # The run ends with the state before this step.
     lanes: tuple[tuple[int, LaneNote], ...] = ()  # Each slot's note on its stream partition.
     weights_of_metrics: tuple[float, ...] = ()  # The total weight of each metric, in the order of `metrics`.
-    goes_on: bool = False  # The optimizer does not step yet. This gradient is added to the next one.
+    # The optimizer does not step yet. This gradient is added to the next one.
+    accumulates: bool = msgspec.field(default=False, name="goes_on")
     offline: bool = False  # A worker could not reach the broker in this step.
     servers: bool = False  # The workers agree on the reduction servers again before the next all-reduce.
 
     @property
     def commits(self) -> bool:
         """Whether the step is committed. If it is not, the step is repeated or the run ends."""
-        return self.audit.commits and not self.away
+        return self.audit.commits and not self.left_loop
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Committed:
-    """The metadata of a committed step."""
+class Committed(msgspec.Struct, frozen=True):
+    """The metadata of a committed step. Checkpoints store it, so its encoded field names must not change."""
 
     step: int
     generation: int
     owners: tuple[Range, ...]  # The assignment that the step was computed with.
-    settled: Settled
+    decision: StepDecision = msgspec.field(name="settled")
     chain: int  # The rolling hash after this step.
     computed_again: int  # The number of slots that changed owners in a recovery.
     dead: int = 0  # The number of members of that generation that the ring bypassed.
@@ -140,12 +143,12 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
         state=a.state,
         notes=tuple(sorted((*a.notes, *b.notes), key=lambda note: note.slot)),
         switch=min(a.switch, b.switch),  # All active workers must have received the generation.
-        fed=a.fed or b.fed,
+        has_joining_worker=a.has_joining_worker or b.has_joining_worker,
         stopping=a.stopping or b.stopping,
         unsaved=a.unsaved or b.unsaved,
-        tries=(*a.tries, *b.tries),
+        attempts=(*a.attempts, *b.attempts),
         exact_gradients=a.exact_gradients and b.exact_gradients,
-        away=a.away | b.away,
+        left_loop=a.left_loop | b.left_loop,
         left_since=min(a.left_since, b.left_since),
         runs_since=min(a.runs_since, b.runs_since),
         unwritten=a.unwritten or b.unwritten,
@@ -155,7 +158,7 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
     )
 
 
-def settle(
+def decide(
     requests: StepRequests,
     owners: Sequence[Range],
     slots: int,
@@ -165,7 +168,7 @@ def settle(
     current: Collection[str],
     used: int | None = None,  # The number of slots that contain samples. By default all slots do.
     too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
-) -> Settled:
+) -> StepDecision:
     """Assign the micro-batch slots of the next step, and grant or defer the workers' other requests.
 
     A new assignment from the shards service is used only if it `is_applicable`. The slots of leaving workers go to the
@@ -184,14 +187,14 @@ def settle(
     staying = [w for w in busy if w not in requests.leaving]
     if not staying and not requests.stopping:  # A stopping run needs no successors.
         staying = [w for w in ring if w in current and w not in requests.leaving]
-    syncing = requests.fed or any(w not in current and w not in requests.leaving for w in ring)
+    syncing = requests.has_joining_worker or any(w not in current and w not in requests.leaving for w in ring)
     checkpoint = requests.offline_checkpoint if requests.offline else requests.checkpoint
     # Without the broker no request can arrive. The workers save the last step on their own when they stop.
     waits = requests.unsaved and not checkpoint and not requests.offline
     # A stream's epoch has ended.
     ended = sum(note.lane is not None and note.lane.ended for note in requests.notes) == slots
-    goes_on = not ended and any(note.goes_on for note in requests.notes)
-    stop = not staying and not goes_on and (requests.stopping or not (syncing or waits))
+    accumulates = not ended and any(note.accumulates for note in requests.notes)
+    stop = not staying and not accumulates and (requests.stopping or not (syncing or waits))
     if stop:
         ranges = ()
     elif not staying or (
@@ -201,11 +204,11 @@ def settle(
     elif len(staying) < len(busy) or not set(staying) <= set(busy):
         ranges = micro_batch_assignment.split(slots, staying)
     metrics = add(note.metrics for note in requests.notes)
-    return Settled(
+    return StepDecision(
         owners=tuple(r for r in ranges if r.end > r.first),
         leaving=requests.leaving,
         # The last checkpoint of a stopping run must contain its last step.
-        checkpoint=checkpoint if stop or not (requests.stopping or goes_on) else "",
+        checkpoint=checkpoint if stop or not (requests.stopping or accumulates) else "",
         ledger=requests.ledger,
         stop=stop,
         chain=requests.chain,
@@ -214,13 +217,13 @@ def settle(
         switch=requests.switch if requests.switch > generation and not stop else 0,
         metrics=means(metrics),
         weights_of_metrics=tuple(weight for _, weight in metrics.values()),
-        goes_on=goes_on,
+        accumulates=accumulates,
         offline=requests.offline,
         servers=requests.servers,
         nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes if note.nonfinite),
         lanes=tuple((note.slot, note.lane) for note in requests.notes if note.lane is not None),
         audit=audit.evaluate(
-            requests.tries,
+            requests.attempts,
             [r.worker for r in owners if r.first < min(r.end, slots if used is None else used)],
             exact_gradients=requests.exact_gradients,
         ),
@@ -242,16 +245,16 @@ def is_applicable(plan: Plan, slots: int, generation: int, ring: Sequence[str], 
 
 # ----------------------------------------------------------------------------------------------------- Serialization
 
-_HEADS = {kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1] for kind in (StepRequests, Settled)}
+_HEADS = {kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1] for kind in (StepRequests, StepDecision)}
 """The prefix of each kind of control message, which is encoded as the pair of its kind and its content."""
 
 
-def encode(control: StepRequests | Settled) -> bytes:
+def encode(control: StepRequests | StepDecision) -> bytes:
     """Serialize a control message."""
     return _HEADS[type(control)] + msgpack_codec.encode(control)
 
 
-def decode(data: bytes) -> StepRequests | Settled:
+def decode(data: bytes) -> StepRequests | StepDecision:
     """Deserialize a control message. Raises `WireError` if the data is invalid."""
     for kind, head in _HEADS.items():
         if data.startswith(head):
@@ -259,10 +262,10 @@ def decode(data: bytes) -> StepRequests | Settled:
     raise WireError("not a control message")
 
 
-def can_exit(worker: str, settled: Settled, owners: Sequence[Range]) -> bool:
+def can_exit(worker: str, decision: StepDecision, owners: Sequence[Range]) -> bool:
     """Return whether a worker may exit: its request to leave was granted, and an active worker remains.
 
     The remaining worker must be in `owners`, the workers that computed micro-batches in this step. An idle worker does
     not count, because it cannot add requests to the control message and may also be about to leave.
     """
-    return worker in settled.leaving and any(one.worker not in settled.leaving for one in owners)
+    return worker in decision.leaving and any(one.worker not in decision.leaving for one in owners)

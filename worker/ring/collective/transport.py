@@ -27,13 +27,13 @@ from reknit.worker.reduction.flat_layout import Shape
 from . import group_transport
 from .all_reduce import Reduction
 from .group_transport import GroupFactory, GroupTransport
-from .step_agreement import Settled
+from .step_agreement import StepDecision
 
 
 class Transport(Protocol):
     """An implementation of the ordered all-reduce. Only the ring thread calls it."""
 
-    def reduce(self, work: Reduction) -> tuple[Settled, int]:
+    def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
 
     def close(self) -> None:
@@ -43,7 +43,7 @@ class Transport(Protocol):
 class TcpTransport:
     """Runs the all-reduce over the connections between ring neighbors, without a process group."""
 
-    def reduce(self, work: Reduction) -> tuple[Settled, int]:
+    def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
         return work.run()
 

@@ -110,7 +110,7 @@ class Batches:
         self._last: tuple[int, int, tuple[int, ...]] = (-1, -1, ())
         self._fetch = Fetch(dataset, collate)
         self._own = ReachableGenerators(dataset=dataset, collate=collate)
-        self._got = Fetched(None, 0)
+        self._last_fetch = Fetched(None, 0)
         self._fetched = False
         self.declared_generators: list[tuple[str, Any]] = []  # See `random_generators.find_declared`.
         # Returns the slots that this worker is expected to compute in a step. It is used for prefetching.
@@ -132,7 +132,7 @@ class Batches:
         """Return whether ``step`` is the last step of an epoch."""
         return (step + 1) % self.schedule.steps_per_epoch == 0
 
-    def over(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Return whether a data source of unknown length is exhausted."""
         return False
 
@@ -147,7 +147,7 @@ class Batches:
         """Return whether another worker's micro-batch in this step can be loaded cheaply to verify its gradients."""
         return True
 
-    def far(self, _step: int, _slot: int, /) -> bool:
+    def needs_long_seek(self, _step: int, _slot: int, /) -> bool:
         """Return whether loading a micro-batch requires skipping over a large part of an iterable dataset."""
         return False
 
@@ -175,12 +175,12 @@ class Batches:
     @property
     def size(self) -> int:
         """The number of samples in the most recently fetched batch."""
-        return self._got.size
+        return self._last_fetch.size
 
     @property
     def size_warning(self) -> str:
         """The warning to print if the loss is weighted by an uncertain batch size, or an empty string."""
-        return self._got.size_warning
+        return self._last_fetch.size_warning
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
         """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``. Thread-safe."""
@@ -195,11 +195,11 @@ class Batches:
         The forward pass continues from the resulting RNG state.
         """
         self.seed_all(slot_seed(self.schedule.seed, step, slot))
-        self._got = self._fetch(self.samples(step, slot))
+        self._last_fetch = self._fetch(self.samples(step, slot))
         if not self._fetched:
             self._fetched = True
             self._own.refresh()
-        return self._got.batch
+        return self._last_fetch.batch
 
     def seed(self, seed: int) -> None:
         """Seed the global random number generators and those of the dataset and the collate function."""
@@ -210,7 +210,7 @@ class Batches:
         """Seed the random number generators for the code that runs before the first micro-batch of ``step``."""
         self.seed_all(slot_seed(self.schedule.seed, step, -1))
 
-    def settle(self, step: int, passes: int = 0) -> None:
+    def seed_after_micro_batches(self, step: int, passes: int = 0) -> None:
         """Seed the random number generators identically on all workers, for the code after a step's micro-batches.
 
         ``passes`` selects a different seed for each repeated pass over the micro-batches of the same step.
@@ -308,7 +308,7 @@ class Draws(Batches):
 
     def __init__(self, steps: int, slots: int, seed: int) -> None:
         super().__init__(None, SampleSchedule(steps * slots, 1, slots, 1, seed, order="draws"))
-        self._got = Fetched(None, 1)  # Each draw has weight 1 unless the script passes a different weight.
+        self._last_fetch = Fetched(None, 1)  # Each draw has weight 1 unless the script passes a different weight.
 
     def content(self, _seconds: float, /) -> Content:
         """Return an empty fingerprint, because there is no dataset to compare."""

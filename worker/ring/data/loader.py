@@ -341,9 +341,9 @@ class LoaderBatches(Batches):
 
     def fetch(self, step: int, slot: int) -> Any:
         """Load micro-batch ``slot`` of ``step``, and seed the random number generators for its forward pass."""
-        self._got = self._load((self.schedule.epoch_of(step), step, slot))
+        self._last_fetch = self._load((self.schedule.epoch_of(step), step, slot))
         self.seed_all(slot_seed(self.schedule.seed, step, slot) ^ 1)
-        return self._got.batch
+        return self._last_fetch.batch
 
     def begin(self, step: int) -> None:
         """Run the sampler if ``step`` starts a new epoch, and seed the random number generators for the step."""

@@ -1,8 +1,8 @@
 """Seeds random number generators, so that results do not depend on which worker computes a micro-batch.
 
 The global generators of torch, NumPy and ``random`` are always reseeded. Any other generator is reseeded only if it is
-referenced by the dataset, the sampler or the collate function, is an attribute of a tracked module, or is an item of the
-``State``. Redundant computation detects a generator that affects the gradients and is not reseeded.
+referenced by the dataset, the sampler or the collate function, is an attribute of a tracked module, or is an item of
+the ``State``. Redundant computation detects a generator that affects the gradients and is not reseeded.
 """
 
 from __future__ import annotations

@@ -446,7 +446,7 @@ class StreamBatches(Batches):
         """Return whether the committed step ``step`` used the last samples of its epoch."""
         return self._position.first == step + 1 and step >= 0
 
-    def over(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Return whether the last epoch has ended."""
         return self._position.over
 
@@ -489,7 +489,7 @@ class StreamBatches(Batches):
         into = self._cut.begin(step - self._position.first, 0)
         return into <= stream_position.CHEAP or len(self._position.states) == self._cut.lanes
 
-    def far(self, step: int, slot: int, /) -> bool:
+    def needs_long_seek(self, step: int, slot: int, /) -> bool:
         """Return whether reading a micro-batch requires skipping many samples of the iterable dataset."""
         place, lane = self._wanted((0, step, slot)).items, self._cut.lane(slot)
         known = max(place.state[0] if place.state is not None else 0, self._reached.get((place.epoch, lane), 0))
@@ -506,14 +506,14 @@ class StreamBatches(Batches):
 
     def fetch(self, step: int, slot: int) -> Any:
         """Load micro-batch ``slot`` of ``step``, and seed the random number generators for its forward pass."""
-        self._got = self._load((self._at(step).epoch, step, slot))
+        self._last_fetch = self._load((self._at(step).epoch, step, slot))
         position = self._at(step)
         self._reached = {key: into for key, into in self._reached.items() if key[0] == position.epoch}
         self._reached[position.epoch, self._cut.lane(slot)] = step - position.first
         self._read = {key: value for key, value in self._read.items() if key[0] >= step - 1}
-        self._read[step, slot] = self._got.about
+        self._read[step, slot] = self._last_fetch.about
         self.seed_all(slot_seed(self.schedule.seed, step, slot) ^ 1)
-        return self._got.batch
+        return self._last_fetch.batch
 
     def _wanted(self, key: Key) -> BatchRequest:
         _, step, slot = key

@@ -14,7 +14,7 @@ from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.reduction.flat_layout import Shape
-from reknit.worker.ring.collective.step_agreement import Plan, Settled, SlotNote
+from reknit.worker.ring.collective.step_agreement import Plan, SlotNote, StepDecision
 
 from .recovery import Report
 from .tasks import CopyRequest, Result, Sender, StateCopy
@@ -307,7 +307,7 @@ class ResultReceived(Event, frozen=True):
 class AllReduceFinished(Event, frozen=True):
     """Delivers the result of an all-reduce. The protocol takes ownership of the buffer only if the step commits."""
 
-    settled: Settled
+    decision: StepDecision
     chain: int
     buffer: Buffer
     shape: Shape

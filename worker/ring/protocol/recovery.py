@@ -4,7 +4,7 @@
 worker is at most one all-reduce result behind any other worker, and a surviving worker keeps its micro-batches for the
 current step.
 
-`settle_step` handles training scripts that exit the training loop early.
+`decide_step` handles training scripts that exit the training loop early.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from reknit.events import Range
 from reknit.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
-from reknit.worker.ring.collective.step_agreement import Plan, Settled, StepRequests
+from reknit.worker.ring.collective.step_agreement import Plan, StepDecision, StepRequests
 
 from . import verification
 from .verification import Mismatch
@@ -44,7 +44,7 @@ class Report:
     weights: int = 0  # The digest of its weights for step `held + 1`, or 0 if it has not taken one.
     sketch: int = 0  # The sketch of those weights.
     state: int = 0  # The digest of its optimizer state, or 0 if it has not taken one.
-    vouched: bool = True  # See `Ballot.verified`.
+    verified: bool = True  # See `Ballot.verified`.
     # The workers whose scripts have ended the run after step `held`, if the ring has agreed on that.
     ended_by: tuple[str, ...] = ()
 
@@ -148,17 +148,17 @@ def _find_diverged(holders: Sequence[Report]) -> tuple[tuple[Mismatch, ...], tup
     """
     furthest = holders[0].held
     results = verification.majority_vote(
-        "result", f"of step {furthest}", [verification.Ballot(e.worker, e.chain, e.vouched) for e in holders]
+        "result", f"of step {furthest}", [verification.Ballot(e.worker, e.chain, e.verified) for e in holders]
     )
     wrong = {w.worker for w in results.wrong}
     rest = [e for e in holders if e.worker not in wrong]
-    ballots = [verification.Ballot(e.worker, e.weights, e.vouched, e.sketch) for e in rest]
+    ballots = [verification.Ballot(e.worker, e.weights, e.verified, e.sketch) for e in rest]
     weights = verification.majority_vote("weights", f"in step {furthest + 1}", ballots)
     if weights.need_digest:
         return (), weights.need_digest
     found = (*results.wrong, *weights.wrong)
     wrong = {w.worker for w in found}
-    states = [verification.Ballot(e.worker, e.state, e.vouched) for e in rest if e.worker not in wrong and e.state]
+    states = [verification.Ballot(e.worker, e.state, e.verified) for e in rest if e.worker not in wrong and e.state]
     # After the last step, a tie between optimizer states cannot be repaired, but the weights are still valid.
     vote = verification.find_minority if all(e.finished for e in holders) else _outvoted
     return (*found, *vote("state", f"in step {furthest + 1}", states)), ()
@@ -278,7 +278,7 @@ def _state_source(ring: Sequence[str], worker: str, holders: Sequence[Report]) -
     return holders[index % len(holders)].worker
 
 
-def settle_step(
+def decide_step(
     requests: StepRequests,
     owners: Sequence[Range],
     slots: int,
@@ -288,8 +288,8 @@ def settle_step(
     current: Collection[str],
     used: int | None = None,
     too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
-) -> Settled:
-    """Make the end-of-step decision like `step_agreement.settle`, also handling early exits from the loop.
+) -> StepDecision:
+    """Make the end-of-step decision like `step_agreement.decide`, also handling early exits from the loop.
 
     A worker whose script has exited the training loop contributes no gradients, so the step is not committed. If the
     script that has run the most steps has exited the loop, the run ends on all workers.
@@ -298,20 +298,20 @@ def settle_step(
     untracked variables have different values. Such a script cannot end the run or continue it alone. If it exits the
     loop first, the remaining workers repeat the step without it.
     """
-    if not requests.away:
-        return step_agreement.settle(
+    if not requests.left_loop:
+        return step_agreement.decide(
             requests, owners, slots, generation=generation, ring=ring, current=current, used=used, too_few=too_few
         )
-    gone = requests.away | requests.leaving
+    gone = requests.left_loop | requests.leaving
     staying = [w for w in ring if w not in gone and (w in current or any(r.worker == w for r in owners))]
-    over = requests.left_since <= requests.runs_since or not staying
-    return Settled(
-        owners=() if over else reassign_slots(owners, ring, staying, slots)[0],
+    ends_run = requests.left_since <= requests.runs_since or not staying
+    return StepDecision(
+        owners=() if ends_run else reassign_slots(owners, ring, staying, slots)[0],
         leaving=requests.leaving,
         ledger=requests.ledger,
         chain=requests.chain,
         weights=requests.weights,
         state=requests.state,
-        away=requests.away,
-        over=over,
+        left_loop=requests.left_loop,
+        ends_run=ends_run,
     )

@@ -50,8 +50,8 @@ from reknit.worker.ring.collective.step_agreement import (
     NEVER,
     Committed,
     Plan,
-    Settled,
     SlotNote,
+    StepDecision,
     StepRequests,
     can_exit,
 )
@@ -591,7 +591,7 @@ class RingProtocol:
             weights=digest,
             sketch=weights.sketch if digest else 0,
             state=weights.state if digest else 0,
-            vouched=weights.verified,
+            verified=weights.verified,
             ended_by=tuple(sorted(self.ended_by)),
         )
 
@@ -718,7 +718,7 @@ class RingProtocol:
         if self.training_step is not None and self.training_step > step:
             del self.results[step]  # It was applied before it changed, so only the stored copy is lost.
         else:
-            expected = self.results[step].of.chain
+            expected = self.results[step].commit.chain
             self._discard_state(reason, Mismatch(self.worker, "result", event.chain, expected, "own"))
         self._on_link_failed(ev.LinkFailed("next", reason, diverged=True))
 
@@ -765,7 +765,9 @@ class RingProtocol:
         self._now = now
         has_slots, checkpoint = bool(self.own_slots()), self.leave_checkpoint
         weights = (self.weights_digest() or 0) if has_slots else 0
-        away = self._left_loop and has_slots  # Nothing is missing from the step if a worker without slots has left.
+        left_loop = (
+            self._left_loop and has_slots
+        )  # Nothing is missing from the step if a worker without slots has left.
         leaves = bool(self.leave_reason) and now >= self._stay_until
         return StepRequests(
             plan=self._current_plan,
@@ -777,12 +779,12 @@ class RingProtocol:
             state=self.weights.state if weights else 0,
             notes=tuple(self._notes[slot] for slot in sorted(self._notes)),
             switch=self.pending_world.generation if self.pending_world is not None else 0,
-            fed=self._serves_joining_worker(observed) and not checkpoint.is_urgent(now),
+            has_joining_worker=self._serves_joining_worker(observed) and not checkpoint.is_urgent(now),
             stopping=self.stopping,
-            tries=self.audit.report(),
+            attempts=self.audit.report(),
             exact_gradients=self.config.exact_gradients,
-            away=frozenset({self.worker}) if away else frozenset(),
-            left_since=self._loop_start if away and not self.leave_reason else NEVER,
+            left_loop=frozenset({self.worker}) if left_loop else frozenset(),
+            left_since=self._loop_start if left_loop and not self.leave_reason else NEVER,
             runs_since=NEVER if self._left_loop else self._loop_start,
             unsaved=not self.stopping and checkpoint.is_due(now, self.step + 1),
             unwritten=not self.stopping and checkpoint.is_unwritten(now),
@@ -797,10 +799,10 @@ class RingProtocol:
         time, step = self._reconnect_deadline
         return observed.open_streams > 0 or self._now < time or self.step <= step
 
-    def settle(self, requests: StepRequests) -> Settled:
+    def decide(self, requests: StepRequests) -> StepDecision:
         """Turn the merged requests of all workers into this step's decision. The last active worker calls this."""
         current = self._all_reduce
-        return recovery.settle_step(
+        return recovery.decide_step(
             requests,
             current.owners,
             self.config.slots,
@@ -813,46 +815,46 @@ class RingProtocol:
 
     @_on(ev.AllReduceFinished)
     def _on_all_reduce_finished(self, event: ev.AllReduceFinished) -> None:
-        settled, step, owners = event.settled, self._all_reduce.step, self._all_reduce.owners
-        if not settled.audit.commits:
-            self._handle_failed_audit(step, settled.audit)
+        decision, step, owners = event.decision, self._all_reduce.step, self._all_reduce.owners
+        if not decision.audit.commits:
+            self._handle_failed_audit(step, decision.audit)
             return
-        if settled.away:
-            self._handle_left_loop(step, settled)
+        if decision.left_loop:
+            self._handle_left_loop(step, decision)
             return
-        self._handle_passed_audit(step, settled.audit)
+        self._handle_passed_audit(step, decision.audit)
         recomputed, self._recomputed = self._recomputed, 0
-        committed = Committed(step, self.generation, owners, settled, event.chain, recomputed, len(self.bypassed))
+        committed = Committed(step, self.generation, owners, decision, event.chain, recomputed, len(self.bypassed))
         first = owners[0].worker == self.worker
         result = Result(event.buffer, committed, event.shape, event.link, event.ticket, event.on_device)
         self._commit(result, publish=first)
         self._reporter.committed(self, committed, self._all_reduce_start, self._now, publish=first)
-        if settled.switch:
+        if decision.switch:
             self._reporter.stalled(self._now)
-            self._switch_to, self.stage = settled.switch, Stage.DRAINING
+            self._switch_to, self.stage = decision.switch, Stage.DRAINING
 
     def _commit(self, result: Result, *, publish: bool) -> None:
         """Store the all-reduce result of a committed step, and advance to the next step."""
-        step, settled = result.of.step, result.of.settled
-        if settled.checkpoint:
-            self._close_checkpoint(settled.checkpoint)
-            if settled.offline:
+        step, decision = result.commit.step, result.commit.decision
+        if decision.checkpoint:
+            self._close_checkpoint(decision.checkpoint)
+            if decision.offline:
                 self.offline_schedule.restart(self._now, step + 1, leaving=bool(self.leave_reason))
-        if settled.stop:
+        if decision.stop:
             self.total = min(self.total, step + 1)
-        if sum(note.ended and note.last for _, note in settled.lanes) == self.config.slots:
+        if sum(note.ended and note.last for _, note in decision.lanes) == self.config.slots:
             self._on_data_exhausted(ev.DataExhausted(step + 1))
         self.results[step] = result
-        self.weights.compare(step, settled.weights)
-        self.step, self.chain, self.owners, self.shape = step + 1, result.of.chain, settled.owners, result.shape
-        self.audit.follow(result.of)
+        self.weights.compare(step, decision.weights)
+        self.step, self.chain, self.owners, self.shape = step + 1, result.commit.chain, decision.owners, result.shape
+        self.audit.follow(result.commit)
         self._orphans.clear()
         self._release_slots()
         self._release_applied_results()
         self._emit(op.Commit(result, publish))
-        if publish and settled.checkpoint:
+        if publish and decision.checkpoint:
             self._emit(op.FlushLedger())  # A checkpoint only counts once the ledger has reached its step.
-        self._check_drained(result.of)
+        self._check_drained(result.commit)
 
     def _release_slots(self) -> None:
         self._release_sums(self.computed.values())
@@ -921,7 +923,7 @@ class RingProtocol:
         if not self.weights.enabled or self.weights.step == step:
             return False
         if result is not None:
-            return result.of.settled.weights != 0
+            return result.commit.decision.weights != 0
         # The digest follows the last slot, so that it also detects a change of the weights between two slots.
         return step == self.step and (self.weights.requested or self._slot_task() is None)
 
@@ -971,12 +973,12 @@ class RingProtocol:
 
     def _check_weights(self, step: int, result: Result) -> bool:
         """Return whether this worker has the weights that a result was computed with. If not, resync or fail."""
-        agreed, own = result.of.settled.weights, self.weights.digest
+        agreed, own = result.commit.decision.weights, self.weights.digest
         if self.weights.compare(step, agreed):
             return True
         reason = f"diverged: step {step} was computed with weight digest {agreed:016x}, but this worker has {own:016x}"
         used = self.data.used_slots(step)
-        if sum(r.first < min(r.end, used) for r in result.of.owners) > 1:  # The owners have compared their weights.
+        if sum(r.first < min(r.end, used) for r in result.commit.owners) > 1:  # The owners have compared their weights.
             self._discard_state(reason, Mismatch(self.worker, "weights", own, agreed, "majority"))
         else:  # Either the only owner or this worker is wrong, and the step is already committed.
             self._publish(JobUnverified(run=self.config.run, step=step, worker=self.worker, reason=reason))
@@ -1241,13 +1243,13 @@ class RingProtocol:
 
     def _check_drained(self, committed: Committed) -> None:
         """Report this worker as idle if it is leaving and the other workers no longer need it."""
-        settled = committed.settled
-        self._leavers |= settled.leaving  # A member without slots cannot repeat its request, so its peers do.
-        if settled.stop or self.stopping or not (self.leave_reason or self._left_loop):
+        decision = committed.decision
+        self._leavers |= decision.leaving  # A member without slots cannot repeat its request, so its peers do.
+        if decision.stop or self.stopping or not (self.leave_reason or self._left_loop):
             return
-        idle = all(r.worker != self.worker for r in settled.owners)
+        idle = all(r.worker != self.worker for r in decision.owners)
         if self.worker in self._leavers:
-            may_go = can_exit(self.worker, settled, committed.owners)
+            may_go = can_exit(self.worker, decision, committed.owners)
         else:  # A spare does not write the control message. If too few members remain, it waits for a checkpoint.
             staying = [worker for worker in self._nodes if worker != self.worker and worker not in self._leavers]
             may_go = idle and not (self._too_few(staying) and self.leave_checkpoint.is_unwritten(self._now))
@@ -1275,14 +1277,14 @@ class RingProtocol:
         self._left_loop = True
         self.audit.enabled = False  # This worker's slots will be empty, so there is nothing to compare.
 
-    def _handle_left_loop(self, step: int, settled: Settled) -> None:
+    def _handle_left_loop(self, step: int, decision: StepDecision) -> None:
         """Handle a step in which some scripts left the training loop: end the run, or repeat the step without them."""
-        if settled.over:
-            self._end_run_before(step, settled.away)
+        if decision.ends_run:
+            self._end_run_before(step, decision.left_loop)
             return
-        self._leavers |= settled.away
-        self._assign(step, settled.owners)
-        if self.worker in settled.away:
+        self._leavers |= decision.left_loop
+        self._assign(step, decision.owners)
+        if self.worker in decision.left_loop:
             self._report_drained()
 
     def _end_run_before(self, step: int, ended_by: frozenset[str]) -> None:

@@ -32,7 +32,7 @@ class Result:
     """The all-reduce result of one committed step."""
 
     buffer: Buffer  # The sum over all slots, not yet divided.
-    of: Committed
+    commit: Committed
     shape: Shape
     link: Sender | None = None  # This link reads the buffer until `link.done >= ticket`.
     ticket: int = 0

@@ -271,15 +271,15 @@ class AuditState:
     def follow(self, committed: Committed) -> None:
         """Update the redundant computation schedule after a committed step. New workers are checked more often."""
         step, owners = committed.step, committed.owners
-        if not self._owners == owners == committed.settled.owners:
+        if not self._owners == owners == committed.decision.owners:
             active = frozenset(r.worker for r in owners if r.end > r.first)
             if active - self._first_steps.keys():
                 self.start_step = step
-            if {r.worker for r in committed.settled.owners} - active:
+            if {r.worker for r in committed.decision.owners} - active:
                 self.start_step = step + 1
             self._first_steps = {worker: self._first_steps.get(worker, step) for worker in active}
             self._owners = owners
-        if committed.settled.audit.checked:
+        if committed.decision.audit.checked:
             self.last_compared = step
             self.unproven = self.unproven and not (self._step == step and self._attempts)
         self._move_to(step + 1)

@@ -200,8 +200,8 @@ class RingDriver:
                     self.pool.release(result)
                 case op.Commit(result, publish):
                     self.network.stream_result(result)
-                    self.ledger.mark_stored(result.of.settled.ledger)
-                    self.ledger.add(Record(result.of, self._loss_of(result)), publish=publish)
+                    self.ledger.mark_stored(result.commit.decision.ledger)
+                    self.ledger.add(Record(result.commit, self._loss_of(result)), publish=publish)
                 case op.Publish(event, trace):
                     self.sink.post(event, trace=trace)
                 case op.RecordSpan(name, start, end, trace, attributes, error):

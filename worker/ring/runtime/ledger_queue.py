@@ -30,7 +30,7 @@ _MAX_METRICS = 32  # The monitor keeps a curve of each metric for the whole run.
 class Record(msgspec.Struct, frozen=True):
     """A committed step and its global mean loss."""
 
-    of: Committed
+    commit: Committed
     loss: float | None
     seconds: float = 0.0  # The time since the previous commit of the same generation, or 0 if unknown.
 
@@ -56,7 +56,7 @@ class LedgerQueue:
 
     def add(self, record: Record, *, publish: bool) -> None:
         """Queue the record of a committed step. With `publish`, also publish the queue if a flush is due."""
-        now, of = time.monotonic(), record.of
+        now, of = time.monotonic(), record.commit
         previous, self._previous = self._previous, (of.step, of.generation, now)
         if previous is not None and previous[:2] == (of.step - 1, of.generation):
             record = Record(of, record.loss, now - previous[2])
@@ -76,13 +76,13 @@ class LedgerQueue:
         with self._lock:
             if stored > self.stored:
                 self.stored = stored
-                self._records = [r for r in self._records if r.of.step > stored]
+                self._records = [r for r in self._records if r.commit.step > stored]
                 self._orders = {step: order for step, order in self._orders.items() if step > stored}
 
     def rewind(self, step: int) -> None:
         """Discard the records of `step` and of later steps, because the run resumes from an earlier state."""
         with self._lock:
-            self._records = [r for r in self._records if r.of.step < step]
+            self._records = [r for r in self._records if r.commit.step < step]
             self._sent = min(self._sent, step - 1)
             self.stored = min(self.stored, step - 1)
 
@@ -94,26 +94,26 @@ class LedgerQueue:
     def export(self) -> bytes:
         """Serialize the queued step records, so that they can be sent with a copy of the training state."""
         with self._lock:
-            records = [[msgpack_codec.encode(r.of), r.loss] for r in self._records]
+            records = [[msgpack_codec.encode(r.commit), r.loss] for r in self._records]
             orders = [[step, msgpack_codec.encode(order)] for step, order in self._orders.items()]
             return msgpack_codec.pack([self.stored, records, *orders])
 
     def merge(self, exported: bytes) -> None:
         """Add step records that another worker serialized with `export` to this queue."""
         stored, records, *orders = msgpack_codec.unpack(exported)
-        taken = [Record(msgpack_codec.decode(of, Committed), loss) for of, loss in records]
+        taken = [Record(msgpack_codec.decode(commit, Committed), loss) for commit, loss in records]
         with self._lock:
             self._orders |= {step: msgpack_codec.decode(order, OrderDrawn) for step, order in orders}
-            newer = [r for r in self._records if not taken or r.of.step > taken[-1].of.step]
+            newer = [r for r in self._records if not taken or r.commit.step > taken[-1].commit.step]
             self.stored = max(self.stored, int(stored))
-            self._records = [r for r in (*taken, *newer) if r.of.step > self.stored]
+            self._records = [r for r in (*taken, *newer) if r.commit.step > self.stored]
 
     def flush(self) -> None:
         """Publish all unpublished step records. Consecutive steps with the same assignment share one event."""
         with self._lock:
-            due = [r for r in self._records if r.of.step > self._sent]
+            due = [r for r in self._records if r.commit.step > self._sent]
             if due:
-                self._sent = due[-1].of.step
+                self._sent = due[-1].commit.step
             self._last_flush = time.monotonic()
             orders = dict(self._orders)
         batch: list[Record] = []
@@ -134,7 +134,7 @@ class LedgerQueue:
     def covers(self, first: int, end: int) -> bool:
         """Return whether each step in `[first, end)` is stored in the event log or has a valid record in this queue."""
         with self._lock:
-            valid = {r.of.step for r in self._records if not coverage_fault(r.of.owners, self._slots)}
+            valid = {r.commit.step for r in self._records if not coverage_fault(r.commit.owners, self._slots)}
             return not self._invalid and valid.issuperset(range(max(first, self.stored + 1), end))
 
     def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn]) -> None:
@@ -142,30 +142,30 @@ class LedgerQueue:
         times = [r.seconds for r in batch if r.seconds > 0]
         event = StepsCommitted(
             run=self._run,
-            first=batch[0].of.step,
-            last=last.of.step,
-            generation=last.of.generation,
-            dead=last.of.dead,
-            ranges=last.of.owners,
+            first=batch[0].commit.step,
+            last=last.commit.step,
+            generation=last.commit.generation,
+            dead=last.commit.dead,
+            ranges=last.commit.owners,
             slots=self._slots,
-            chains=tuple(r.of.chain for r in batch),
+            chains=tuple(r.commit.chain for r in batch),
             loss=last.loss,
-            accumulated=tuple(r.of.step for r in batch if r.of.settled.goes_on),
-            computed_again=sum(r.of.computed_again for r in batch),
-            compared=sum(r.of.settled.audit.checked for r in batch),
+            accumulated=tuple(r.commit.step for r in batch if r.commit.decision.accumulates),
+            computed_again=sum(r.commit.computed_again for r in batch),
+            compared=sum(r.commit.decision.audit.checked for r in batch),
             times=step_time_histogram.count(times),
             seconds=sum(times),
-            metrics=dict(itertools.islice(last.of.settled.metrics.items(), _MAX_METRICS)),
-            orders=tuple(orders[r.of.step] for r in batch if r.of.step in orders),
+            metrics=dict(itertools.islice(last.commit.decision.metrics.items(), _MAX_METRICS)),
+            orders=tuple(orders[r.commit.step] for r in batch if r.commit.step in orders),
         )
 
         def stored() -> None:
-            self.mark_stored(last.of.step)
+            self.mark_stored(last.commit.step)
             self._on_stored()
 
         self._sink.store(event, stored)
 
 
 def _can_merge(a: Record, b: Record) -> bool:
-    x, y = a.of, b.of
+    x, y = a.commit, b.commit
     return (x.generation, x.dead, x.owners, x.step + 1, 0) == (y.generation, y.dead, y.owners, y.step, y.computed_again)

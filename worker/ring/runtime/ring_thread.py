@@ -252,23 +252,23 @@ class RingThread(Network):
             arrivals=driver.partial_slot,
             blocks=Blocks(state.config.block_size, state.data.used_slots(operation.step)),
             requests=self._step_requests,
-            settle=state.settle,
-            witness=lambda: driver.wait_in_ring(state.weights_digest) if state.up_to_date else 0,
+            decide=state.decide,
+            weights_digest=lambda: driver.wait_in_ring(state.weights_digest) if state.up_to_date else 0,
             own_shape=lambda: state.slot_shape,
             take=driver.pool.take,
             announce_shape=operation.announce_shape,
         )
         try:
-            settled, chain = self._transport.reduce(work)
+            decision, chain = self._transport.reduce(work)
         except ReknitError:
             self._uncommitted += [buffer for buffer in (work.result, work.open_block) if buffer is not None]
             raise
         if work.open_block is not None:  # The next worker has received it, because the result exists.
             driver.pool.give(work.open_block)
-        if not settled.commits:
+        if not decision.commits:
             self._uncommitted.append(work.result)
         ticket = following.issued if following is not None else 0
-        return ev.AllReduceFinished(settled, chain, work.result, work.shape, following, ticket, work.on_device)
+        return ev.AllReduceFinished(decision, chain, work.result, work.shape, following, ticket, work.on_device)
 
     def _step_requests(self) -> StepRequests:
         driver, server = self._driver, self.catch_up_server
@@ -292,12 +292,12 @@ class RingThread(Network):
         return ev.RestorePrepared(-1)
 
     def _send_result(self, result: Result) -> ev.ResultSent | ev.ResultCorrupted:
-        chain = self._driver.rolling_hash(result.of.settled.chain, result.shape, host_buffer(result))
-        if chain != result.of.chain:
+        chain = self._driver.rolling_hash(result.commit.decision.chain, result.shape, host_buffer(result))
+        if chain != result.commit.chain:
             return ev.ResultCorrupted(chain)
         following = self.links.following
         assert following is not None
-        result.ticket = recovery_collectives.send_result(following, result.of, result.buffer, result.shape)
+        result.ticket = recovery_collectives.send_result(following, result.commit, result.buffer, result.shape)
         result.link = following
         return ev.ResultSent()
 
@@ -307,7 +307,7 @@ class RingThread(Network):
         committed, ticket, buffer, shape = recovery_collectives.receive_result(
             previous, following, operation.step, self._driver.pool.take
         )
-        if self._driver.rolling_hash(committed.settled.chain, shape, buffer) != committed.chain:
+        if self._driver.rolling_hash(committed.decision.chain, shape, buffer) != committed.chain:
             reason = f"diverged: the result of step {operation.step} was corrupted in transit"
             raise LinkBroken("previous", reason, diverged=True)
         return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))

@@ -17,7 +17,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.worker.ring.collective.step_agreement import Settled
+from reknit.worker.ring.collective.step_agreement import StepDecision
 
 from . import accumulation_schedule
 from .accumulation_schedule import GradientNoise, NoiseEstimate
@@ -180,9 +180,9 @@ class Accumulation:
         )
         return self.rounds_done + 1 < rounds
 
-    def add(self, settled: Settled, samples: int) -> None:
+    def add(self, decision: StepDecision, samples: int) -> None:
         """Add the metrics and the sample count of one gradient accumulation round to the step's totals."""
-        for (name, mean), weight in zip(settled.metrics.items(), settled.weights_of_metrics, strict=True):
+        for (name, mean), weight in zip(decision.metrics.items(), decision.weights_of_metrics, strict=True):
             before, total_weight = self.metrics.get(name, (mean, 0.0))
             if total_weight and weight:
                 self.metrics[name] = (
@@ -191,8 +191,8 @@ class Accumulation:
                 )
             else:  # The mean of a single round is not recomputed, because that could round it.
                 self.metrics[name] = (before, total_weight) if total_weight else (mean, weight)
-        if settled.nonfinite:
-            self.nonfinite += tuple((slot + self.rounds_done * self._slots, ids) for slot, ids in settled.nonfinite)
+        if decision.nonfinite:
+            self.nonfinite += tuple((slot + self.rounds_done * self._slots, ids) for slot, ids in decision.nonfinite)
         self.samples += samples
         self.rounds_done += 1
 

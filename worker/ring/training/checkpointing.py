@@ -13,12 +13,13 @@ and applies the retention policy.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
+
+import msgspec
 
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import delete, remove_directory, remove_leftover_files
@@ -149,7 +150,7 @@ class Checkpointer:
 
         The ring can agree on the same ID twice if a worker received the request late. The second time is ignored.
         """
-        checkpoint = committed.settled.checkpoint
+        checkpoint = committed.decision.checkpoint
         if checkpoint and checkpoint != self._agreed_id:
             self._agreed_id = checkpoint
             self._schedule(committed, checkpoint)
@@ -204,7 +205,7 @@ class Checkpointer:
             self._wait_for_final_commit()
             self.close(timeout)
             return
-        driver, offline = self._driver, last.settled.offline
+        driver, offline = self._driver, last.decision.offline
         total = driver.state.total
         if not offline and self.checkpoint_step != total:
             self._start_final(last, last_checkpoint_id(driver.context.run, total, last.generation))
@@ -217,7 +218,7 @@ class Checkpointer:
             final = last_checkpoint_id(driver.context.run, total, last.generation, len(last.owners) - len(owners))
             if not owners or final == self.checkpoint_id:
                 break
-            self._start_final(dataclasses.replace(last, owners=owners), final)
+            self._start_final(msgspec.structs.replace(last, owners=owners), final)
             self._confirm_final()
         if (offline or driver.sink.offline) and driver.state.leave_checkpoint.saved < total:
             self._save_final_offline(last, timeout)

@@ -33,7 +33,7 @@ class WeightsDigest:
     """Computes digests of parameters and buffers.
 
     Args:
-        look: Returns the new (parameters, names) if the model's structure has changed, and None otherwise.
+        find_changes: Returns the new (parameters, names) if the model's structure has changed, and None otherwise.
     """
 
     def __init__(
@@ -41,16 +41,16 @@ class WeightsDigest:
         parameters: Sequence[Named],  # (name, parameter) pairs in the order of the serialized layout.
         names: Sequence[str] = (),  # Names of the buffers, in the order in which `buffers` returns them.
         buffers: Callable[[], Sequence[torch.Tensor]] = tuple,  # Returns the buffers' values from before the step.
-        look: Callable[[], tuple[Sequence[Named], Sequence[str]] | None] = lambda: None,
+        find_changes: Callable[[], tuple[Sequence[Named], Sequence[str]] | None] = lambda: None,
     ) -> None:
         self._buffers = buffers
-        self._look = look
+        self._find_changes = find_changes
         self._checksums: dict[int, torch.Tensor] | None = None  # By tensor ID, between `start` and `take`.
         self._set_tensors(parameters, names)
 
     def renew(self) -> None:
         """Refresh the list of tensors to hash if modules were added or removed. Call this from the training thread."""
-        found = self._look()
+        found = self._find_changes()
         if found is not None:
             self._set_tensors(*found)
 

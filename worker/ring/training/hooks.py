@@ -67,7 +67,7 @@ class NonFiniteReporter(StepHook):
 
     def after_apply(self, committed: Committed, summary: StepSummary) -> None:
         """Publish a ``StepNotFinite`` event if a micro-batch of the step had a NaN or Inf loss or gradient."""
-        if not committed.settled.nonfinite:
+        if not committed.decision.nonfinite:
             self._published_at, self._unreported_steps = float("-inf"), 0
             return
         self._unreported_steps += 1
@@ -77,7 +77,7 @@ class NonFiniteReporter(StepHook):
         owners = {slot: owned.worker for owned in committed.owners for slot in range(owned.first, owned.end)}
         slots = tuple(
             SlotNotFinite(slot=slot, worker=owners.get(slot, ""), samples=samples)
-            for slot, samples in committed.settled.nonfinite
+            for slot, samples in committed.decision.nonfinite
         )
         self._driver.sink.post(
             StepNotFinite(

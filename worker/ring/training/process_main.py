@@ -63,9 +63,9 @@ def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
 
 def _set_up_process(order: WorkerSpec, stdout: Connection, stderr: Connection) -> None:
     """Set up the streams, signals, environment and threads of a ring worker."""
-    if order.lifeline is not None:
+    if order.liveness_lock is not None:
         with suppress(OSError):  # The agent then notices the death of this process a little later.
-            hold_as_worker(order.lifeline)
+            hold_as_worker(order.liveness_lock)
     _redirect_streams(stdout, stderr)
     _install_signal_handlers()
     _set_environment(order)

@@ -109,7 +109,7 @@ class Replica:
         ledger: LedgerQueue,
         digests: StateDigests,
         script_state: ScriptState,
-        inspection: SerializabilityCheck,
+        serializability: SerializabilityCheck,
         checkpointer: Checkpointer,
         restorer: Restorer,
     ) -> None:
@@ -122,7 +122,7 @@ class Replica:
         self._flat = flat
         self._ledger = ledger
         self._digests = digests
-        self._inspection = inspection
+        self._serializability = serializability
 
         self.position = self.chain = 0
         self._last_applied: Committed | None = None
@@ -134,7 +134,7 @@ class Replica:
     def begin_step(self, step: int) -> None:
         """Start any checkpoint or snapshot that is due before ``step``, and notify the ring that the step begins."""
         driver = self._driver
-        self._inspection.look()
+        self._serializability.check()
         is_live = step == self.position and self._catching_up_since is None
         self.checkpointer.begin_step(step, self._last_committed() if is_live else None)
         driver.send(ev.StepStarted(step))
@@ -175,10 +175,10 @@ class Replica:
             used=schedule.used(step),
             rounds=rounds,
         )
-        self.checkpointer.confirm(step, result.of.settled.weights, result.of.settled.state)
-        self.checkpointer.schedule(result.of)
-        self.position, self.chain = step + 1, result.of.chain
-        self._last_applied = result.of
+        self.checkpointer.confirm(step, result.commit.decision.weights, result.commit.decision.state)
+        self.checkpointer.schedule(result.commit)
+        self.position, self.chain = step + 1, result.commit.chain
+        self._last_applied = result.commit
         return summary
 
     def save_evaluated(self, *, next_step_started: bool) -> None:
@@ -196,7 +196,7 @@ class Replica:
 
     def close(self) -> None:
         """Remove the optimizer hook and stop writing checkpoints."""
-        self._inspection.close()
+        self._serializability.close()
         self.checkpointer.close(0.0)
 
     def _last_committed(self) -> Committed | None:
@@ -246,7 +246,7 @@ class Replica:
 
     def _load_script_state(self, data: bytes) -> None:
         self._script_state.load(data, self.position)
-        if self._batches.over():
+        if self._batches.is_exhausted():
             self._driver.send(ev.DataExhausted(self.position))
 
     def _report_divergence(self, step: int, layout: Layout) -> None:

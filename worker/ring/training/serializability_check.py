@@ -85,7 +85,7 @@ class SerializabilityCheck:
             "the State. It may contain frozen parameters, or you can add them later with add_param_group"
         )
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Between two steps, check that the tracked objects are still serializable, within a time budget.
 
         Raises:

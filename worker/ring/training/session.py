@@ -242,8 +242,8 @@ class Session:
             servers=servers,
         )
 
-        inspection = SerializabilityCheck(tracked, job.print_on_main_process)
-        inspection.listen()
+        serializability = SerializabilityCheck(tracked, job.print_on_main_process)
+        serializability.listen()
         replica = Replica(
             driver=driver,
             tracked=tracked,
@@ -252,7 +252,7 @@ class Session:
             ledger=driver.ledger,
             digests=digests,
             script_state=script_state,
-            inspection=inspection,
+            serializability=serializability,
             checkpointer=checkpointer,
             restorer=restorer,
         )

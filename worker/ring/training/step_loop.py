@@ -341,7 +341,7 @@ class StepLoop:
             self._submit_digests(index, slot, recorder, caught)
         ends_epoch = index + 1 >= self.driver.state.total or self.batches.ends_epoch(index)
         more_rounds = not ends_epoch and self._accumulation.continues_after(index)
-        note = SlotNote(slot, lane=self.batches.note(index, slot), goes_on=more_rounds)
+        note = SlotNote(slot, lane=self.batches.note(index, slot), accumulates=more_rounds)
         has_gradient = recorder.has_loss or any(self._flat.has_gradients())
         if self._accumulation.measures_noise and has_gradient and recorder.weight:
             gradients = self._flat.scaled_gradients(recorder.scale / self._micro_batch)
@@ -370,23 +370,23 @@ class StepLoop:
 
     def _apply_result(self, step: Step, index: int, result: Result) -> None:
         """Write an all-reduce result to ``.grad``, and complete the step unless gradient accumulation continues."""
-        committed, settled, accumulation = result.of, result.of.settled, self._accumulation
+        committed, decision, accumulation = result.commit, result.commit.decision, self._accumulation
         self.timeline.result(index, committed.generation, opens=committed.owners[-1].worker == self.driver.worker)
-        self.batches.applied(index, settled.lanes)
+        self.batches.applied(index, decision.lanes)
         samples = self.batches.count(index)
         for hook in self.hooks:
             hook.before_apply(index, result)
 
-        accumulation.gradients.is_last_round = not settled.goes_on
+        accumulation.gradients.is_last_round = not decision.accumulates
         summary = self.replica.apply(index, result, accumulation.gradients if accumulation.schedule else None)
-        accumulation.add(settled, samples)
-        self.batches.settle(index)
+        accumulation.add(decision, samples)
+        self.batches.seed_after_micro_batches(index)
         self._meter.record_step(samples, summary.loss)
         self._has_applied = True
         for hook in self.hooks:
             hook.after_apply(committed, summary)
 
-        if settled.goes_on:
+        if decision.accumulates:
             step.index = self.index = index + 1
             self.replica.begin_step(self.index)
             self.replica.before_micro_batches(self.index)
@@ -408,7 +408,7 @@ class StepLoop:
         """Reset the gradients and module buffers, seed the random generators, and return the next micro-batch."""
         self._flat.begin_slot()
         self.index, self.slot, self.samples = index, slot, self.batches.samples(index, slot)
-        long_seek = self.batches.far(index, slot)
+        long_seek = self.batches.needs_long_seek(index, slot)
         if long_seek:  # A worker in this phase is not considered hung.
             self.driver.enter("sync")
         batch = self.batches.fetch(index, slot)
@@ -586,7 +586,7 @@ class StepLoop:
         self._abandoned_slot, self.samples = -1, ()
         self.driver.enter("user")
         step.passes += 1
-        self.batches.settle(index, step.passes)
+        self.batches.seed_after_micro_batches(index, step.passes)
 
     # The end of the run. All workers that finish it have the state after the last committed step.
 

@@ -10,7 +10,7 @@ import torch
 
 from reknit.events import CheckpointRestored
 from reknit.worker.agent.snapshot_store import SnapshotStore
-from reknit.worker.ring.collective.step_agreement import Committed, Settled
+from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.training import memory_snapshots, serialization
 from reknit.worker.ring.training.memory_snapshots import MemorySnapshots
 from reknit.worker.ring.training.restore import is_in_lineage
@@ -33,7 +33,7 @@ class Worker:
 
     def train(self, step: int, *, commits: bool = True) -> None:
         """Run one training step, starting a snapshot first if one is due."""
-        self.snapshots.begin(step, Committed(step - 1, 1, (), Settled(owners=()), 70 + step, 0))
+        self.snapshots.begin(step, Committed(step - 1, 1, (), StepDecision(owners=()), 70 + step, 0))
         self.model(torch.randn(4, 50)).square().sum().backward()
         self.snapshots.wait()
         if commits:

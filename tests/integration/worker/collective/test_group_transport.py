@@ -20,7 +20,7 @@ from reknit.worker.reduction.link_monitor import LinkMonitor
 from reknit.worker.ring.collective import group_transport
 from reknit.worker.ring.collective.all_reduce import Reduction, Route
 from reknit.worker.ring.collective.group_transport import GroupTransport, ProcessGroupUnusable
-from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
+from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
 
@@ -56,7 +56,7 @@ class WorkerPair:
             own=lambda: mine,
             own_shape=lambda: shape,
             requests=lambda: StepRequests(chain=77),
-            settle=lambda requests: Settled(owners=OWNERS, chain=requests.chain),
+            decide=lambda requests: StepDecision(owners=OWNERS, chain=requests.chain),
         )
 
     def reduce(self, works: list[Reduction]) -> list[Any]:

@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten, Range
-from reknit.worker.ring.collective.step_agreement import Committed, Settled
+from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.training.checkpointing import Checkpointer
 from reknit.worker.ring.training.digest import OptimizerDigest, WeightsDigest
@@ -52,8 +52,8 @@ class Harness:
 
     def take(self) -> None:
         """Request a checkpoint in step 0, start step 1, and wait for the state to be copied."""
-        settled = Settled(owners=OWNERS, checkpoint="c1")
-        self.saving.schedule(Committed(0, 1, OWNERS, settled, 77, 0))
+        decision = StepDecision(owners=OWNERS, checkpoint="c1")
+        self.saving.schedule(Committed(0, 1, OWNERS, decision, 77, 0))
         self.saving.start_checkpoint(1)
         self.saving.wait()
 
@@ -167,7 +167,7 @@ def test_survivor_writes_whole_final_checkpoint_when_other_writer_is_lost(
 ) -> None:
     """With early stopping, the checkpoint of the evaluated state is the final one."""
     harness.use_small_chunks()
-    last = Committed(9, 1, OWNERS, Settled(owners=()), 77, 0)
+    last = Committed(9, 1, OWNERS, StepDecision(owners=()), 77, 0)
     if first_attempt == "run-measured10g1":
         harness.saving.save_evaluated(last, next_step_started=True)
     failed = CheckpointFailed(checkpoint=first_attempt, reason="lost v", lost=("v",))
@@ -182,8 +182,8 @@ def test_survivor_writes_whole_final_checkpoint_when_other_writer_is_lost(
 
 
 def test_repeated_agreement_is_ignored_when_an_evaluation_was_saved_in_between(harness: Harness) -> None:
-    agreed = Settled(owners=OWNERS, checkpoint="c1")
+    agreed = StepDecision(owners=OWNERS, checkpoint="c1")
     harness.saving.schedule(Committed(0, 1, OWNERS, agreed, 77, 0))
-    harness.saving.save_evaluated(Committed(1, 1, OWNERS, Settled(owners=OWNERS), 77, 0), next_step_started=False)
+    harness.saving.save_evaluated(Committed(1, 1, OWNERS, StepDecision(owners=OWNERS), 77, 0), next_step_started=False)
     harness.saving.schedule(Committed(2, 1, OWNERS, agreed, 77, 0))
     assert (harness.saving.checkpoint_id, harness.saving.checkpoint_step) == ("run-measured2g1", 2)

@@ -19,7 +19,7 @@ from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.ring.collective import group_transport
 from reknit.worker.ring.collective.all_reduce import Reduction, Route
 from reknit.worker.ring.collective.group_transport import OrderedReduce, outgoing_buckets
-from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
+from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 
 SHAPE = Shape((Section("f4", 0, 400, gradients=True), Section("f8", 400, 448, gradients=True), Section("f8", 448, 472)))
 
@@ -58,7 +58,7 @@ def reduce_in_ring(owned: Sequence[int], size: int, block_size: int) -> list[Ord
             chain=0,
             own=lambda: own,
             requests=StepRequests,
-            settle=lambda _requests: Settled(()),
+            decide=lambda _requests: StepDecision(()),
             blocks=Blocks(block_size, sum(owned)),
         )
 

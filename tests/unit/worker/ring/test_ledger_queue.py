@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from reknit.events import OrderDrawn, Range, StepsCommitted
-from reknit.worker.ring.collective.step_agreement import Committed, Settled
+from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, Record
 
 
@@ -18,7 +18,7 @@ def test_joining_worker_publishes_unstored_orders() -> None:
     for step in range(4):
         member.add_order(step, OrderDrawn(run="r", epoch=step, worker="a", digest=1, batches=1, samples=1, distinct=1))
     for step in range(3):
-        member.add(Record(Committed(step, 1, owners, Settled(owners=owners), 0, 0), None), publish=False)
+        member.add(Record(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None), publish=False)
     member.mark_stored(0)
     joining.merge(member.export())
     joining.flush()
@@ -28,7 +28,7 @@ def test_joining_worker_publishes_unstored_orders() -> None:
 def test_queue_covers_only_stored_and_queued_steps() -> None:
     queue, owners = LedgerQueue("r", 1, SimpleNamespace()), (Range(worker="a", first=0, end=1),)
     for step in (3, 4):
-        queue.add(Record(Committed(step, 1, owners, Settled(owners=owners), 0, 0), None), publish=False)
+        queue.add(Record(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None), publish=False)
     assert (queue.covers(3, 5), queue.covers(0, 5), queue.covers(3, 6)) == (True, False, False)
     queue.mark_stored(2)
     assert queue.covers(0, 5)
@@ -36,6 +36,6 @@ def test_queue_covers_only_stored_and_queued_steps() -> None:
 
 def test_queue_covers_no_steps_when_a_stored_record_was_invalid() -> None:
     queue, owners = LedgerQueue("r", 2, SimpleNamespace()), (Range(worker="a", first=0, end=1),)
-    queue.add(Record(Committed(0, 1, owners, Settled(owners=owners), 0, 0), None), publish=False)
+    queue.add(Record(Committed(0, 1, owners, StepDecision(owners=owners), 0, 0), None), publish=False)
     queue.mark_stored(0)
     assert not queue.covers(0, 1)

@@ -26,7 +26,7 @@ from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.redundant_computation import NO_GRADIENT
-from reknit.worker.ring.collective.step_agreement import Settled
+from reknit.worker.ring.collective.step_agreement import StepDecision
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
@@ -211,7 +211,7 @@ def report_death(cluster: Cluster, name: str) -> None:
 def sending_result(name: str, step: int) -> When:
     """The worker has queued the final message of this step, and the next worker has not received it."""
     return lambda c: any(
-        isinstance(m[1], Settled) and m[0][0][0] == step
+        isinstance(m[1], StepDecision) and m[0][0][0] == step
         for m in c[name].links.outgoing
         if isinstance(m, tuple) and len(m) == 2
     )

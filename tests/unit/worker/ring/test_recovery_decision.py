@@ -229,8 +229,8 @@ def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
     )
     entries = [
         entry(f"w{i}", held, current=current, owners=owners if held == 6 else (),
-              chain=100 * held + chain, weights=weights, vouched=vouched)
-        for i, (held, current, chain, weights, vouched) in enumerate(members)
+              chain=100 * held + chain, weights=weights, verified=verified)
+        for i, (held, current, chain, weights, verified) in enumerate(members)
     ]  # fmt: skip
     try:
         d = plan_recovery(entries, 8, 3)
@@ -264,28 +264,28 @@ def test_settle_assigns_no_slots_to_leaving_workers(ring, data):
     slots = data.draw(st.integers(1, 12))
     owners = tuple(r for r in micro_batch_assignment.split(slots, ring) if r.end > r.first)
     leaving = frozenset(data.draw(st.lists(st.sampled_from(ring), unique=True)))
-    settled = step_agreement.settle(
+    decision = step_agreement.decide(
         step_agreement.StepRequests(leaving=leaving), owners, slots, generation=1, ring=ring, current=frozenset(ring)
     )
-    if settled.stop:
+    if decision.stop:
         assert leaving >= set(ring)
     else:
-        assert micro_batch_assignment.covers(settled.owners, slots)
-        assert not leaving & {r.worker for r in settled.owners}
+        assert micro_batch_assignment.covers(decision.owners, slots)
+        assert not leaving & {r.worker for r in decision.owners}
 
 
 def test_settle_ignores_invalid_plans():
     owners = ranges("a:0-4 b:4-8")
     args = {"generation": 3, "ring": ["a", "b", "c"], "current": {"a", "b"}}
     good = Plan(3, 2, ranges("a:0-2 b:2-5 c:5-8"))
-    assert step_agreement.settle(step_agreement.StepRequests(plan=good), owners, 8, **args).owners == good.ranges
+    assert step_agreement.decide(step_agreement.StepRequests(plan=good), owners, 8, **args).owners == good.ranges
     for bad in (
         Plan(2, 9, good.ranges),
         Plan(3, 2, ranges("a:0-2 b:2-5")),
         Plan(3, 2, ranges("a:0-2 x:2-8")),
         Plan(3, 2, ranges("b:0-4 a:4-8")),
     ):
-        assert step_agreement.settle(step_agreement.StepRequests(plan=bad), owners, 8, **args).owners == owners
+        assert step_agreement.decide(step_agreement.StepRequests(plan=bad), owners, 8, **args).owners == owners
 
 
 @given(st.integers(-1, 5), st.integers(-1, 5), st.text("xy", max_size=2), st.text("xy", max_size=2))
@@ -300,7 +300,7 @@ def test_control_messages_round_trip_and_garbage_is_rejected():
     from reknit.runtime.errors import WireError
 
     w = step_agreement.StepRequests(Plan(1, 1, ranges("a:0-8")), frozenset("ab"), "ck", 7)
-    s = step_agreement.Settled(ranges("a:0-8"), frozenset("b"), "ck", 7, False)
+    s = step_agreement.StepDecision(ranges("a:0-8"), frozenset("b"), "ck", 7, False)
     assert step_agreement.decode(step_agreement.encode(w)) == w
     assert step_agreement.decode(step_agreement.encode(s)) == s
     for garbage in (b"", b"\xc1", b"\x93\x01\x02\x03", step_agreement.encode(w)[:-1]):

@@ -21,7 +21,7 @@ from reknit.worker.ring.collective.redundant_computation import (
     is_audit_due,
     select_checks,
 )
-from reknit.worker.ring.collective.step_agreement import Committed, Settled, StepRequests
+from reknit.worker.ring.collective.step_agreement import Committed, StepDecision, StepRequests
 from support.ring.exchange import exchange
 
 ABC = ("a", "b", "c")
@@ -141,12 +141,12 @@ def test_description_of_inexact_gradients_names_kernels_and_not_random_numbers()
 )
 def test_mismatch_is_a_fault_only_when_all_workers_expect_exact_gradients(exact: tuple[bool, bool], cause: str) -> None:
     first, second = (
-        StepRequests(tries=(attempt,), exact_gradients=own)
+        StepRequests(attempts=(attempt,), exact_gradients=own)
         for attempt, own in zip(attempts(a="x1", b="x2"), exact, strict=True)
     )
     requests = step_agreement.merge(step_agreement.decode(step_agreement.encode(first)), second)
-    settled = step_agreement.settle(requests, owned("a", "b"), 8, generation=1, ring=("a", "b"), current=("a", "b"))
-    assert step_agreement.decode(step_agreement.encode(settled)).audit.cause == cause
+    decision = step_agreement.decide(requests, owned("a", "b"), 8, generation=1, ring=("a", "b"), current=("a", "b"))
+    assert step_agreement.decode(step_agreement.encode(decision)).audit.cause == cause
 
 
 def test_matching_slots_are_counted() -> None:
@@ -191,7 +191,7 @@ def test_workers_agree_on_start_of_initial_checks() -> None:
             here, then = (owned(*memberships[at].split()) for at in (step, step + 1))
             if step == 19:  # After an abrupt membership change, the new worker first appears in the step itself.
                 then = here
-            auditing.follow(Committed(step, 1, here, Settled(then, audit=Verdict(checked=1)), 0, 0))
+            auditing.follow(Committed(step, 1, here, StepDecision(then, audit=Verdict(checked=1)), 0, 0))
             start_steps.setdefault(worker, []).append(auditing.start_step)
         assert auditing.last_compared == len(memberships) - 2
     assert start_steps["a"][8:20] == start_steps["c"][3:15] == [9] * 11 + [9]
@@ -204,7 +204,7 @@ def test_last_verified_step_is_not_before_worker_started() -> None:
     auditing = exchange("a", slots=8, total=2000).state.audit
     assert auditing.last_verified_step(["a"], 1000) == 999
     for step in range(1000, 1005):
-        auditing.follow(Committed(step, 1, owned("a", "b"), Settled(owned("a", "b")), 0, 0))
+        auditing.follow(Committed(step, 1, owned("a", "b"), StepDecision(owned("a", "b")), 0, 0))
     assert auditing.last_verified_step(["a", "b"], 1005) == 999
     assert auditing.last_verified_step(["c"], 1005) == 1004
 
@@ -219,7 +219,9 @@ def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
         driver.state.step = step
         if mine:
             auditing.record(step, 0, 1, 1)
-        auditing.follow(Committed(step, 1, owned("a", "b"), Settled(owned("a", "b"), audit=Verdict(checked=2)), 0, 0))
+        auditing.follow(
+            Committed(step, 1, owned("a", "b"), StepDecision(owned("a", "b"), audit=Verdict(checked=2)), 0, 0)
+        )
     assert not auditing.unproven
 
 

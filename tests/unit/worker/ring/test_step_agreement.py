@@ -13,14 +13,14 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.means import ordered_means
-from reknit.worker.ring.collective.step_agreement import Plan, Settled, SlotNote, StepRequests
+from reknit.worker.ring.collective.step_agreement import Plan, SlotNote, StepDecision, StepRequests
 
 RING = ("w0", "w1", "w2")
 OWNERS = (Range(worker="w0", first=0, end=3), Range(worker="w1", first=3, end=6), Range(worker="w2", first=6, end=8))
 
 
-def settle(requests: StepRequests, generation: int = 4) -> Settled:
-    return step_agreement.settle(requests, OWNERS, 8, generation=generation, ring=RING, current=RING)
+def decide(requests: StepRequests, generation: int = 4) -> StepDecision:
+    return step_agreement.decide(requests, OWNERS, 8, generation=generation, ring=RING, current=RING)
 
 
 def test_metric_means_are_identical_for_any_split_and_merge_order() -> None:
@@ -33,7 +33,7 @@ def test_metric_means_are_identical_for_any_split_and_merge_order() -> None:
         shuffled = rng.sample(notes, 8)
         parts = [StepRequests(notes=tuple(sorted(shuffled[i::3], key=lambda n: n.slot))) for i in range(3)]
         merged = step_agreement.merge(step_agreement.merge(parts[2], parts[0]), parts[1])
-        assert settle(merged).metrics == {"hits": 28.0 / 256.0, "loss": total / weight}
+        assert decide(merged).metrics == {"hits": 28.0 / 256.0, "loss": total / weight}
 
 
 def test_metric_is_averaged_over_slots_that_report_it() -> None:
@@ -47,7 +47,7 @@ def test_nonfinite_slots_are_reported() -> None:
     merged = step_agreement.merge(
         StepRequests(notes=(SlotNote(5, nonfinite=(9, 8)),)), StepRequests(notes=(SlotNote(1),))
     )
-    assert settle(merged).nonfinite == ((5, (9, 8)),)
+    assert decide(merged).nonfinite == ((5, (9, 8)),)
 
 
 @pytest.mark.parametrize(
@@ -58,41 +58,43 @@ def test_ring_switches_to_generation_known_to_all_active_workers(
     known: tuple[int, int], generation: int, switch: int
 ) -> None:
     merged = step_agreement.merge(StepRequests(switch=known[0]), StepRequests(switch=known[1]))
-    assert settle(merged, generation).switch == switch
+    assert decide(merged, generation).switch == switch
 
 
 def test_stopping_run_does_not_switch_generation() -> None:
     requests = StepRequests(leaving=frozenset(RING), switch=9)
-    settled = settle(requests)
-    assert settled.stop
-    assert settled.switch == 0
+    decision = decide(requests)
+    assert decision.stop
+    assert decision.switch == 0
 
 
 def test_last_workers_with_state_stay_while_worker_catches_up() -> None:
-    all_leave = step_agreement.merge(StepRequests(leaving=frozenset(RING)), StepRequests(fed=True, switch=0))
-    settled = settle(all_leave)
-    assert (settled.stop, settled.owners, settled.leaving) == (False, OWNERS, frozenset())
-    some = settle(step_agreement.merge(StepRequests(leaving=frozenset({"w1"})), StepRequests(fed=True)))
+    all_leave = step_agreement.merge(
+        StepRequests(leaving=frozenset(RING)), StepRequests(has_joining_worker=True, switch=0)
+    )
+    decision = decide(all_leave)
+    assert (decision.stop, decision.owners, decision.leaving) == (False, OWNERS, frozenset())
+    some = decide(step_agreement.merge(StepRequests(leaving=frozenset({"w1"})), StepRequests(has_joining_worker=True)))
     assert (some.leaving, [r.worker for r in some.owners]) == ({"w1"}, ["w0", "w2"]), (
         "a worker may leave if others stay"
     )
-    assert settle(step_agreement.merge(all_leave, StepRequests(switch=9, fed=True))).switch == 0
+    assert decide(step_agreement.merge(all_leave, StepRequests(switch=9, has_joining_worker=True))).switch == 0
 
 
 def test_last_workers_with_state_stay_while_member_syncs() -> None:
-    def settled(*leaving: str) -> Settled:
+    def decision(*leaving: str) -> StepDecision:
         requests = StepRequests(leaving=frozenset(leaving))
-        return step_agreement.settle(requests, OWNERS[:2], 6, generation=4, ring=RING, current=RING[:2])
+        return step_agreement.decide(requests, OWNERS[:2], 6, generation=4, ring=RING, current=RING[:2])
 
-    assert (settled("w0", "w1").stop, settled("w0", "w1").owners) == (False, OWNERS[:2])
-    assert settled("w0", "w1", "w2").stop, "the run must stop if the syncing worker leaves too"
-    assert not settled("w0").stop
+    assert (decision("w0", "w1").stop, decision("w0", "w1").owners) == (False, OWNERS[:2])
+    assert decision("w0", "w1", "w2").stop, "the run must stop if the syncing worker leaves too"
+    assert not decision("w0").stop
 
 
 @pytest.mark.parametrize("who", [0, 1])
 def test_stopping_job_does_not_wait_for_syncing_workers(who: int) -> None:
-    requested = [StepRequests(leaving=frozenset(RING[:2]), fed=True), StepRequests(stopping=True)]
-    settled = step_agreement.settle(
+    requested = [StepRequests(leaving=frozenset(RING[:2]), has_joining_worker=True), StepRequests(stopping=True)]
+    decision = step_agreement.decide(
         step_agreement.merge(requested[who], requested[1 - who]),
         OWNERS[:2],
         6,
@@ -100,19 +102,19 @@ def test_stopping_job_does_not_wait_for_syncing_workers(who: int) -> None:
         ring=RING,
         current=RING[:2],
     )
-    assert settled.stop
+    assert decision.stop
 
 
 def test_stopping_job_does_not_continue_on_spares() -> None:
     leaving = StepRequests(leaving=frozenset(RING[:2]), checkpoint="last")
     ring = ("w0", "w1", "spare")
-    goes_on = step_agreement.settle(leaving, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
-    assert (goes_on.stop, [r.worker for r in goes_on.owners]) == (False, ["spare"])
+    accumulates = step_agreement.decide(leaving, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
+    assert (accumulates.stop, [r.worker for r in accumulates.owners]) == (False, ["spare"])
     stopping = step_agreement.merge(leaving, StepRequests(stopping=True))
-    stops = step_agreement.settle(stopping, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
+    stops = step_agreement.decide(stopping, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
     assert (stops.stop, stops.owners, stops.checkpoint) == (True, (), "last")
     one = msgspec.structs.replace(stopping, leaving=frozenset({"w0"}))
-    not_yet = step_agreement.settle(one, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
+    not_yet = step_agreement.decide(one, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
     assert (not_yet.stop, not_yet.checkpoint) == (False, ""), "the checkpoint must wait for the last step"
 
 
@@ -125,15 +127,15 @@ def test_last_leaving_workers_wait_for_final_checkpoint_request() -> None:
         StepRequests(leaving=frozenset({"w1"})), StepRequests(leaving=frozenset({"w0"}), unsaved=True)
     )
 
-    def settled(requests: StepRequests) -> Settled:
-        return step_agreement.settle(requests, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
+    def decision(requests: StepRequests) -> StepDecision:
+        return step_agreement.decide(requests, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
 
-    waits = settled(both)
+    waits = decision(both)
     assert (waits.stop, waits.owners, waits.leaving) == (False, OWNERS[:2], frozenset())
-    requested = settled(msgspec.structs.replace(both, checkpoint="last"))
+    requested = decision(msgspec.structs.replace(both, checkpoint="last"))
     assert (requested.stop, requested.owners, requested.checkpoint) == (True, (), "last")
-    assert settled(msgspec.structs.replace(both, unsaved=False)).stop, "the wait must be bounded"
-    one = settled(StepRequests(leaving=frozenset({"w0"}), unsaved=True))
+    assert decision(msgspec.structs.replace(both, unsaved=False)).stop, "the wait must be bounded"
+    one = decision(StepRequests(leaving=frozenset({"w0"}), unsaved=True))
     assert (one.leaving, [r.worker for r in one.owners]) == (frozenset({"w0"}), ["w1"]), "only the last workers wait"
 
 
@@ -150,15 +152,15 @@ def test_last_leaving_workers_wait_for_final_checkpoint_request() -> None:
             weights=2**63,
             notes=(SlotNote(0, {"loss": (float("nan"), 32.0)}, (1, 2)), SlotNote(4)),
             switch=8,
-            fed=True,
+            has_joining_worker=True,
             stopping=True,
             unsaved=True,
         ),
-        Settled(owners=OWNERS),
-        Settled((), frozenset({"w0"}), "c", 1, True, 5, 6, 7, {"loss": math.inf}, ((3, (1, 2)), (4, ()))),
+        StepDecision(owners=OWNERS),
+        StepDecision((), frozenset({"w0"}), "c", 1, True, 5, 6, 7, {"loss": math.inf}, ((3, (1, 2)), (4, ()))),
     ],
 )
-def test_control_message_round_trips(piece: StepRequests | Settled) -> None:
+def test_control_message_round_trips(piece: StepRequests | StepDecision) -> None:
     again = step_agreement.decode(step_agreement.encode(piece))
     assert repr(again) == repr(piece)
 
@@ -171,12 +173,12 @@ def test_malformed_control_message_is_rejected(plain: list[object]) -> None:
 
 def test_no_checkpoint_or_stop_during_gradient_accumulation() -> None:
     """The accumulated gradient is not in the weights yet. Individual workers may still leave."""
-    inner = StepRequests(notes=(SlotNote(3, goes_on=True),))
+    inner = StepRequests(notes=(SlotNote(3, accumulates=True),))
     all_leave = step_agreement.merge(StepRequests(leaving=frozenset(RING), stopping=True, checkpoint="last"), inner)
-    settled = settle(all_leave)
-    assert (settled.goes_on, settled.stop, settled.checkpoint, settled.owners) == (True, False, "", OWNERS)
-    assert settled.leaving == frozenset()
-    one = settle(step_agreement.merge(StepRequests(leaving=frozenset({"w1"}), checkpoint="c"), inner))
+    decision = decide(all_leave)
+    assert (decision.accumulates, decision.stop, decision.checkpoint, decision.owners) == (True, False, "", OWNERS)
+    assert decision.leaving == frozenset()
+    one = decide(step_agreement.merge(StepRequests(leaving=frozenset({"w1"}), checkpoint="c"), inner))
     assert (one.leaving, one.checkpoint) == ({"w1"}, "")
-    last = settle(msgspec.structs.replace(all_leave, notes=(SlotNote(3),)))
-    assert (last.goes_on, last.stop, last.checkpoint) == (False, True, "last")
+    last = decide(msgspec.structs.replace(all_leave, notes=(SlotNote(3),)))
+    assert (last.accumulates, last.stop, last.checkpoint) == (False, True, "last")

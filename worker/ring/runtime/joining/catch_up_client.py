@@ -75,7 +75,7 @@ class CatchUpClient:
         self._thread: threading.Thread | None = None
         self._ended = 0
         self._ending = 0
-        self._gave_up = 0
+        self._abandoned = 0
         self._turn = 0
         self._restart_times: list[float] = []
         self.failures: list[str] = []  # The latest errors, for diagnostics.
@@ -101,7 +101,7 @@ class CatchUpClient:
                 self._last_step, self._chain = last_step, self._driver.state.chain
                 self._first = 0 if last_step is None else last_step + 1
                 self._limit = self._given_limit or client_backlog_limit()
-                self._ended = self._gave_up = self._turn = 0
+                self._ended = self._abandoned = self._turn = 0
                 self._restart_times, self._state_invalid = [], False
                 self._thread = threading.Thread(target=self._run, name="candidate", daemon=True)
                 self._thread.start()
@@ -120,7 +120,7 @@ class CatchUpClient:
         with self._condition:
             self._ending = generation
             self._set_members(members)
-            while self._running and self._ended < generation and self._gave_up < generation:
+            while self._running and self._ended < generation and self._abandoned < generation:
                 if interrupted():
                     return False
                 self._condition.wait(_POLL_INTERVAL)
@@ -202,7 +202,7 @@ class CatchUpClient:
                 return None
             ending = self._ending
             if ending and (failed >= len(self._members) or self._last_step is None):
-                self._gave_up = ending
+                self._abandoned = ending
                 self._condition.notify_all()
                 self._condition.wait_for(lambda: self._stopped() or self._ending != ending)
                 return [], 0, False
@@ -301,7 +301,7 @@ class CatchUpClient:
         try:
             peer_connection.receive_into(sock, buffer.data)
             if (
-                committed.settled.chain != self._chain
+                committed.decision.chain != self._chain
                 or self._driver.rolling_hash(self._chain, self._shape, buffer) != committed.chain
             ):
                 raise peer_connection.Broken(f"the result of step {committed.step} does not match the rolling hash")

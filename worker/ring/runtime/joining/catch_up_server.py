@@ -203,7 +203,7 @@ class _Stream:
 
     def offer(self, result: Result) -> None:
         """Queue an all-reduce result for the joining worker, or disconnect that worker if it is too far behind."""
-        step = result.of.step
+        step = result.commit.step
         if self._termination or self._end is not None or self._next < 0 or result is self._latest:
             return
         if step != self._next:
@@ -235,13 +235,13 @@ class _Stream:
             peer_connection.shutdown(self._sock)
 
     def _hold(self, result: Result) -> bool:
-        if self._driver.state.results.get(result.of.step) is not result:
-            self.terminate(f"the result of step {result.of.step} is no longer available")
+        if self._driver.state.results.get(result.commit.step) is not result:
+            self.terminate(f"the result of step {result.commit.step} is no longer available")
             return False
         result.holds += 1
         self._queue.append(result)
         self._latest = result
-        self._next = result.of.step + 1
+        self._next = result.commit.step + 1
         self._changed.set()
         return True
 
@@ -287,7 +287,7 @@ class _Stream:
             )
             held = [result for result in kept if result is not None]
             if held and len(held) == len(kept):
-                self._next, chain = held[0].of.step, held[0].of.settled.chain
+                self._next, chain = held[0].commit.step, held[0].commit.decision.chain
             reply = {"from": self._next, "chain": chain}
             for result in held if len(held) == len(kept) else ():
                 self._hold(result)
@@ -306,7 +306,7 @@ class _Stream:
                 self._changed.clear()
         if result is not None:
             try:
-                head = {"result": msgpack_codec.encode(result.of), "bytes": result.buffer.nbytes}
+                head = {"result": msgpack_codec.encode(result.commit), "bytes": result.buffer.nbytes}
                 if self._shape is None or not result.shape.matches(self._shape):
                     self._shape = result.shape
                     head["shape"] = result.shape.encode()
