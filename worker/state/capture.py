@@ -126,7 +126,7 @@ class _ItemEncoder:
             raise StateError(f"{path} is a parameter in a plain container, where its gradient would not be saved")
         shard = local(tensor)
         check_tensor(shard, path)
-        identity = _identity(shard) if shard.numel() else path
+        identity = _identity(shard) if shard.data_ptr() else path  # Empty tensors and some devices have no address.
         if identity not in self._indices:
             self._indices[identity] = len(self._stored)
             self._tensors.append(shard)

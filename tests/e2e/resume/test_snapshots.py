@@ -128,8 +128,8 @@ def test_fsdp_rank_reads_only_its_share_of_a_checkpoint(sandbox: Sandbox) -> Non
 
 
 def test_snapshot_moves_only_the_changed_part_of_the_share_from_the_device(sandbox: Sandbox) -> None:
-    """The weights change in steps 1 to 5, and each of the two files is up to date two snapshots later."""
-    job = run(sandbox, reknit_run(3), "state_device_traffic", "")
+    """The weights change in steps 1 and 2, and each of the two files is up to date two snapshots later."""
+    job = run(sandbox, reknit_run(3), "state_device_traffic", "", **WITH_TORCH)
     assert "resume verified" in job.shown
     for rank in range(3):
         result = json.loads((sandbox.directory / f"result-{rank}.json").read_text())
