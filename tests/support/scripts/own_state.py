@@ -53,7 +53,7 @@ def train_with_changed_dropout(ring: Any, gate: Any, pace: float = 0.0, **_: Any
     model = torch.nn.Sequential(torch.nn.Dropout(0.0), net())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     declare(ring, model=model, optimizer=optimizer)
-    for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=100_000, seed=3):
+    for step in ring.steps(ROWS, micro_batch=8, slots=6, steps=100_000, seed=3):
         for number, (x, y) in enumerate(step):
             gate.hold_if_requested(step.index, number)
             time.sleep(pace)

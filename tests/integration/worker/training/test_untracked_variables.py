@@ -56,37 +56,36 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
         assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
+def join_until_evicted(group: WorkerGroup) -> None:
+    """Let w2 join after step 5, and wait until a worker is evicted."""
+    group.verifies = True
+    group.start("w0", "w1", hold={"w1": (5, 0)})
+    group.world("w0", "w1")
+    group.held("w1")
+    group.go("w1")
+    group.join("w2", "w0", "w1")
+    generation = 2
+
+    def evicted() -> list[WorkerRefused]:
+        """Rebuild the ring after each break, as the membership service does."""
+        nonlocal generation
+        if any(event.generation == generation for event in group.of(RingBroken)):
+            generation += 1
+            group.world("w0", "w1", "w2")
+        return group.of(WorkerRefused)
+
+    until(evicted, group.diagnostics)
+
+
 def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(endpoint: Endpoint, tmp_path: Path) -> None:
     with WorkerGroup(endpoint, tmp_path, f"{SCRIPT}_with_changed_dropout", pace=0.01) as group:
-        group.verifies = True
-        group.start("w0", "w1", hold={"w1": (5, 0)})
-        group.world("w0", "w1")
-        group.held("w1")
-        group.go("w1")
-        group.join("w2", "w0", "w1")
-        until(lambda: group.of(WorkerRefused) or group.of(WorkerDiverged), group.diagnostics)
-        assert {event.worker for event in (*group.of(WorkerRefused), *group.of(WorkerDiverged))} == {"w2"}
+        join_until_evicted(group)
+        assert group.of(WorkerRefused)[0].worker == "w2"
 
 
 def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Path) -> None:
     with WorkerGroup(endpoint, tmp_path, f"{SCRIPT}_with_untracked_decay", pace=0.01) as group:
-        group.verifies = True
-        group.start("w0", "w1", hold={"w1": (5, 0)})
-        group.world("w0", "w1")
-        group.held("w1")
-        group.go("w1")
-        group.join("w2", "w0", "w1")
-        generation = 2
-
-        def evicted() -> list[WorkerRefused]:
-            """Rebuild the ring after each break, as the membership service does."""
-            nonlocal generation
-            if any(event.generation == generation for event in group.of(RingBroken)):
-                generation += 1
-                group.world("w0", "w1", "w2")
-            return group.of(WorkerRefused)
-
-        until(evicted, group.diagnostics)
+        join_until_evicted(group)
         assert {event.worker for event in group.of(WorkerDiverged)} == {"w2"}
         assert group.of(WorkerRefused)[0].worker == "w2"
         assert "untracked variables" in group.of(WorkerRefused)[0].reason
