@@ -33,6 +33,8 @@ from reknit.runtime.errors import ControlPlaneUnreachable
 from support.timeouts import TIMEOUT
 
 E = TypeVar("E")
+PRELOAD = "REKNIT_PRELOAD_MODULES"
+PRELOAD_DIRECTORY = Path(__file__).with_name("agent_preload")
 
 
 def until(condition: Callable[[], E | None], what: str, seconds: float = TIMEOUT, every: float = 0.01) -> E:
@@ -81,12 +83,17 @@ class AgentUnderTest:
         self._bus: BusThread | None = None
 
     def start(self, env: dict[str, str] | None = None, stdout: int | None = None) -> AgentUnderTest:
+        # Most test scripts do not need torch, and the agent starts three times faster without preloading it.
+        env = (
+            os.environ
+            | {AGENT: to_env(self.context), PRELOAD: "reknit.worker.ring.training.process_main"}
+            | (env or {})
+        )
+        env[PRELOAD] += ",counts_as_joined"
+        env["PYTHONPATH"] = os.pathsep.join(filter(None, (env.get("PYTHONPATH"), str(PRELOAD_DIRECTORY))))
         self.process = subprocess.Popen(
             [sys.executable, "-P", "-m", "reknit.worker.agent"],
-            # Most test scripts do not need torch, and the agent starts three times faster without preloading it.
-            env=os.environ
-            | {AGENT: to_env(self.context), "REKNIT_PRELOAD_MODULES": "reknit.worker.ring.training.process_main"}
-            | (env or {}),
+            env=env,
             stdout=self.out.open("ab") if stdout is None else stdout,
             stderr=self.err.open("ab"),
             stdin=subprocess.DEVNULL,

@@ -302,7 +302,6 @@ def test_ring_worker_sees_only_its_own_gpu(make_agent: Make, tmp_path: Path) -> 
         worker = json.loads(os.environ["REKNIT_WORKER"])["worker"]
         with open(worker + ".gpu", "w") as file:
             file.write(os.environ["CUDA_VISIBLE_DEVICES"])
-        os._exit(0)  # With --ring, it is an error to return without having joined.
         """,
         nproc=3,
     ).submit()

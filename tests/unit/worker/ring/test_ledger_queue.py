@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 from reknit.events import OrderDrawn, Range, StepsCommitted
+from reknit.runtime import msgpack_codec
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, Record
 
@@ -39,3 +40,10 @@ def test_queue_covers_no_steps_when_a_stored_record_was_invalid() -> None:
     queue.add(Record(Committed(0, 1, owners, StepDecision(owners=owners), 0, 0), None), publish=False)
     queue.mark_stored(0)
     assert not queue.covers(0, 1)
+
+
+def test_committed_step_keeps_the_field_names_that_checkpoints_store() -> None:
+    decision = StepDecision((), left_loop=frozenset("a"), ends_run=True, accumulates=True)
+    stored = msgpack_codec.unpack(msgpack_codec.encode(Committed(3, 1, (), decision, 0, 0)))
+    assert list(stored) == ["step", "generation", "owners", "settled", "chain", "computed_again", "dead"]
+    assert list(stored["settled"]) == ["owners", "away", "over", "goes_on"]
