@@ -136,7 +136,11 @@ class Restorer:
         if kind == "unstarted loader":
             _torchdata_compat.set_pending_state(self._object(name), self.decode(value))
         elif kind in ("object", "generator"):
-            item, state = self._object(name), self.decode(value)
+            item = self._object(name)
+            # torch's method replaces the whole state. Freeing it first keeps it from being on the device twice.
+            if getattr(type(item), "load_state_dict", None) is torch.optim.Optimizer.load_state_dict:
+                item.state.clear()
+            state = self.decode(value)
             accessors(item).load(state)
             if isinstance(item, torch.optim.Optimizer):
                 optimizers.restore_tensor_types(item, state)

@@ -7,12 +7,13 @@ import weakref
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import torch
 from torch import nn
 
 import reknit
-from reknit.config.child_process_env import WORKER
+from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext
 from reknit.runtime.errors import UsageError
 from reknit.worker.ring.data.prefetch import _dataset_signature
 from reknit.worker.ring.training.serialization import capture
@@ -51,7 +52,8 @@ def test_loop_is_rejected_after_joining() -> None:
 def test_ring_worker_gets_no_warning_and_no_loop(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv(WORKER, "{}")
+    context = WorkerContext(endpoint=Endpoint(url=""), job="j", run="r", node="n", worker="w", incarnation=1)
+    monkeypatch.setenv(WORKER, msgspec.json.encode(msgspec.structs.replace(context, mode="ring")).decode())
     state = reknit.State(model=nn.Linear(2, 1))
     assert not capsys.readouterr().err
     with pytest.raises(UsageError, match="not available in ring mode"):
