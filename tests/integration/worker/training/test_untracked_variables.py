@@ -64,6 +64,8 @@ def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(endpoin
         group.held("w1")
         group.go("w1")
         group.join("w2", "w0", "w1")
+        group.kill("w1")  # Without the shards service, a joining worker gets micro-batches only after a failure.
+        group.world("w0", "w2")
         until(lambda: group.of(WorkerRefused) or group.of(WorkerDiverged), group.diagnostics)
         assert {event.worker for event in (*group.of(WorkerRefused), *group.of(WorkerDiverged))} == {"w2"}
 
