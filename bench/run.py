@@ -27,7 +27,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "drain": ("recovery.py", "--event", "drain", "--count", "3"),
     "all_killed": ("all_killed.py", "--kills", "2"),
     "goodput": ("goodput.py", "--quick"),
-    "state": ("state.py", "--scripts", "ema", "fsdp"),
+    "state": ("state.py", "--scripts", "ema", "fsdp", "mlp"),
     "join": ("join.py", "--joins", "3"),
     "monitor": ("monitor.py", "--calm", "30", "--only", "worker-lost,worker-stuck,straggler,memory-low:growth"),
     "membership_sim": ("membership_sim.py", "--quick"),

@@ -1,11 +1,12 @@
-"""Kills ranks of scripts that use `reknit.State`, and compares the result with torchrun without failures.
+"""Compares scripts that use `reknit.State` with the same scripts without it under torchrun: results and speed.
 
     python bench/state.py --json
-    python bench/state.py --scripts ema fsdp
+    python bench/state.py --only resume --scripts ema fsdp
+    python bench/state.py --only throughput --scripts mlp
 
-Each script runs three times with three ranks: under torchrun, under reknit with kills and a snapshot after every step,
-and under reknit with the default interval. `overhead` is the share of that last run that the slowest rank spent
-between two steps, which includes snapshots, digests and coordination. Exit status 1 means a missed target.
+`resume` kills ranks of a job with three ranks and a snapshot after every step. `throughput` uses two ranks and the
+default settings; see harness/state_runs.py. `overhead` is the share of the time that the ranks spend between two steps
+at the default interval, which includes snapshots, digests and coordination. Exit status 1 means a missed target.
 """
 
 from __future__ import annotations
@@ -18,67 +19,24 @@ import os
 import random
 import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from harness.offspring import ProcessTracker
+from harness.state_runs import ENDLESS, REKNIT, TORCHRUN, Run, blocked_share, measure_throughput
 
-SCRIPT = str(Path(__file__).resolve().parent / "workloads" / "state_workloads.py")
 RANKS = 3
 SIZES = {"ema": (400, 10), "gan": (400, 10), "contrastive": (400, 10), "fsdp": (400, 10), "distilgpt2": (10, 3)}
-"""Steps and kills of each script."""
+"""Steps and kills of each script that is resumed."""
+THROUGHPUT_SCRIPTS = ("mlp", "distilgpt2")
+"""The overhead of these scripts is measured together with their throughput."""
 MAX_STEPS_REPEATED = 2
 MAX_OVERHEAD = 0.03
-MAX_DIFFERENCE_FROM_STOCK = 1e-4
-MIN_SNAPSHOTS, MIN_SECONDS = 5, 8.0  # Of the overhead measurement.
-TIMEOUT = 900.0
-TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={RANKS}"]
-REKNIT = [sys.executable, "-m", "reknit.cli", "run", "--max-restarts=100", f"--nproc-per-node={RANKS}"]
-
-
-class Run:
-    """One launch of a training script in its own directory."""
-
-    def __init__(self, offspring: ProcessTracker, root: Path, launcher: list[str], script: str, mode: str) -> None:
-        self.directory = root / mode
-        self.directory.mkdir()
-        self._log = self.directory / "output.log"
-        variables = {"OMP_NUM_THREADS": "1", "REKNIT_HOME": str(self.directory / "home")}
-        if mode == "overhead":
-            variables |= {"REKNIT_LOG_LEVEL": "debug"}
-        steps = 10**9 if mode == "overhead" else SIZES[script][0]
-        with self._log.open("wb") as log:
-            self.process = subprocess.Popen(
-                [*launcher, SCRIPT, script, mode, str(steps)],
-                cwd=self.directory,
-                env=offspring.environment(mode, variables),
-                stdout=log,
-                stderr=log,
-            )
-
-    def output(self) -> str:
-        return self._log.read_text(errors="replace")
-
-    def steps(self, rank: int) -> list[dict[str, Any]]:
-        file = self.directory / f"steps-{rank}.jsonl"
-        return [json.loads(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
-
-    def wait_until(self, condition: Callable[[], object], interval: float = 0.02) -> None:
-        deadline = time.monotonic() + TIMEOUT
-        while not condition():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit(f"the run ended early or timed out:\n{self.output()[-4000:]}")
-            time.sleep(interval)
-
-    def results(self) -> list[dict[str, Any]]:
-        if self.process.wait(TIMEOUT):
-            raise SystemExit(f"the run failed:\n{self.output()[-4000:]}")
-        return [json.loads((self.directory / f"result-{rank}.json").read_text()) for rank in range(RANKS)]
+MIN_THROUGHPUT = 0.95
+MIN_SNAPSHOTS, MIN_SECONDS = 5, 8.0  # Of a separate overhead measurement.
 
 
 def kill_ranks(run: Run, steps: int, kills: int, rng: random.Random) -> list[tuple[int, float]]:
@@ -122,64 +80,71 @@ def measure_recovery(run: Run, sent: list[tuple[int, float]]) -> dict[str, Any]:
     }
 
 
-def measure_overhead(run: Run) -> dict[str, Any]:
-    """Measure whole snapshot intervals, from the second snapshot on. The first two allocate the memory."""
-
-    def snapshots() -> list[int]:
-        lines = [line for line in run.output().splitlines() if "snapshot taken" in line and "rank=0" in line]
-        return [int(line.partition("step=")[2].split()[0]) for line in lines][1:]
-
-    run.wait_until(snapshots, 0.5)
-    time.sleep(MIN_SECONDS)
-    run.wait_until(lambda: len(snapshots()) > MIN_SNAPSHOTS, 0.5)
-    taken = snapshots()
-    run.wait_until(lambda: len(run.steps(0)) > taken[-1] + 1, 0.5)
-    run.process.terminate()
-    run.process.wait(TIMEOUT)
-    # The time between steps n and n + 1 is logged with step n + 1, which has the index n.
-    window = [run.steps(rank)[taken[0] : taken[-1] + 1] for rank in range(RANKS)]
-    between = sum(max(record["between"] for record in step) for step in list(zip(*window, strict=True))[1:])
-    return {"overhead": round(between / (window[0][-1]["time"] - window[0][0]["time"]), 4), "snapshots": len(taken) - 1}
-
-
-def measure(script: str, rng: random.Random) -> dict[str, Any]:
+def measure_overhead(script: str) -> dict[str, Any]:
+    """Measure whole snapshot intervals after the warmup."""
     with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as offspring:
-        expected = Run(offspring, Path(path), TORCHRUN, script, "reference").results()
-        run = Run(offspring, Path(path), REKNIT, script, "kills")
-        sent = kill_ranks(run, *SIZES[script], rng)
-        identical = [result["digest"] for result in run.results()] == [result["digest"] for result in expected]
-        return {
-            "script": script,
-            "identical": identical,
-            **measure_recovery(run, sent),
-            **measure_overhead(Run(offspring, Path(path), REKNIT, script, "overhead")),
-            "difference_from_stock": max(result["difference"] for result in expected),
-        }
+        run = Run(offspring, Path(path, "overhead"), REKNIT, RANKS, script, "overhead", ENDLESS)
+        first = run.warm_up()
+
+        def later_snapshots() -> list[int]:
+            return [index for index in run.snapshots() if index > first]
+
+        time.sleep(MIN_SECONDS)
+        run.wait_until(lambda: len(later_snapshots()) >= MIN_SNAPSHOTS, 0.5)
+        taken = later_snapshots()
+        return {"overhead": blocked_share(run, first, taken[-1]), "snapshots": len(taken)}
+
+
+def measure_resume(script: str, rng: random.Random) -> dict[str, Any]:
+    steps, kills = SIZES[script]
+    with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as offspring:
+        expected = Run(offspring, Path(path, "reference"), TORCHRUN, RANKS, script, "reference", steps).results()
+        run = Run(offspring, Path(path, "kills"), [*REKNIT, "--max-restarts=100"], RANKS, script, "kills", steps)
+        sent = kill_ranks(run, steps, kills, rng)
+        return {"identical": run.results() == expected, **measure_recovery(run, sent)}
+
+
+def measure(script: str, only: str | None, rng: random.Random) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    if script in SIZES and only != "throughput":
+        found |= measure_resume(script, rng)
+        if script not in THROUGHPUT_SCRIPTS:
+            found |= measure_overhead(script)
+    if script in THROUGHPUT_SCRIPTS and only != "resume":
+        found |= measure_throughput(script)
+    return found
 
 
 def missed_targets(row: dict[str, Any]) -> list[str]:
     targets = {
-        "identical": row["identical"],
-        "kills": row["kills"] == SIZES[row["script"]][1],
-        "steps_repeated_max": row["steps_repeated_max"] <= MAX_STEPS_REPEATED,
-        "overhead": row["overhead"] <= MAX_OVERHEAD,
-        "difference_from_stock": row["difference_from_stock"] <= MAX_DIFFERENCE_FROM_STOCK,
+        "identical": bool,
+        "kills": lambda kills: kills == SIZES[row["script"]][1],
+        "steps_repeated_max": lambda steps: steps <= MAX_STEPS_REPEATED,
+        "overhead": lambda share: share <= MAX_OVERHEAD,
+        "throughput_vs_torchrun": lambda ratio: ratio >= MIN_THROUGHPUT,
     }
-    return [f"{row['script']}: {name} is {row[name]}" for name, met in targets.items() if not met]
+    missed = [name for name, is_met in targets.items() if name in row and not is_met(row[name])]
+    return [f"{row['script']}: {name} is {row[name]}" for name in missed]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--scripts", nargs="+", choices=SIZES, default=list(SIZES))
+    scripts = list(dict.fromkeys([*THROUGHPUT_SCRIPTS, *SIZES]))
+    parser.add_argument("--scripts", nargs="+", choices=scripts, default=scripts)
+    parser.add_argument("--only", choices=("resume", "throughput"), help="run only one of the two parts")
     parser.add_argument("--seed", type=int, help="seed for the choice of ranks and moments")
     parser.add_argument("--json", action="store_true", help="print one JSON document")
     args = parser.parse_args()
     rng = random.Random(args.seed)
     rows = []
     for script in args.scripts:
-        rows.append(measure(script, rng))
+        if not (found := measure(script, args.only, rng)):
+            continue
+        rows.append({"script": script, **found})
         line = "  ".join(f"{name}={value}" for name, value in rows[-1].items())
         print(line, file=sys.stderr if args.json else sys.stdout, flush=True)
+    if not rows:
+        parser.error(f"none of these scripts has the part {args.only}")
     if args.json:
         print(json.dumps(rows, indent=2))
     missed = [message for row in rows for message in missed_targets(row)]

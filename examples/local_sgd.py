@@ -54,7 +54,7 @@ averager = PeriodicModelAverager(period=AVERAGING_PERIOD, warmup_steps=WARMUP_ST
 counters = StepCounters(hook_state, averager)
 
 # DDP's constructor has copied rank 0's weights to all ranks. The loop then restores the weights of each rank.
-state = reknit.State(model=model, optimizer=optimizer, counters=counters, ordered_reduction=False, snapshot_every=10)
+state = reknit.State(model=model, optimizer=optimizer, counters=counters, snapshot_every=10)
 for epoch in state.loop(range(3)):
     sampler.set_epoch(epoch)
     for inputs, targets in state.loop(loader):

@@ -43,17 +43,13 @@ model = DistributedDataParallel(
     nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 1)),
     # The hook starts collectives from callbacks. With several buckets, their order could differ between the ranks.
     bucket_cap_mb=1024,
-    # Without this option, DDP reorders the bucket after the first iteration of each process. The saved errors and
-    # factors would then be applied to the wrong parameters in the first iteration after a restart.
-    find_unused_parameters=True,
 )
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
-# The hook needs its own process group, because DDP's all-reduce of the unused parameters runs at the same time.
-powersgd = SavedPowerSGDState(dist.new_group(), matrix_approximation_rank=2, start_powerSGD_iter=10)
+powersgd = SavedPowerSGDState(process_group=None, matrix_approximation_rank=2, start_powerSGD_iter=10)
 model.register_comm_hook(powersgd, powerSGD_hook)
 
-state = reknit.State(model=model, optimizer=optimizer, powersgd=powersgd, ordered_reduction=False, snapshot_every=10)
+state = reknit.State(model=model, optimizer=optimizer, powersgd=powersgd, snapshot_every=10)
 for epoch in state.loop(range(3)):
     sampler.set_epoch(epoch)
     for inputs, targets in state.loop(loader):

@@ -43,16 +43,22 @@ class Contender:
             _send(self._stopped, signal.SIGSTOP)
             self._since = time.time()
 
+    def before_resume(self) -> None:
+        """Act at the end of a pause, while the processes are still stopped. Subclasses may override this."""
+
     def resume(self) -> None:
         """Resume the run's processes, youngest first."""
         if self._stopped:
             self.stops.append((self._since, time.time()))
+            self.before_resume()
             _send(self._stopped[::-1], signal.SIGCONT)
             self._stopped = []
 
 
-def take_turns(runs: Sequence[Contender], within: float) -> None:
-    """Alternate between the runs until all have finished.
+def take_turns(
+    runs: Sequence[Contender], within: float, turn: float = TURN, between_turns: Callable[[], None] = lambda: None
+) -> None:
+    """Alternate between the runs until all have finished. `between_turns` takes no time from any run.
 
     Raises:
         NotInTime: If the runs have not finished after `within` seconds.
@@ -69,8 +75,9 @@ def take_turns(runs: Sequence[Contender], within: float) -> None:
             for other in runs:
                 if other is not run:
                     other.stop()
+            between_turns()
             run.resume()
-            time.sleep(TURN)
+            time.sleep(turn)
     finally:
         for run in runs:
             run.resume()

@@ -1,17 +1,20 @@
 """The training scripts of `bench/state.py`: `state_workloads.py WORKLOAD MODE STEPS`.
 
-MODE `reference` trains with stock DDP or FSDP and then with `reknit.State`, and compares the weights. `kills` takes a
-snapshot after every step. `overhead` uses the default interval. Each rank appends its steps to `steps-RANK.jsonl`.
+The MODEs `reference` and `peer` train without `reknit.State`. A peer waits after its warmup until the benchmark removes
+the file `waiting`. `kills` takes a snapshot after every step. `default` and `overhead` use the default interval, and
+`overhead` aligns the ranks after each step. Each rank appends its steps to `steps-RANK.jsonl`.
 """
 
 import hashlib
 import json
+import mmap
 import os
 import signal
 import sys
 import time
 from pathlib import Path
 
+import models
 import torch
 import torch.distributed as dist
 import torch.distributed.nn
@@ -20,17 +23,35 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-import reknit
+PEER_WARMUP_STEPS = 3  # DDP rebuilds its buckets in the second step.
 
 workload, mode, steps = sys.argv[1], sys.argv[2], int(sys.argv[3])
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 
 
+def exclude_pauses_from_clock():
+    """Make `time.monotonic` stand still while the benchmark has stopped this process to let other jobs run."""
+    with Path("paused").open("r+b") as file:
+        paused = memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
+    real = time.monotonic
+
+    def monotonic():
+        while True:
+            before, now = paused[0], real()
+            if before == paused[0]:
+                return now - before
+
+    time.monotonic = monotonic
+
+
 class Trap:
     """A state item that kills its rank in the middle of a snapshot or a restore when the benchmark requests it."""
 
+    snapshots = 0
+
     def state_dict(self):
+        self.snapshots += 1
         self.spring("snapshot")
 
     def load_state_dict(self, _):
@@ -55,6 +76,20 @@ def language_model():
         start = int(torch.randint(len(tokens) - 32, ()))
         batch = tokens[None, start : start + 32]
         model(batch, labels=batch).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    return {"model": model, "optimizer": optimizer}, step
+
+
+def mlp():
+    model = DistributedDataParallel(models.mlp())
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
+    inputs, labels = models.vectors().tensors
+
+    def step(_):
+        batch = torch.randint(len(inputs), (models.BATCH // dist.get_world_size(),))
+        F.cross_entropy(model(inputs[batch]), labels[batch]).backward()
         optimizer.step()
         optimizer.zero_grad()
 
@@ -93,24 +128,29 @@ def small_model():
     return items | {"ema": {"ema": ema}, "gan": {"critic": critic, "other": critic_optimizer}}.get(workload, {}), step
 
 
-def train(*, with_state):
+def train():
     """Train, and return this rank's weights and buffers."""
     torch.manual_seed(0)
-    items, step = language_model() if workload == "distilgpt2" else small_model()
+    items, step = {"distilgpt2": language_model, "mlp": mlp}.get(workload, small_model)()
     torch.manual_seed(1 + rank)
-    loop = range(1, steps + 1)
-    if with_state:
-        loop = reknit.State(**items, trap=Trap(), snapshot_every=1 if mode == "kills" else None).loop(loop)
+    loop, trap = range(1, steps + 1), Trap()
+    if mode not in ("reference", "peer"):
+        import reknit
+
+        loop = reknit.State(**items, trap=trap, snapshot_every=1 if mode == "kills" else None).loop(loop)
     attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
     with Path(f"steps-{rank}.jsonl").open("a", buffering=1) as log:
         ended = time.time()
         for number in loop:
-            between = time.time() - ended
+            record = {"step": number, "attempt": attempt, "pid": os.getpid(), "between": (ended, time.time())}
             step(number)
-            record = {"step": number, "attempt": attempt, "pid": os.getpid(), "time": time.time(), "between": between}
-            log.write(json.dumps(record) + "\n")
+            log.write(json.dumps(record | {"time": time.time(), "snapshots": trap.snapshots}) + "\n")
             if mode == "overhead":
                 dist.barrier()  # Waiting for a slower rank must not count as time between steps.
+            if mode == "peer" and number == PEER_WARMUP_STEPS and rank == 0:
+                (gate := Path("waiting")).touch()
+                while gate.exists():
+                    time.sleep(0.05)
             ended = time.time()
     tensors = [
         tensor for item in items.values() if isinstance(item, nn.Module) for tensor in item.state_dict().values()
@@ -118,15 +158,12 @@ def train(*, with_state):
     return [tensor.to_local() if hasattr(tensor, "to_local") else tensor for tensor in tensors]
 
 
-stock = train(with_state=False) if mode == "reference" else None
-weights = train(with_state=True)
+if mode == "default":
+    exclude_pauses_from_clock()
+weights = train()
 digest = hashlib.sha256()
 for tensor in weights:
     digest.update(tensor.contiguous().numpy())
-difference = max(
-    float((ours - theirs).double().abs().max() / max(1.0, theirs.double().abs().max()))
-    for ours, theirs in zip(weights, stock or weights, strict=True)
-)
-Path(f"result-{rank}.json").write_text(json.dumps({"digest": digest.hexdigest(), "difference": difference}))
+Path(f"result-{rank}.json").write_text(json.dumps({"digest": digest.hexdigest()}))
 dist.barrier()
 dist.destroy_process_group()

@@ -7,14 +7,15 @@ import socket
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from torch.nn.parallel import DistributedDataParallel
+from torch import nn
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import agent_channel
 
 from .capture import capture
-from .ddp import ordered_reduction as ordered
+from .ddp.bucket_order import ddp_models
+from .ddp.ordered_reduction import OrderedHooks
 from .group import report
 from .items import Items
 
@@ -37,15 +38,13 @@ class State:
 
     Args:
         snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the time.
-        ordered_reduction: Whether to register a communication hook on each ``DistributedDataParallel`` item that adds
-            gradients in rank order. Without it, a resumed run can differ by rounding.
         on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after resuming with a different world size.
         skip_restore_check: The names of items that must not be read back after a restore, for example because their
             ``state_dict()`` has side effects or their ``load_state_dict()`` ignores some tensors on purpose.
         **items: The state to save.
 
     Raises:
-        UsageError: If an option is invalid, or if a model already has a communication hook.
+        UsageError: If an option is invalid.
 
     Example::
 
@@ -64,13 +63,17 @@ class State:
         self,
         *,
         snapshot_every: int | None = None,
-        ordered_reduction: bool = True,
         on_resize: Callable[[int, int], object] | None = None,
         skip_restore_check: Collection[str] = (),
         **items: Any,
     ) -> None:
         if snapshot_every is not None and (type(snapshot_every) is not int or snapshot_every < 1):
             raise UsageError(f"snapshot_every must be a positive number of steps, not {snapshot_every!r}")
+        if "ordered_reduction" in items:
+            raise UsageError(
+                "State no longer has the option ordered_reduction",
+                hint="remove it; State keeps DDP's own all-reduce or your communication hook, and resumes exactly",
+            )
         for name in items:
             _check_name(name)
         if isinstance(skip_restore_check, str) or not set(skip_restore_check) <= items.keys():
@@ -78,7 +81,7 @@ class State:
                 f"skip_restore_check must be a list of the names of declared items, not {skip_restore_check!r}",
                 hint=f"the declared items are: {', '.join(items)}",
             )
-        runner = _Runner(Items(items), snapshot_every or 0, ordered_reduction, on_resize, skip_restore_check)
+        runner = _Runner(Items(items), snapshot_every or 0, on_resize, skip_restore_check)
         object.__setattr__(self, "_runner", runner)
 
     def loop(self, iterable: Iterable[T]) -> Loop[T]:
@@ -108,6 +111,8 @@ class State:
         """
         _check_name(name)
         self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
+        if isinstance(value, nn.Module):
+            self._runner.hooks.register(ddp_models(self._runner.items))
 
 
 class Loop(Generic[T]):
@@ -134,13 +139,12 @@ class _Runner:
         self,
         items: Items,
         snapshot_every: int,
-        ordered_reduction: bool,
         on_resize: Callable[[int, int], object] | None,
         unchecked: Collection[str],
     ) -> None:
         self.items, self._unchecked = items, unchecked
         self.open_loops = 0
-        self._snapshot_every, self._ordered_reduction, self._on_resize = snapshot_every, ordered_reduction, on_resize
+        self._snapshot_every, self._on_resize = snapshot_every, on_resize
         self._loops: Loops | None = None
         self._checked = False
         self._agent = agent_channel.to_agent()
@@ -149,22 +153,11 @@ class _Runner:
                 "warning: State saves nothing in this process. It works in restart mode, in the Python process that "
                 "`reknit run` starts, and not in a child process or with --no-python."
             )
-        self._hooks = self._install_hooks()
-
-    def _install_hooks(self) -> list[ordered.HookState]:
-        compress = WORKER in os.environ and from_env(WORKER, WorkerContext).gradient_dtype == "bf16"
-        models = {
-            submodule: name
-            for name, module in (self.items.modules().items() if self._ordered_reduction else ())
-            for submodule in module.modules()
-            if isinstance(submodule, DistributedDataParallel)
-        }
-        if compress and not models:
-            report(
-                "warning: --gradient-dtype bf16 has no effect, because State has not registered its communication "
-                "hook on any DistributedDataParallel model"
-            )
-        return [ordered.install(name, model, compress=compress) for model, name in models.items()]
+        self.hooks = OrderedHooks("ring", compress=False)
+        if self._agent is not None:
+            context = from_env(WORKER, WorkerContext)
+            self.hooks = OrderedHooks(context.reduction, compress=context.gradient_dtype == "bf16")
+        self.hooks.register(ddp_models(items))
 
     def run(self, iterable: Iterable[T]) -> Iterator[T]:
         return self._counting(
@@ -187,7 +180,7 @@ class _Runner:
             from .coordinator import Coordinator  # noqa: PLC0415
             from .loops.nested_loops import Loops  # noqa: PLC0415
 
-            coordinator = Coordinator(self.items, agent, snapshot_every=self._snapshot_every, hooks=self._hooks)
+            coordinator = Coordinator(self.items, agent, snapshot_every=self._snapshot_every, hooks=self.hooks)
             self._loops = Loops(self.items, coordinator, self._on_resize, self._unchecked)
         return self._loops
 

@@ -6,7 +6,7 @@ import collections
 import dataclasses
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -21,7 +21,8 @@ from reknit.worker.process.step_counter import StepCounter
 from . import schedule
 from .capture import capture
 from .checkpoints.rank_checkpoints import Checkpoints
-from .ddp.ordered_reduction import HookState
+from .ddp.bucket_order import BucketOrders
+from .ddp.ordered_reduction import OrderedHooks
 from .ddp.reduction_servers import RankServers
 from .deferred_sigterm import DeferredSigterm
 from .description import LOOPS
@@ -50,7 +51,7 @@ class Coordinator:
         items: The objects that were passed to ``State``.
         agent: The socket to the agent.
         snapshot_every: Steps between two snapshots; 0 selects the interval from their cost.
-        hooks: The states of the communication hooks that add the gradients in rank order.
+        hooks: The communication hooks for reduction servers and bf16 gradients.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class Coordinator:
         agent: socket.socket,
         *,
         snapshot_every: int,
-        hooks: Sequence[HookState],
+        hooks: OrderedHooks,
     ) -> None:
         self._items, self._agent = items, agent
         self._context = from_env(WORKER, WorkerContext)
@@ -85,24 +86,26 @@ class Coordinator:
         self._announced = agent_channel.Looping(looping=False)
         self._stop: agent_channel.StopRequested | None = None
         self._stopped = False
+        self.bucket_orders = BucketOrders(items, self.group.report)
         self._servers = self._connect_servers(hooks, attached)
 
-    def _connect_servers(self, hooks: Sequence[HookState], attached: agent_channel.Attached) -> RankServers | None:
+    def _connect_servers(self, hooks: OrderedHooks, attached: agent_channel.Attached) -> RankServers | None:
         """Let the communication hooks use the run's reduction servers, and return None if none of them can."""
-        method = self._context.reduction
-        eligible = [hook for hook in hooks if hook.may_use_servers(method)]
-        if not eligible:
-            if method == "servers":
+        if self._context.gradient_dtype == "bf16" and not hooks.states:
+            self.group.report(
+                "warning: --gradient-dtype bf16 has no effect, because State has no DistributedDataParallel model"
+            )
+        if not (eligible := hooks.eligible_for_servers()):
+            if self._context.reduction == "servers":
                 self.group.report(
-                    "warning: --reduction servers has no effect, because State has not registered its communication "
-                    "hook on a DistributedDataParallel model that spans all ranks"
+                    "warning: --reduction servers has no effect, because State has no DistributedDataParallel model "
+                    "that spans all ranks"
                 )
             return None
         servers = RankServers(self._context, self.group, self._agent, sum(hook.gradient_bytes for hook in eligible))
         for event in attached.servers:
             servers.pool.on_event(event)
-        for hook in eligible:
-            hook.servers = servers
+        hooks.use(servers)
         return servers
 
     def find_saved(self) -> SavedState | None:
@@ -158,7 +161,8 @@ class Coordinator:
         if self._step == self._check.last_step:
             self._conclude_check()
         if first or self._step >= self._next_coordination or 0 < self._check.test_step <= self._step:
-            self._meet(locate, postpone=not resumable or self._items.has_unreduced_gradients())
+            postpone = self.bucket_orders.postpones_snapshot()  # This is collective, so it must not be skipped.
+            self._meet(locate, postpone=postpone or not resumable or self._items.has_unreduced_gradients())
 
     def loop_ended(self, locate: Locate) -> None:
         """Write and commit a checkpoint after an outermost ``state.loop()`` has finished."""

@@ -194,7 +194,8 @@ class JobSettings:
         "auto",
         "Who adds the gradients in ring mode and with reknit.State. `ring` uses only the workers, `servers` uses the "
         "job's reduction servers while any are left, and `auto` uses the servers if their measured bandwidth makes "
-        "them faster. The result is the same.",
+        "them faster. In ring mode, the result is the same. With reknit.State, `servers` replaces DDP's all-reduce, "
+        "which changes rounding, and `auto` considers the servers only with --gradient-dtype bf16.",
         metavar="auto|ring|servers",
     )
     gradient_dtype: Literal["fp32", "bf16"] = _setting(
@@ -293,7 +294,8 @@ class NodeSettings:
     reduction_servers: NonNegativeInt = _setting(
         0,
         "Number of reduction servers to start on this node, for example to try them out. Servers are faster than "
-        "the ring only on separate machines, where `reknit service reduction` starts them.",
+        "the ring only on separate machines, where `reknit service reduction` starts them. In restart mode, this "
+        "implies --reduction servers.",
     )
     overlap: bool = _setting(
         False,

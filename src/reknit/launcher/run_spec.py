@@ -162,6 +162,9 @@ def build_launch_spec(
         autoscale=_autoscale(job_settings.autoscale),
         gossip=job_settings.gossip if job_settings.nnodes.most > 1 else "off",
     )
+    if node.reduction_servers and not job_settings.ring:
+        # `State` uses servers only on request. The request is part of the run, so that the ranks of all nodes agree.
+        spec = msgspec.structs.replace(spec, reduction="servers")
     if key is not None:
         check_torch_connections(node, spec)
     at_terminal = sys.stdin is not None and sys.stdin.isatty()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import datetime
 import importlib
+import itertools
 import json
 import operator
 import os
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 _DUMP_FUNCTION, _NCCL_DUMP_FUNCTION = "_dump_fr_trace_json", "_dump_nccl_trace_json"
 _BUFFER_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")  # The first takes precedence.
+_DDP_LOGGING_SAMPLE_RATE = 100  # The default, which DDP does not expose.
 
 DYNAMO_MODULE = "torch._dynamo"
 """The module that torch imports when a script creates its first optimizer."""
@@ -145,6 +147,67 @@ def state_dict_metadata(state: Any) -> Any:
 def set_state_dict_metadata(state: Any, metadata: Any) -> None:
     """Attach module versions where ``Module.load_state_dict`` looks for them."""
     state._metadata = metadata
+
+
+# --------------------------------------------------------------------------------------------- DistributedDataParallel
+# A bucket order lists the indices of the parameters in each bucket, in the format of DDP's logging data: "3 2, 1 0".
+
+
+def bucket_configuration(model: Any) -> str:
+    """Return a description of the arguments and parameters from which DDP derives its buckets."""
+    data = model._get_ddp_logging_data()
+    sizes = [data[key] for key in ("num_parameter_tensors", "bucket_sizes", "bucket_cap_bytes")]
+    return repr([*sizes, model.find_unused_parameters, model.static_graph])
+
+
+def has_traced_static_graph(model: Any) -> bool:
+    """Return whether a model has a static graph and has run its first backward pass."""
+    return bool(model.static_graph and model._static_graph_delay_allreduce_enqueued)
+
+
+def rebuild_buckets(model: Any) -> bool:
+    """Rebuild the buckets if the next forward pass would, and return whether it happened. This is collective."""
+    rebuilt: bool = model.reducer._rebuild_buckets()
+    model._has_rebuilt_buckets |= rebuilt
+    return rebuilt
+
+
+def bucket_order(model: Any) -> str:
+    """Return the order of the buckets that DDP has rebuilt, or an empty string if it has not rebuilt them."""
+    if not model._has_rebuilt_buckets:
+        return ""
+    key = "rebuilt_per_bucket_param_indices"
+    if key not in model._get_ddp_logging_data():  # DDP updates this data only in some forward passes.
+        model._set_ddp_runtime_logging_sample_rate(1)
+        model.logger.set_runtime_stats_and_log()
+        model._set_ddp_runtime_logging_sample_rate(_DDP_LOGGING_SAMPLE_RATE)
+    return str(model._get_ddp_logging_data()[key])
+
+
+def set_bucket_order(model: Any, order: str) -> bool:
+    """Rebuild the buckets in the given order, without communication. Return False if DDP has already rebuilt them.
+
+    When DDP rebuilds its buckets, it adopts those that rank 0 broadcasts: first the indices and the number of buckets,
+    and then the length of each bucket. For this one call, the reducer gets a process group that supplies these values.
+    """
+    torch = sys.modules["torch"]
+    buckets = [[int(index) for index in bucket.split()] for bucket in order.split(",")]
+    messages = [[*itertools.chain(*buckets), len(buckets)], [len(bucket) for bucket in buckets]]
+
+    class SavedBroadcasts(torch.distributed.ProcessGroup):  # type: ignore[name-defined,misc]
+        def broadcast(self, tensors: list[torch.Tensor], *_: object) -> Any:  # type: ignore[name-defined]
+            tensors[0].copy_(torch.tensor(messages.pop(0), device="cpu").view_as(tensors[0]))
+            done = torch.futures.Future()
+            done.set_result(tensors)
+            return torch._C._distributed_c10d._create_work_from_future(done)
+
+    group = SavedBroadcasts(0, 1)
+    model.reducer._push_all_rebuilt_params()  # DDP rebuilds its buckets only if it has recorded some order.
+    model.reducer._update_process_group(group)
+    try:
+        return rebuild_buckets(model)
+    finally:
+        model.reducer._update_process_group(model.process_group)
 
 
 # -------------------------------------------------------------------------------------------------------- Data loading

@@ -155,6 +155,26 @@ def _probe_unreduced_gradients() -> None:
         dist.destroy_process_group()
 
 
+def _probe_bucket_order() -> None:
+    import torch
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
+    try:
+        for static_graph, order in ((False, ""), (True, "0, 1")):
+            model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1), static_graph=static_graph)
+            _torch_compat.bucket_configuration(model)
+            _expect("the initial bucket order", _torch_compat.bucket_order(model), "")
+            if order:
+                _expect("setting the bucket order", _torch_compat.set_bucket_order(model, order), True)
+            model(torch.ones(1, 1)).sum().backward()
+            _expect("the first pass of a static graph", _torch_compat.has_traced_static_graph(model), static_graph)
+            _expect("rebuilding the buckets", _torch_compat.rebuild_buckets(model), not order)
+            _expect("the rebuilt bucket order", _torch_compat.bucket_order(model), order or "1 0")
+    finally:
+        dist.destroy_process_group()
+
+
 def _probe_wrapper_names() -> None:
     import torch
 
@@ -180,11 +200,17 @@ GROUP_TIMEOUT = Feature(
     "the collectives of reknit.State time out after 30 minutes",
     _probe_group_timeout,
 )
+BUCKET_ORDER = Feature(
+    "saving the order of DDP's gradient buckets",
+    "with three or more ranks, a resumed run can differ by rounding",
+    _probe_bucket_order,
+)
 RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
 NCCL_TRANSPORT = Feature("the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport)
 FEATURES = (
     HANG_DETECTION,  # This is first, because torch configures its flight recorder with the first process group.
     GROUP_TIMEOUT,
+    BUCKET_ORDER,
     RING_MODE,
     NCCL_TRANSPORT,
     Feature("removing wrapper prefixes from weight names", "exported names may keep a prefix", _probe_wrapper_names),

@@ -54,7 +54,8 @@ import torch.distributed as dist
 dist.init_process_group("gloo")
 reference, dtype, size = copy.deepcopy(module), getattr(torch, sys.argv[1]), dist.get_world_size()
 model = nn.parallel.DistributedDataParallel(module, bucket_cap_mb=0.01)
-state = reknit.State(model=model, optimizer=optimizer, snapshot_every=1)
+state = reknit.State(optimizer=optimizer, snapshot_every=1)
+state.model = model  # A model that is assigned later gets the hook too.
 for step in state.loop(range(STEPS)):
     wait_at_gate(step)
     batches = torch.randn(size, 4, 8, generator=torch.Generator().manual_seed(step))

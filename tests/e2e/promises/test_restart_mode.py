@@ -1,4 +1,4 @@
-"""Restart mode gives the results of torchrun. The reference is always a real torchrun job without failures."""
+"""Restart mode gives the results of torchrun. The reference is a torchrun job without `State` or failures."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def results(directory: Path) -> list[Json]:
 
 def run_torchrun(directory: Path, script: str, ranks: int) -> list[Json]:
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}", script]
-    env = Sandbox(directory).env | {"OMP_NUM_THREADS": "1"}
+    env = Sandbox(directory).env | {"OMP_NUM_THREADS": "1", "WITHOUT_STATE": "1"}
     subprocess.run(command, cwd=directory, env=env, check=True, timeout=TIMEOUT)
     assert len(results(directory)) == ranks
     return results(directory)

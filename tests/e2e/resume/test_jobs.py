@@ -25,7 +25,7 @@ FSDP = {"FSDP": "1", "ACCUMULATE": "3", "EPOCHS": "8"}  # 96 steps on two ranks.
 
 @pytest.fixture(scope="module")
 def ddp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    scripts = {"state_training": {"ACCUMULATE": "3"}, "ordered_reduction": {}}
+    scripts = {"state_training": {"ACCUMULATE": "3"}, "ordered_reduction": {}, "bucket_order": {}}
     return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(3), scripts)
 
 
@@ -86,6 +86,11 @@ def test_ddp_result_is_bitwise_identical_after_kills(sandbox: Sandbox, ddp_under
 def test_ordered_reduction_matches_stock_ddp_and_rejects_second_hook(ddp_under_torchrun: dict[str, Outcome]) -> None:
     """The assertions are in the script."""
     assert ddp_under_torchrun["ordered_reduction"].result == "RESULT passed"
+
+
+def test_new_ddp_instance_with_restored_buckets_matches_stock_ddp(ddp_under_torchrun: dict[str, Outcome]) -> None:
+    """The assertions are in the script."""
+    assert ddp_under_torchrun["bucket_order"].result == "RESULT passed"
 
 
 def test_each_kind_of_loader_resumes_exactly(sandbox: Sandbox) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from .pairwise import Row, cover
 
-RANKS = {"ddp": 2, "fsdp": 2, "hsdp": 4, "tensor": 2, "pipeline": 2}
+RANKS = {"ddp": 3, "fsdp": 2, "hsdp": 4, "tensor": 2, "pipeline": 2}
 EPOCHS, STEPS_PER_EPOCH, MAX_STEPS = 4, 5, 18
 ACCUMULATE = 2  # An accumulation across steps spans the end of every other epoch.
 EVALUATE_EVERY = 3

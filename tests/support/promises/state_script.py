@@ -1,4 +1,9 @@
-"""A DDP script that declares its state with `reknit.State` and saves no checkpoint of its own."""
+"""A DDP script that declares its state with `reknit.State` and saves no checkpoint of its own.
+
+With WITHOUT_STATE in the environment, it is a plain DDP script. The model is assigned after `State` is created.
+"""
+
+import os
 
 import torch
 import torch.distributed as dist
@@ -17,10 +22,14 @@ sampler = DistributedSampler(data)
 loader = DataLoader(data, batch_size=16, sampler=sampler)
 torch.manual_seed(dist.get_rank())
 
-state = reknit.State(model=model, optimizer=optimizer, snapshot_every=1)
-for epoch in state.loop(range(3)):
+if os.environ.get("WITHOUT_STATE"):
+    loop = iter
+else:
+    state = reknit.State(optimizer=optimizer, snapshot_every=1)
+    state.model, loop = model, state.loop
+for epoch in loop(range(3)):
     sampler.set_epoch(epoch)
-    for inputs, targets in state.loop(loader):
+    for inputs, targets in loop(loader):
         optimizer.zero_grad()
         functional.mse_loss(model(inputs), targets).backward()
         optimizer.step()

@@ -1,4 +1,4 @@
-"""Compares the communication hook of `reknit.State` with stock DDP, and across bucket layouts."""
+"""Compares the communication hook for reduction servers with stock DDP, and across bucket layouts."""
 
 import copy
 
@@ -8,8 +8,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-import reknit
 from reknit.runtime.errors import UsageError
+from reknit.worker.state.ddp.ordered_reduction import OrderedHooks
 
 dist.init_process_group("gloo")
 torch.manual_seed(0)
@@ -19,7 +19,7 @@ inputs = torch.randint(20, (3, 8), generator=torch.Generator().manual_seed(dist.
 
 def gradients(*, ordered, **options):
     model = DistributedDataParallel(copy.deepcopy(initial), **options)
-    reknit.State(model=model, ordered_reduction=ordered)
+    OrderedHooks("servers" if ordered else "auto", compress=False).register({"model": model})
     for batch in inputs:  # DDP rebuilds its buckets after the first iteration.
         model.zero_grad()
         with model.no_sync():
@@ -27,7 +27,7 @@ def gradients(*, ordered, **options):
         model(batch[4:]).square().sum().backward()
     if ordered:
         with pytest.raises(UsageError, match="hook"):
-            reknit.State(model=model)
+            OrderedHooks("servers", compress=False).register({"model": model})
     return [parameter.grad.to_dense() for parameter in model.parameters()]
 
 

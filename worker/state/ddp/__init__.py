@@ -1,1 +1,1 @@
-"""Makes ``DistributedDataParallel`` add gradients in the same order after a restart as before it."""
+"""Resumes ``DistributedDataParallel`` exactly, and connects it to reduction servers on request."""

@@ -1,15 +1,14 @@
-"""A DDP communication hook that sums gradients in rank order.
+"""A DDP communication hook that sums gradients in rank order, for reduction servers and for bf16 gradients.
 
-In the default all-reduce, the summation order depends on an element's position in its bucket, and DDP rebuilds its
-buckets after the first iteration. With three or more ranks, the first step after a restart would therefore have
-different rounding errors than in an uninterrupted run.
-
-The sum is computed with torch's collectives or on reduction servers. Both give the same bits.
+The sum is computed with torch's collectives or on reduction servers. Both give the same bits, so servers can come and
+go. The hook is slower than DDP's own all-reduce and rounds differently, so it is registered only on request.
 """
 
 # No `from __future__ import annotations`: DDP checks the hook's annotations by identity.
 
 import dataclasses
+import weakref
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from .reduction_servers import RankServers, ServerSum
 
 _GLOO_THREADS = 2  # The number of collectives that a gloo group runs at a time.
-_OPT_OUT = "pass ordered_reduction=False to State; a resumed run may then differ by rounding"
+_OPT_OUT = "run without --reduction servers, --reduction-servers and --gradient-dtype bf16"
 
 
 @dataclasses.dataclass(slots=True)
@@ -68,7 +67,34 @@ class HookState:
         return spans_all_ranks and (method == "servers" or (method == "auto" and self.on_cpu))
 
 
-def install(name: str, model: DistributedDataParallel, *, compress: bool) -> HookState:
+class OrderedHooks:
+    """Registers the hook on the DDP models of a ``State``, if the options of the run need it."""
+
+    def __init__(self, method: ReductionMethod, *, compress: bool) -> None:
+        self._method, self._compress = method, compress
+        self._servers: RankServers | None = None
+        self.states: weakref.WeakKeyDictionary[DistributedDataParallel, HookState] = weakref.WeakKeyDictionary()
+
+    def register(self, models: Mapping[str, DistributedDataParallel]) -> None:
+        """Register the hook on those of the named models that do not have it yet."""
+        if self._compress or self._method == "servers":
+            for name, model in models.items():
+                if model not in self.states:
+                    self.states[model] = _install(name, model, compress=self._compress)
+            self.use(self._servers)
+
+    def eligible_for_servers(self) -> list[HookState]:
+        """Return the states of the hooks that may use reduction servers."""
+        return [state for state in self.states.values() if state.may_use_servers(self._method)]
+
+    def use(self, servers: "RankServers | None") -> None:
+        """Let the eligible hooks use reduction servers, including those that are registered later."""
+        self._servers = servers
+        for state in self.eligible_for_servers():
+            state.servers = servers
+
+
+def _install(name: str, model: DistributedDataParallel, *, compress: bool) -> HookState:
     """Register the DDP communication hook that sums gradients in rank order. ``name`` is used in error messages.
 
     Raises:
@@ -76,7 +102,7 @@ def install(name: str, model: DistributedDataParallel, *, compress: bool) -> Hoo
     """
     if model.skip_all_reduce_unused_params:
         raise UsageError(
-            f"{name} uses skip_all_reduce_unused_params, which is not supported with ordered_reduction=True",
+            f"{name} uses skip_all_reduce_unused_params, which reduction servers and bf16 gradients do not support",
             hint=_OPT_OUT,
         )
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -85,7 +111,10 @@ def install(name: str, model: DistributedDataParallel, *, compress: bool) -> Hoo
     try:
         model.register_comm_hook(state, ordered_all_reduce)
     except RuntimeError as error:
-        raise UsageError(f"{name} already has a communication hook", hint=_OPT_OUT) from error
+        raise UsageError(
+            f"{name} already has a communication hook, but reduction servers and bf16 gradients need their own",
+            hint=_OPT_OUT,
+        ) from error
     return state
 
 

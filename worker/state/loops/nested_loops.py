@@ -270,6 +270,7 @@ class Loops:
             loop.iterable
         ):  # It has been loaded already, and would resume in the next epoch again.
             names -= {name for name in iterated if self._items.values[name] is loop.iterable}
+        self._coordinator.bucket_orders.restore(self._values.get("buckets", {}))
         restorer = Restorer(self._items, saved)
         restorer.restore(names)
         check_restored(self._items, saved, names - iterated - set(self._unchecked), group)
@@ -303,6 +304,7 @@ class Loops:
         values = {
             "iterations": [loop.at_iteration for loop in self._open[:-1]],
             "siblings": [self._outermost_loops, *(loop.inner_loops for loop in self._open[:-1])],
+            "buckets": self._coordinator.bucket_orders.read(),
             "iterable": innermost.state_dict() if skipping.saves_position(innermost) else None,
         }
         return msgpack_codec.encode(position), values
