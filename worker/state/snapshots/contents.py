@@ -40,7 +40,8 @@ class WrittenPart:
     def has_finite_parameters(self) -> bool:
         """Return whether the pieces of parameters in this part contain neither NaN nor Inf."""
         parameters = [self.description.tensors[index] for index in self.description.parameters]
-        return staging.are_finite(parameters, staging.pieces_of(parameters, self.part.slices), self.data)
+        pieces = staging.pieces_of(parameters, self.part.slices)
+        return all(staging.is_finite(self.data, piece, parameters[piece.tensor].dtype) for piece in pieces)
 
 
 class PartContents:
@@ -70,7 +71,6 @@ class PartContents:
             description,
             tensors=tuple(stored),
             position=position,
-            replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode()),
         )
         self._encoded = msgpack_codec.encode(self._description)
         private = slices.pop()
@@ -78,6 +78,7 @@ class PartContents:
         self.part = msgspec.structs.replace(
             header,
             slices=tuple(slices),
+            replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode()),
             description_offset=private.offset + private.size,
             description_size=len(self._encoded),
             description_digest=xxhash.xxh3_64_intdigest(self._encoded),
