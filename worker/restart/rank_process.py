@@ -132,13 +132,14 @@ class _Rank:
         self._reporter = ProgressReporter(agent, recorder, start.stall_after, record)
 
     def run(self, context: WorkerContext, args: list[str]) -> NoReturn:
+        # If this change of the environment were recorded as one by the script, torch could not be preloaded.
+        _torch_compat.enable_flight_recorder()
         packages_to_preload.record_baseline()
         if self._start.imports_file:
             packages_to_preload.record_import_order(self._start.environment, process_group_exists)
         mode.on_select_ring(self._select_ring)
         agent_channel.set_agent(self._agent)
         seed_generators(context)
-        _torch_compat.enable_flight_recorder()
         self._reporter.start()
         error = script_runner.run(self._order.script, args, module=self._order.module)
         if self._is_ring_worker:
