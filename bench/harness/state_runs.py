@@ -103,6 +103,8 @@ class Run:
         return [json.loads((self.directory / f"result-{rank}.json").read_text()) for rank in range(self.ranks)]
 
     def _has_preloaded(self) -> bool:
+        if "workers start more slowly" in self.output():
+            raise SystemExit(f"reknit does not preload the script's imports:\n{self.output()[-4000:]}")
         for pid in self.offspring.alive(self.directory.name):
             with contextlib.suppress(OSError):  # The process has exited.
                 if LOADED in Path(f"/proc/{pid}/cmdline").read_bytes():
