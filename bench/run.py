@@ -28,6 +28,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "all_killed": ("all_killed.py", "--kills", "2"),
     "goodput": ("goodput.py", "--quick"),
     "state": ("state.py", "--scripts", "ema", "fsdp"),
+    "late_resume": ("late_resume.py",),
     "join": ("join.py", "--joins", "3"),
     "monitor": ("monitor.py", "--calm", "30", "--only", "worker-lost,worker-stuck,straggler,memory-low:growth"),
     "membership_sim": ("membership_sim.py", "--quick"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import socket
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -81,18 +82,23 @@ class State:
         runner = _Runner(Items(items), snapshot_every or 0, ordered_reduction, on_resize, skip_restore_check)
         object.__setattr__(self, "_runner", runner)
 
-    def loop(self, iterable: Iterable[T]) -> Loop[T]:
+    def loop(self, iterable: Iterable[T], *, replay: bool = False) -> Loop[T]:
         """Iterate over ``iterable``, continuing at the saved position after a restart. Calls may be nested.
 
         The state is restored when the loop starts, not when ``State`` is created. All ranks must run the same
         iterations. To number the items, declare a counter: ``enumerate(state.loop(x))`` would count from zero again
         after a restart.
 
+        Args:
+            iterable: The epochs, steps or batches.
+            replay: Whether a resume loads and discards the consumed batches of a ``DataLoader``, instead of skipping
+                their indices. This is slow, but reproduces a random generator that the dataset keeps in each worker.
+
         Raises:
             StateError: After the first step, if an item cannot be serialized. The message names it. After a
                 restart, if an item has not loaded its saved tensors.
         """
-        return Loop(iterable, self._runner.run)
+        return Loop(iterable, functools.partial(self._runner.run, replay=replay))
 
     def __getattr__(self, name: str) -> Any:
         """Return the declared item with this name."""
@@ -166,9 +172,9 @@ class _Runner:
             )
         return [ordered.install(name, model, compress=compress) for model, name in models.items()]
 
-    def run(self, iterable: Iterable[T]) -> Iterator[T]:
+    def run(self, iterable: Iterable[T], *, replay: bool) -> Iterator[T]:
         return self._counting(
-            self._run_unchanged(iterable) if self._agent is None else self._attach(self._agent).run(iterable)
+            self._run_unchanged(iterable) if self._agent is None else self._attach(self._agent).run(iterable, replay=replay)
         )
 
     def _counting(self, loop: Iterator[T]) -> Iterator[T]:

@@ -162,6 +162,52 @@ def stop_loader_processes(loader: Any, iterator: Any) -> None:
     loader._iterator = None  # The loader keeps an iterator with persistent workers here.
 
 
+class _PersistentIterator:
+    """Takes the place of the iterator that a ``DataLoader`` with persistent workers resets for each epoch."""
+
+    def __init__(self, iterator: Any, next_epoch: Callable[[], None], owner: Any) -> None:
+        self.iterator, self._next_epoch, self._owner = iterator, next_epoch, owner
+
+    def __iter__(self) -> Any:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self.iterator)
+
+    def __len__(self) -> int:
+        return len(self.iterator)
+
+    def _reset(self, *_: object, **__: object) -> None:
+        self._next_epoch()
+
+    def _shutdown_workers(self) -> None:
+        self._owner._shutdown_workers()
+
+
+def persistent_iterator(loader: Any) -> Any:
+    """Return the iterator that has the persistent workers of a ``DataLoader``, or ``None`` if they have not started."""
+    kept = loader._iterator
+    return kept.iterator if isinstance(kept, _PersistentIterator) else kept
+
+
+def set_persistent_iterator(loader: Any, iterator: Any, next_epoch: Callable[[], None], owner: Any) -> None:
+    """Make ``iter(loader)`` call ``next_epoch`` and then yield from ``iterator``, instead of starting workers.
+
+    ``owner`` is the iterator of torch that owns the worker processes.
+    """
+    loader._iterator = _PersistentIterator(iterator, next_epoch, owner)
+
+
+def can_set_persistent_iterator() -> bool:
+    """Return whether a ``DataLoader`` uses the iterator that ``set_persistent_iterator`` gives it."""
+    loader = importlib.import_module("torch.utils.data").DataLoader([], num_workers=1, persistent_workers=True)
+    if persistent_iterator(loader) is not None:
+        return False
+    epochs: list[int] = []
+    set_persistent_iterator(loader, iter([7]), lambda: epochs.append(1), None)
+    return next(iter(loader), None) == 7 and epochs == [1]
+
+
 def can_stop_loader_processes() -> bool:
     """Return whether the attributes that ``stop_loader_processes`` uses exist."""
     module = importlib.import_module("torch.utils.data.dataloader")

@@ -87,6 +87,10 @@ def _probe_ring_mode() -> None:
         _expect("get_worker_info", torch.utils.data.get_worker_info(), info)
 
 
+def _probe_loader_iterator() -> None:
+    _expect("the iterator of persistent workers", _torch_compat.can_set_persistent_iterator(), True)
+
+
 def _probe_nccl_transport() -> None:
     import torch.distributed as dist
 
@@ -180,11 +184,17 @@ GROUP_TIMEOUT = Feature(
     "the collectives of reknit.State time out after 30 minutes",
     _probe_group_timeout,
 )
+LOADER_ITERATOR = Feature(
+    "saving the state of persistent loader workers",
+    "a resume loads the consumed batches again, and is exact only in the first epoch",
+    _probe_loader_iterator,
+)
 RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
 NCCL_TRANSPORT = Feature("the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport)
 FEATURES = (
     HANG_DETECTION,  # This is first, because torch configures its flight recorder with the first process group.
     GROUP_TIMEOUT,
+    LOADER_ITERATOR,
     RING_MODE,
     NCCL_TRANSPORT,
     Feature("removing wrapper prefixes from weight names", "exported names may keep a prefix", _probe_wrapper_names),

@@ -94,11 +94,31 @@ def test_each_kind_of_loader_resumes_exactly(sandbox: Sandbox) -> None:
     assert actual.out == expected.out != []
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 2 * len(expected.out)
     assert "warning" not in actual.shown
+    assert "Resume a stream without reading it again" in actual.shown
+
+
+def test_loaders_with_workers_resume_exactly_without_loading_consumed_batches(sandbox: Sandbox) -> None:
+    expected = result_line(run(sandbox, [sys.executable], "state_loader_workers", "").out)
+    kills = "11,15,20,24,26,35,39,49,70"  # In each loop, and in the first steps after another loop.
+    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_loader_workers", "", KILL_AT=kills, **WITH_TORCH)
+    assert result_line(actual.out) == expected, actual.shown
+    assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == len(kills.split(","))
+    assert "warning" not in actual.shown
+    assert actual.shown.count("loading and discarding") == 1, "only the loop with replay=True loads batches again"
+    # The first restart resumes after step 9 or 10. Its round starts at batch 8, and two batches are prefetched.
+    assert len((sandbox.directory / "loaded-persistent-1").read_text().split()) <= 12 + 2 - 8
+
+
+def test_position_without_worker_states_resumes_by_loading(sandbox: Sandbox) -> None:
+    expected = result_line(run(sandbox, [sys.executable], "state_loader_workers", "").out)
+    actual = run(sandbox, [*REKNIT, "run"], "state_loader_workers", "", KILL_AT="11", OLD_POSITION="1", **WITH_TORCH)
+    assert result_line(actual.out) == expected, actual.shown
+    assert "loading and discarding" in actual.shown
 
 
 def test_undeclared_counter_and_inexact_loader_are_reported(sandbox: Sandbox) -> None:
     shown = run(sandbox, [*REKNIT, "run"], "state_undeclared", "", **WITH_TORCH).shown
-    assert "persistent_workers=True" in shown
+    assert "in_order=False" in shown
     assert "differs" in shown
     assert "verified" not in shown
 

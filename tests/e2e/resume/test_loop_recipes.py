@@ -20,6 +20,11 @@ PLAIN_LOOPS = {
     "Train for a number of steps": ENDLESS,
     "Fetch batches with `next()`": "loader = DataLoader(dataset, 8, sampler=sampler, generator=torch.Generator())"
     + ENDLESS,
+    "Resume a stream without reading it again": """
+for _ in range(4):
+    for batch in DataLoader(records, 8):
+        train_step(batch)
+""",
     "Prefetch a batch in `while True`": """
 upcoming = get_batch()
 for _ in range(max_steps):
@@ -62,4 +67,5 @@ def test_recipe_resumes_exactly(sandbox: Sandbox, under_torchrun: dict[str, Outc
     assert "resume verified" in actual.shown, actual.shown
     assert "resuming after step 1 " not in actual.shown, actual.shown
     assert "warning" not in actual.shown
+    assert "cannot save its position" not in actual.shown
     assert len(list(sandbox.directory.glob("tracker-*"))) == ("tracker" in heading)

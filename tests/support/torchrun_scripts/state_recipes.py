@@ -6,7 +6,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 import reknit
 from fault_injection import kill_if_requested
@@ -34,6 +34,7 @@ dist.init_process_group("gloo")
 torch.manual_seed(0)
 dataset, max_steps, open_tracker, average = torch.randn(80, 4), 21, Tracker, nn.Identity()
 sampler = DistributedSampler(dataset)
+records = dataset[dist.get_rank() :: dist.get_world_size()]
 loader = DataLoader(dataset, batch_size=8, sampler=sampler)
 model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.2), nn.Linear(8, 1)))
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)

@@ -1,11 +1,11 @@
-"""Cannot resume exactly, because a counter is not declared and the loader has persistent workers. It dies once, in step 5."""
+"""Cannot resume exactly, because a counter is not declared and the loader may reorder its batches. It dies once, in step 5."""
 import os, signal
 import torch
 from torch.utils.data import DataLoader
 import reknit
 
 torch.manual_seed(0)
-loader = DataLoader(torch.randn(32, 4), 4, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
+loader = DataLoader(torch.randn(32, 4), 4, num_workers=1, in_order=False, multiprocessing_context="fork")
 model, undeclared = torch.nn.Linear(4, 1), 0
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 state = reknit.State(model=model, optimizer=optimizer, snapshot_every=1)

@@ -23,10 +23,17 @@ from reknit.worker.state.restore import Restorer
 from reknit.worker.state.verification.restore_check import check_restored
 
 from . import skipping
+from .loader_iterator import LoaderIterator, LoaderState, fresh_state
+from .worker_loaders import WorkerLoaders
 
 _END = object()
 _STEPS_UNTIL_INNERMOST = 100
 """Consecutive steps after which a loop stops recording the RNG state in each iteration, to keep short steps fast."""
+
+_REPLAYED_STREAM = (
+    "a stream that was passed to state.loop() cannot save its position, so a resume must read all consumed items "
+    'again; to avoid that, see "Resume a stream without reading it again" in docs/how-to/state-recipes.md'
+)
 
 _Moment = tuple[bytes, dict[str, Any]]
 """The serialized global RNG state, and the scalars and generators in ``State``, at one point of the script."""
@@ -56,6 +63,8 @@ class Position(msgspec.Struct, frozen=True):
 class _Loop:
     iterable: Any
     frame: Frame
+    replay: bool  # Whether a resume must load the consumed batches again.
+    batches: LoaderIterator | None = None  # The iterator, if it saves the generators of worker processes.
     at_iteration: _Moment | None = None  # Before the body of the current iteration.
     inner_loops: list[_Moment | None] = dataclasses.field(default_factory=list)
     """For each inner loop that started in the current iteration, the state at the time it exited."""
@@ -97,8 +106,10 @@ class Loops:
             items.check_saved(description.items)
             self._target = msgpack_codec.decode(description.position, Position)
             self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
+        is_resized = self._saved is not None and self._saved.resized
+        self._loaders = WorkerLoaders({} if is_resized else self._values.get("idle_loaders", {}), self._warn)
 
-    def run(self, iterable: Iterable[Any]) -> Iterator[Any]:
+    def run(self, iterable: Iterable[Any], *, replay: bool = False) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
         depth = len(self._open)
         siblings = self._open[-1].inner_loops if depth else self._outermost_loops
@@ -114,7 +125,7 @@ class Loops:
             siblings[ordinal] = self._values["siblings"][depth][ordinal]
             self._return_to(siblings[ordinal])
             return
-        loop = _Loop(iterable, self._begin_frame(iterable, depth, ordinal))
+        loop = _Loop(iterable, self._begin_frame(iterable, depth, ordinal), replay)
         self._open.append(loop)
         try:
             if not depth:
@@ -193,7 +204,7 @@ class Loops:
         """
         saved, frame, iterable = self._saved, loop.frame, loop.iterable
         if saved is None:
-            return iter(iterable), skipping.length(iterable)
+            return self._start(loop, iterable, None), skipping.length(iterable)
         target = self._target.frames[depth]
         innermost = depth == len(self._target.frames) - 1
         frame.started = target.started if innermost else target.started - 1
@@ -205,7 +216,7 @@ class Loops:
             if frame.samples_before:
                 iterable = skipping.rest_of_epoch(iterable, frame.samples_before)
         elif saved.resized and not isinstance(iterable, Sequence):
-            self._warn(loop, "only a DataLoader with a DistributedSampler can be redistributed at a new world size")
+            self._warn(iterable, "only a DataLoader with a DistributedSampler can be redistributed at a new world size")
         iterator: Iterator[Any]
         if target.ended and not isinstance(iterable, Sequence):
             iterator = iter(())
@@ -213,15 +224,46 @@ class Loops:
             iterable.load_state_dict(self._values["iterable"])
             iterator = iter(iterable)
         else:
-            if frame.started and not skipping.skips_without_loading(iterable):
-                self._coordinator.group.report(f"loading and discarding the {frame.started} items that were consumed")
-            iterator = skipping.start_at(iterable, frame.started)
+            iterator = self._start(loop, iterable, self._saved_loader(loop, depth))
         if innermost:
             self._finish_resume(loop)
             if not saved.resized:
                 frame.fingerprint = skipping.fingerprint(iterable)  # A declared list has just been restored.
                 self._check_fingerprint(loop, target)
         return iterator, skipping.length(iterable)
+
+    def _saved_loader(self, loop: _Loop, depth: int) -> LoaderState | None:
+        """Return the state from which a loader with worker processes resumes, or ``None`` if it must load again."""
+        assert self._saved is not None
+        loader, frame = loop.iterable, loop.frame
+        if not isinstance(loader, DataLoader) or not loader.num_workers:
+            return None
+        states = self._values.get("loaders")  # Version 0.2.0 did not save them.
+        state: LoaderState | None = states[depth] if states else None
+        is_changed = frame.samples_per_step != self._target.frames[depth].samples_per_step or (
+            state is not None
+            and (len(state["workers"]) != loader.num_workers or (state["seed_source"] and not loader.persistent_workers))
+        )
+        return fresh_state(loader, frame.started) if self._saved.resized or is_changed else state
+
+    def _start(self, loop: _Loop, iterable: Any, saved: LoaderState | None) -> Iterator[Any]:
+        """Return an iterator that has advanced past the iterations that have already started."""
+        count, report = loop.frame.started, self._coordinator.group.report
+        loop.batches = None if loop.replay else self._loaders.start_epoch(iterable, saved)
+        if loop.batches is not None and saved is not None:
+            skipping.advance(loop.batches, count - loop.batches.position)
+            if loop.batches.sampler_differs:
+                self._warn(
+                    iterable,
+                    "its sampler yielded other indices after the restart; the prefetched batches were restored, but "
+                    "later ones may differ; give the sampler its own generator, seeded from the epoch",
+                )
+            return loop.batches
+        if not loop.replay and skipping.skips_without_loading(iterable):
+            return skipping.start_at(iterable, count)
+        iterator = iter(iterable) if loop.batches is None else loop.batches
+        skipping.discard(iterator, count, report)
+        return iterator
 
     def _next(self, loop: _Loop, iterator: Iterator[Any], *, check: bool) -> Any:
         """Return the loop's next item. With ``check``, warn if producing it consumed the global RNG."""
@@ -233,18 +275,20 @@ class Loops:
         item = next(iterator, _END)
         if random_state.capture(None) != before:
             self._warn(
-                loop,
+                iterable,
                 "it draws from a global random generator, so replaying it may yield other items; pass a DataLoader "
                 "to state.loop() unwrapped, and give a stream its own generator or a state_dict()",
             )
         return item
 
     def _check_iterable(self, loop: _Loop, depth: int) -> None:
-        self._warn(loop, skipping.resume_warning(loop.iterable))
+        self._warn(loop.iterable, skipping.resume_warning(loop.iterable, replay=loop.replay))
+        if not loop.replay and skipping.is_replayed_stream(loop.iterable):
+            self._report_once(_REPLAYED_STREAM, _REPLAYED_STREAM)
         declared = {id(item) for item in self._items.values.values()}
         self._has_undeclared_generator |= any(id(one) not in declared for one in skipping.generators(loop.iterable))
         if depth and loop.frame.ordinal and self._has_undeclared_generator:
-            self._warn(loop, "a loader's own generator is saved only while its loop runs; declare it in State")
+            self._warn(loop.iterable, "a loader's own generator is saved only while its loop runs; declare it in State")
 
     def _check_fingerprint(self, loop: _Loop, target: Frame) -> None:
         if loop.frame.fingerprint != target.fingerprint:
@@ -300,15 +344,20 @@ class Loops:
     def _locate(self) -> tuple[bytes, Any]:
         position = Position([loop.frame for loop in self._open], random_state.capture(self._device))
         innermost = self._open[-1].iterable
+        active = [None if loop.frame.ended else loop.batches for loop in self._open]
         values = {
+            "loaders": [None if batches is None else batches.state_dict() for batches in active],
+            "idle_loaders": self._loaders.idle_states(active),
             "iterations": [loop.at_iteration for loop in self._open[:-1]],
             "siblings": [self._outermost_loops, *(loop.inner_loops for loop in self._open[:-1])],
             "iterable": innermost.state_dict() if skipping.saves_position(innermost) else None,
         }
         return msgpack_codec.encode(position), values
 
-    def _warn(self, loop: _Loop, reason: str) -> None:
+    def _warn(self, iterable: object, reason: str) -> None:
+        self._report_once(reason, f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}")
+
+    def _report_once(self, reason: str, message: str) -> None:
         if reason and reason not in self._warnings:
             self._warnings.add(reason)
-            name = type(loop.iterable).__name__
-            self._coordinator.group.report(f"warning: a loop over a {name} may not resume exactly: {reason}")
+            self._coordinator.group.report(message)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import collections
 import itertools
-from collections.abc import Iterable, Iterator, Sequence, Sized
+import time
+import types
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from typing import Any
 
 import numpy as np
@@ -13,6 +15,8 @@ import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from reknit.worker.state.items import has_state_dict
+
+_PROGRESS_SECONDS = 10.0
 
 
 def length(iterable: object) -> int | None:
@@ -60,7 +64,13 @@ def is_indexed(iterable: object) -> bool:
     return isinstance(iterable, Sequence)
 
 
-def resume_warning(iterable: object) -> str:
+def is_replayed_stream(iterable: object) -> bool:
+    """Return whether an iterable is a stream that can only resume by producing all consumed items again."""
+    source = iterable.dataset if isinstance(iterable, DataLoader) else iterable
+    return isinstance(source, IterableDataset | types.GeneratorType) and not saves_position(iterable)
+
+
+def resume_warning(iterable: object, *, replay: bool) -> str:
     """Return the reason why a data loader may not resume deterministically, or an empty string if there is none."""
     if isinstance(iterable, enumerate | zip):
         return "it hides the sampler and generators of a loader; pass the loader itself, and declare a counter"
@@ -68,37 +78,51 @@ def resume_warning(iterable: object) -> str:
         return ""
     if not iterable.in_order:
         return "with in_order=False, the order of the batches depends on timing"
-    if iterable.persistent_workers:
-        return "with persistent_workers=True, the loader's seed and its workers' generators depend on earlier epochs"
+    if iterable.persistent_workers and (replay or type(iterable) is not DataLoader or not is_indexed(iterable)):
+        return "with persistent_workers=True, loading an epoch again does not restore the state of the workers"
     if saves_position(iterable):
         return "its state does not include the random generators of its worker processes"
     return ""
 
 
 def skips_without_loading(iterable: Any) -> bool:
-    """Return whether :func:`start_at` can skip items without producing them.
-
-    Worker processes must load the skipped batches, because that is the only way to advance their generators.
-    """
+    """Return whether :func:`start_at` can skip items without producing them."""
     if type(iterable) is DataLoader:
         return is_indexed(iterable) and not iterable.num_workers
     return isinstance(iterable, range | list | tuple)
 
 
 def start_at(iterable: Any, index: int) -> Iterator[Any]:
-    """Return an iterator that has already advanced past the first ``index`` items."""
+    """Return an iterator that has already advanced past the first ``index`` items.
+
+    A loader with worker processes loads these items. ``LoaderIterator`` avoids that.
+    """
     if not index:
         return iter(iterable)
     if isinstance(iterable, range):
         return iter(iterable[index:])
     if type(iterable) is DataLoader and skips_without_loading(iterable):
-        sampler = _Advanceable(iterable.sampler if iterable.batch_sampler is None else iterable.batch_sampler)
-        iterator: Iterator[Any] = iter(_with_sampler(iterable, sampler))
-        _advance(sampler.iterator, index)
+        sampler = _Advanceable(index_sampler(iterable))
+        iterator: Iterator[Any] = iter(with_sampler(iterable, sampler))
+        advance(sampler.iterator, index)
         return iterator
     iterator = iter(iterable)
-    _advance(iterator, index)
+    advance(iterator, index)
     return iterator
+
+
+def discard(
+    iterator: Iterator[Any], count: int, report: Callable[[str], None], clock: Callable[[], float] = time.monotonic
+) -> None:
+    """Produce and discard ``count`` items, and report the progress, because that can take as long as training did."""
+    if not count:
+        return
+    report(f"loading and discarding the {count} items that were consumed")
+    started = reported = clock()
+    for done, _ in enumerate(itertools.islice(iterator, count), 1):
+        if (now := clock()) - reported >= _PROGRESS_SECONDS:
+            reported = now
+            report(f"discarded {done} of {count} items; about {(now - started) / done * (count - done):.0f} s remain")
 
 
 def can_redistribute(iterable: Any) -> bool:
@@ -124,7 +148,7 @@ def rest_of_epoch(loader: DataLoader[Any], samples_done: int) -> DataLoader[Any]
         positions, sampler.num_replicas, sampler.rank, shuffle=False, drop_last=sampler.drop_last
     )
     indices = [rest[position] for position in share] if rest else []
-    return _with_sampler(loader, BatchSampler(indices, loader.batch_size, loader.drop_last))
+    return with_sampler(loader, BatchSampler(indices, loader.batch_size, loader.drop_last))
 
 
 class _Advanceable:
@@ -139,24 +163,30 @@ class _Advanceable:
         return self.iterator
 
 
-def _advance(iterator: Iterator[Any], count: int) -> None:
+def advance(iterator: Iterator[Any], count: int) -> None:
+    """Discard the next ``count`` items of an iterator."""
     collections.deque(itertools.islice(iterator, count), maxlen=0)
 
 
-def _with_sampler(loader: DataLoader[Any], sampler: Iterable[Any]) -> DataLoader[Any]:
+def index_sampler(loader: DataLoader[Any]) -> Iterable[Any]:
+    """Return the sampler that yields the indices of one batch at a time."""
+    return loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+
+
+def with_sampler(loader: DataLoader[Any], sampler: Iterable[Any], **changes: Any) -> DataLoader[Any]:
+    """Return a copy of a loader with another :func:`index_sampler`. Its workers are not persistent by default."""
+    functions: dict[str, Any] = {"collate_fn": loader.collate_fn, "worker_init_fn": loader.worker_init_fn}
     batching: dict[str, Any] = (
         {"sampler": sampler, "batch_size": None} if loader.batch_sampler is None else {"batch_sampler": sampler}
     )
     return DataLoader(
         loader.dataset,
         num_workers=loader.num_workers,
-        collate_fn=loader.collate_fn,
         pin_memory=loader.pin_memory,
         timeout=loader.timeout,
-        worker_init_fn=loader.worker_init_fn,
         multiprocessing_context=loader.multiprocessing_context,
         generator=loader.generator,
         prefetch_factor=loader.prefetch_factor,
         in_order=loader.in_order,
-        **batching,
+        **(batching | functions | changes),
     )

@@ -28,7 +28,7 @@ _UNDECLARED = (
 )
 _BATCH_CAUSES = (
     "a data position that is not restored, as with a missing sampler.set_epoch(); or a random generator inside the "
-    "dataset"
+    "dataset, which needs state.loop(loader, replay=True) if the loader has worker processes"
 )
 _NONDETERMINISM = (
     "nondeterministic kernels (see torch.use_deterministic_algorithms), or random numbers from a source that is "

@@ -1,0 +1,236 @@
+"""Resumes a ``DataLoader`` with worker processes exactly, without loading the batches that were consumed.
+
+Each batch is sent together with the generator states of the worker that loaded it. Batch ``i`` is always loaded by
+worker ``i % num_workers``, so every ``num_workers`` batches form a *round*. A resume advances the sampler to the
+start of the current round, restores each worker's generators, and loads only the batches of that round again.
+"""
+
+from __future__ import annotations
+
+import collections
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import Any, Self, TypedDict
+
+import msgspec
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, get_worker_info
+
+from reknit.worker.state import random_state
+from reknit.worker.state.random_state import RandomState
+
+from . import skipping
+
+
+class LoaderState(TypedDict):
+    """The saved state of a :class:`LoaderIterator`."""
+
+    start: int  # The first batch of the current round.
+    workers: list[bytes]  # Each worker's generators before that round. Empty if it has not loaded a batch yet.
+    indices: list[tuple[bool, Any]]  # What the sampler has yielded since then, including the prefetched batches.
+    seed_source: bytes  # If an earlier epoch started the workers, the state of the generator that seeded them.
+
+
+class LoaderIterator:
+    """Yields the same batches as ``iter(loader)``, and can save its position. It does not modify the loader.
+
+    When it resumes, the global generators and those of the loader must be in the states that they had at the start of
+    the epoch. The caller must restore the global generators again after it has consumed the repeated batches.
+
+    Args:
+        loader: A loader over a map-style dataset, with at least one worker process.
+        saved: The state to resume from. Iteration then starts at the batch ``saved["start"]``.
+    """
+
+    def __init__(self, loader: DataLoader[Any], saved: LoaderState | None = None) -> None:
+        saved = saved or fresh_state(loader, 0)
+        self.position = self._start = saved["start"]
+        self._latest, self._before_round = list(saved["workers"]), list(saved["workers"])
+        self._seed_source, self._is_first_epoch = saved["seed_source"], not saved["seed_source"]
+        generator = loader.generator or torch.default_generator
+        self._sampler = _RecordingSampler(skipping.index_sampler(loader), generator)
+        self._loader = skipping.with_sampler(
+            loader,
+            self._sampler,
+            collate_fn=_CollateWithGenerators(loader.collate_fn),
+            worker_init_fn=_RestoreGenerators(loader.worker_init_fn, saved["workers"]),
+            persistent_workers=loader.persistent_workers,
+        )
+        if not self._is_first_epoch:
+            self._start_idle_workers(generator)
+        self._sampler.open(self._start, [_unpack(index) for index in saved["indices"]])
+        self._batches: Iterator[Any] = iter(self._loader)
+        self._seed_source = self._seed_source or self._sampler.seed_source
+
+    @property
+    def sampler_differs(self) -> bool:
+        """Whether the sampler has yielded other indices than the saved ones, which were used instead."""
+        return self._sampler.differs
+
+    def __iter__(self) -> Self:
+        """Return this iterator."""
+        return self
+
+    @property
+    def torch_iterator(self) -> Iterator[Any]:
+        """The iterator of torch that owns the worker processes."""
+        return self._batches
+
+    def __len__(self) -> int:
+        """Return the number of batches in an epoch."""
+        return len(self._sampler.inner)  # type: ignore[arg-type]
+
+    def __next__(self) -> Any:
+        """Return the next batch."""
+        batch, worker, generators = next(self._batches)
+        if self.position - self._start == len(self._latest):
+            self._start, self._before_round = self.position, list(self._latest)
+            del self._sampler.recent[: len(self._latest)]
+        self._latest[worker] = generators
+        self.position += 1
+        return batch
+
+    def next_epoch(self) -> None:
+        """Start another epoch with the same persistent workers."""
+        self.finish_epoch()
+        self.position = self._start = 0
+        self._before_round, self._is_first_epoch = list(self._latest), False
+        self._sampler.open(0, [])
+        self._batches = iter(self._loader)
+
+    def finish_epoch(self) -> None:
+        """Wait for the batches that were prefetched before a ``break``, because they advance the workers' generators."""
+        self._sampler.close()
+        for _ in range(self._start + len(self._sampler.recent) - self.position):
+            with suppress(Exception):  # A DataLoader also discards the errors of these batches.
+                next(self)
+        del self._sampler.recent[self.position - self._start :]
+
+    def state_dict(self) -> LoaderState:
+        """Return a state from which the latest batch, or the one after it, can be loaded."""
+        recent = self._sampler.recent
+        return LoaderState(
+            start=self._start,
+            workers=self._before_round,
+            indices=list(itertools.takewhile(lambda packed: packed[1] is not None, map(_pack, recent))),
+            seed_source=b"" if self._is_first_epoch else self._seed_source,
+        )
+
+    def next_epoch_state(self) -> LoaderState:
+        """Return the state from which the next epoch of persistent workers starts. Call :meth:`finish_epoch` first."""
+        return LoaderState(start=0, workers=list(self._latest), indices=[], seed_source=self._seed_source)
+
+    def _start_idle_workers(self, generator: torch.Generator) -> None:
+        """Start persistent workers with their original seed. Only their first epoch draws one."""
+        before = generator.get_state()
+        generator.set_state(random_state.from_bytes(self._seed_source))
+        try:
+            iter(self._loader)
+        finally:
+            generator.set_state(before)
+
+
+def fresh_state(loader: DataLoader[Any], index: int) -> LoaderState:
+    """Return a state from which the batch ``index`` can be loaded by workers whose generators are newly seeded."""
+    count = loader.num_workers
+    return LoaderState(start=index - index % count, workers=[b""] * count, indices=[], seed_source=b"")
+
+
+class _RecordingSampler:
+    """Skips the first indices of a sampler, and remembers the latest ones. It is empty until it is opened.
+
+    A sampler may draw each index from a global generator when the loader prefetches it. These draws cannot be repeated
+    without the training steps between them, so the saved indices take their place.
+    """
+
+    def __init__(self, inner: Iterable[Any], generator: torch.Generator) -> None:
+        self.inner, self._generator = inner, generator
+        self.recent: list[Any] = []
+        self.seed_source = b""
+        self.differs = self._is_open = False
+        self._iterator: Iterator[Any] = iter(())
+        self._skip = 0
+        self._saved: collections.deque[Any] = collections.deque()
+
+    def open(self, skip: int, saved: list[Any]) -> None:
+        self._is_open, self._skip, self._saved, self.recent = True, skip, collections.deque(saved), []
+
+    def close(self) -> None:
+        self._is_open = False
+
+    def __iter__(self) -> Self:
+        if self._is_open:
+            self._iterator = iter(self.inner)
+            # The loader draws the seed of its workers after the first call.
+            self.seed_source = self.seed_source or random_state.to_bytes(self._generator.get_state())
+        return self
+
+    def __next__(self) -> Any:
+        if not self._is_open:
+            raise StopIteration
+        if self._skip:  # Not in `__iter__`, because a lazy sampler must draw after the loader has drawn its seed.
+            skipping.advance(self._iterator, self._skip)
+            self._skip = 0
+        if self._saved:
+            index = self._saved.popleft()
+            self.differs |= not _is_equal(next(self._iterator, None), index)
+        else:
+            index = next(self._iterator)
+        self.recent.append(index)
+        return index
+
+
+class _CollateWithGenerators:
+    """A ``collate_fn`` that adds the worker's generator states, as bytes, which ``pin_memory`` leaves unchanged."""
+
+    def __init__(self, collate: Callable[[Any], Any]) -> None:
+        self._collate = collate
+
+    def __call__(self, samples: Any) -> tuple[Any, int, bytes]:
+        batch, worker = self._collate(samples), get_worker_info()
+        assert worker is not None
+        return batch, worker.id, msgspec.msgpack.encode(random_state.capture(None))
+
+
+class _RestoreGenerators:
+    """A ``worker_init_fn`` that calls the loader's own function, and then restores the worker's generators."""
+
+    def __init__(self, original: Callable[[int], None] | None, states: list[bytes]) -> None:
+        self._original, self._states = original, states
+
+    def __call__(self, worker: int) -> None:
+        if self._original is not None:
+            self._original(worker)
+        if self._states[worker]:
+            random_state.restore(msgspec.msgpack.decode(self._states[worker], type=RandomState), None)
+
+
+def _pack(index: Any) -> tuple[bool, Any]:
+    """Return whether an index was encoded as bytes, and the value to save, which is ``None`` if it cannot be saved."""
+    if type(index) is list and set(map(type, index)) == {int}:  # The usual case must not cost time for each sample.
+        with suppress(OverflowError):
+            return True, msgspec.msgpack.encode(index)
+    return False, index if _is_plain(index) else None
+
+
+def _unpack(packed: tuple[bool, Any]) -> Any:
+    is_encoded, value = packed
+    return msgspec.msgpack.decode(value) if is_encoded else value
+
+
+def _is_plain(index: Any) -> bool:
+    if type(index) in (list, tuple):
+        return all(map(_is_plain, index))
+    if type(index) is np.ndarray:
+        return index.dtype.kind in "iu"
+    return type(index) in (int, float, str, torch.Tensor) or isinstance(index, np.integer)
+
+
+def _is_equal(drawn: Any, saved: Any) -> bool:
+    if type(drawn) is not type(saved):
+        return False
+    if isinstance(saved, list | tuple):
+        return len(drawn) == len(saved) and all(map(_is_equal, drawn, saved))
+    return bool(drawn.tolist() == saved.tolist() if isinstance(saved, np.ndarray | torch.Tensor) else drawn == saved)

@@ -1,0 +1,104 @@
+"""Starts the epochs of loaders with worker processes, and keeps track of persistent workers between epochs."""
+
+from __future__ import annotations
+
+import dataclasses
+import weakref
+from collections.abc import Callable, Collection
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from reknit.runtime import _torch_compat
+from reknit.runtime.torch_features import LOADER_ITERATOR
+
+from . import skipping
+from .loader_iterator import LoaderIterator, LoaderState
+
+_AMBIGUOUS = (
+    "two loaders with persistent workers have the same dataset type, length, batch size and number of workers, so a "
+    "resume in another loop cannot tell them apart; set persistent_workers=False"
+)
+_UNTRACKED = "its persistent workers are also used outside state.loop(); use a separate loader there"
+
+
+@dataclasses.dataclass(slots=True)
+class _Persistent:
+    key: str
+    is_used_outside: bool = False  # The script has started the current epoch itself, and may still continue it.
+    was_saved: bool = False  # A snapshot in another loop has included these workers.
+    problem: str = ""  # Why a snapshot in another loop could not include them.
+
+
+class WorkerLoaders:
+    """Creates a :class:`LoaderIterator` for each epoch of a loader, or reuses the one that has its persistent workers.
+
+    Persistent workers keep their generators while other loops run, so every snapshot includes them. A loader has no
+    name, so it is recognized after a restart by its dataset's type and length, its batch size and its worker count.
+
+    Args:
+        idle: The result of :meth:`idle_states` in the snapshot to resume from.
+        warn: Called with a loader and the reason why it may not resume exactly.
+    """
+
+    def __init__(self, idle: dict[str, LoaderState], warn: Callable[[object, str], None]) -> None:
+        self._unclaimed, self._warn = idle, warn
+        # The references are weak, because deleting a loader must stop its workers.
+        self._persistent: weakref.WeakKeyDictionary[LoaderIterator, _Persistent] = weakref.WeakKeyDictionary()
+        self._latest: dict[str, _Persistent] = {}
+        self._ambiguous: set[str] = set()
+
+    def start_epoch(self, loader: Any, saved: LoaderState | None = None) -> LoaderIterator | None:
+        """Return an iterator over ``loader``, or ``None`` if its workers' generators cannot be saved."""
+        if type(loader) is not DataLoader or not loader.num_workers or not skipping.is_indexed(loader):
+            return None
+        if not loader.persistent_workers:
+            return LoaderIterator(loader, saved)
+        if LOADER_ITERATOR.problem():
+            self._warn(loader, f"{LOADER_ITERATOR.name} failed, so {LOADER_ITERATOR.without_it}")
+            return None
+        running = _torch_compat.persistent_iterator(loader)
+        if running is None or saved is not None:
+            return self._start_workers(loader, saved)
+        if not isinstance(running, LoaderIterator) or running not in self._persistent:
+            self._warn(loader, _UNTRACKED)
+            return None
+        record = self._persistent[running]
+        self._warn(loader, record.problem)
+        record.is_used_outside = False
+        running.next_epoch()
+        return running
+
+    def idle_states(self, active: Collection[object]) -> dict[str, LoaderState]:
+        """Return the states of the persistent workers that belong to none of the ``active`` iterators."""
+        states = dict(self._unclaimed)
+        for iterator, record in self._persistent.items():
+            if iterator in active:
+                continue
+            if record.key in self._ambiguous:
+                record.problem = _AMBIGUOUS
+                continue
+            if record.is_used_outside:
+                record.problem = _UNTRACKED
+            else:
+                iterator.finish_epoch()
+            states[record.key], record.was_saved = iterator.next_epoch_state(), True
+        return states
+
+    def _start_workers(self, loader: DataLoader[Any], saved: LoaderState | None) -> LoaderIterator:
+        dataset = loader.dataset
+        key = f"{type(dataset).__qualname__} {skipping.length(dataset)} {loader.batch_size} {loader.num_workers}"
+        if key in self._latest:
+            self._ambiguous.add(key)
+            self._warn(loader, _AMBIGUOUS if self._latest[key].was_saved else "")
+        idle = self._unclaimed.pop(key, None)
+        iterator = LoaderIterator(loader, saved or idle)
+        record = self._latest[key] = self._persistent[iterator] = _Persistent(key, was_saved=idle is not None)
+
+        def next_epoch_outside() -> None:
+            record.is_used_outside = True
+            iterator.next_epoch()
+
+        # A plain `for batch in loader` must continue with the same workers, and must not draw another seed.
+        _torch_compat.set_persistent_iterator(loader, iterator, next_epoch_outside, iterator.torch_iterator)
+        return iterator
