@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from torch.utils.data._utils.pin_memory import pin_memory
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+from reknit.runtime._torch_compat import stop_loader_processes
 from reknit.worker.state import random_state
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.loader_iterator import LoaderIterator, fresh_state
@@ -149,7 +150,9 @@ def test_error_reaches_the_script_unless_its_batch_was_only_prefetched() -> None
         first = steps(epoch(loader), 2)
         with pytest.raises(KeyError, match="DataLoader worker process 0"):
             steps(epoch(loader))
-        return first + steps(epoch(loader), 4)
+        last = steps(epoch(loader), 4)
+        stop_loader_processes(loader, iter(loader))  # The exception keeps the iterator alive.
+        return first + last
 
     assert run(Attempt().epoch) == run(iter)
 
@@ -192,6 +195,7 @@ def test_persistent_workers_that_cannot_be_saved_are_reported() -> None:
     assert "outside state.loop()" in attempt.warnings.pop()
 
 
+@pytest.mark.filterwarnings("ignore:.*set_vital")
 def test_subclass_keeps_its_own_iterator() -> None:
     assert Attempt().loaders.start_epoch(StatefulDataLoader(Augmented(), num_workers=1)) is None
 
