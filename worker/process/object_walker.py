@@ -9,23 +9,12 @@ import collections
 import contextlib
 import functools
 import itertools
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from .script_snapshot import is_user_file
-
 _MAX_OBJECTS = 2_000
 _MAX_ITEMS = 100  # Per container.
-
-
-def is_user_class(kind: type) -> bool:
-    """Return whether a class is defined by the script or its modules, rather than by an installed package."""
-    if kind.__module__ == "__main__":
-        return True
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    return isinstance(file, str) and is_user_file(file)
 
 
 def walk(
@@ -60,7 +49,9 @@ def _children(value: Any, depth: int) -> list[tuple[str, Any]]:
     if isinstance(value, ModuleType) and depth:
         return []
     if isinstance(value, dict):
-        return [(str(key), item) for key, item in itertools.islice(value.items(), _MAX_ITEMS)]
+        # The keys of an optimizer's state are parameters, and formatting a tensor takes milliseconds.
+        entries = enumerate(itertools.islice(value.items(), _MAX_ITEMS))
+        return [(str(key if isinstance(key, str | int | float) else number), item) for number, (key, item) in entries]
     if isinstance(value, list | tuple):
         return [(str(number), item) for number, item in enumerate(value[:_MAX_ITEMS])]
     if isinstance(value, functools.partial):
