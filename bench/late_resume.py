@@ -24,8 +24,15 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--np
 REKNIT = [sys.executable, "-m", "reknit.cli", "run", "--nproc-per-node=2"]
 KILL_STEPS = {"early": 350, "late": 1400}
 MAX_EXTRA_SECONDS = 2.0
-PRELOADED = "preloaded the script's imports"
+PRELOADED = b"reknit forkserver: preloaded"  # A process title.
 TIMEOUT = 300.0
+
+
+def title(pid: int) -> bytes:
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:  # The process has exited.
+        return b""
 
 
 def run(launcher: list[str], directory: Path, kill_at: int) -> str:
@@ -35,12 +42,12 @@ def run(launcher: list[str], directory: Path, kill_at: int) -> str:
     """
     directory.mkdir()
     log = directory / "output.log"
-    variables = {"OMP_NUM_THREADS": "1", "REKNIT_HOME": str(directory / "home"), "REKNIT_LOG_LEVEL": "debug"}
+    variables = {"OMP_NUM_THREADS": "1", "REKNIT_HOME": str(directory / "home")}
     with ProcessTracker() as tracker:
         process = tracker.start([*launcher, SCRIPT, str(kill_at)], tag="job", log=log, env=variables, cwd=directory)
         deadline, preloaded = time.monotonic() + TIMEOUT, directory / "preloaded"
         while process.poll() is None and time.monotonic() < deadline:
-            if not preloaded.exists() and PRELOADED in log.read_text(errors="replace"):
+            if not preloaded.exists() and any(PRELOADED in title(pid) for pid in tracker.alive()):
                 preloaded.touch()
             time.sleep(0.2)
         if process.returncode != 0:

@@ -174,7 +174,9 @@ class _Runner:
 
     def run(self, iterable: Iterable[T], *, replay: bool) -> Iterator[T]:
         return self._counting(
-            self._run_unchanged(iterable) if self._agent is None else self._attach(self._agent).run(iterable, replay=replay)
+            self._run_unchanged(iterable)
+            if self._agent is None
+            else self._attach(self._agent).run(iterable, replay=replay)
         )
 
     def _counting(self, loop: Iterator[T]) -> Iterator[T]:

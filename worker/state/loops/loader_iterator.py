@@ -101,7 +101,7 @@ class LoaderIterator:
         self._batches = iter(self._loader)
 
     def finish_epoch(self) -> None:
-        """Wait for the batches that were prefetched before a ``break``, because they advance the workers' generators."""
+        """Wait for the batches that were prefetched before a ``break``, which advance the workers' generators."""
         self._sampler.close()
         for _ in range(self._start + len(self._sampler.recent) - self.position):
             with suppress(Exception):  # A DataLoader also discards the errors of these batches.

@@ -242,7 +242,9 @@ class Loops:
         state: LoaderState | None = states[depth] if states else None
         is_changed = frame.samples_per_step != self._target.frames[depth].samples_per_step or (
             state is not None
-            and (len(state["workers"]) != loader.num_workers or (state["seed_source"] and not loader.persistent_workers))
+            and (
+                len(state["workers"]) != loader.num_workers or (state["seed_source"] and not loader.persistent_workers)
+            )
         )
         return fresh_state(loader, frame.started) if self._saved.resized or is_changed else state
 
