@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 from torch.utils.data._utils.pin_memory import pin_memory
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -155,6 +155,18 @@ def test_error_reaches_the_script_unless_its_batch_was_only_prefetched() -> None
         return first + last
 
     assert run(Attempt().epoch) == run(iter)
+
+
+def test_rest_of_epoch_resumes_after_a_resize() -> None:
+    def rest() -> DataLoader:
+        loader = build(0, batch_size=2, sampler=DistributedSampler(Augmented(), 2, 1), persistent_workers=True)
+        return skipping.rest_of_epoch(loader, 6)
+
+    expected = [batch.noise.tolist() for batch in rest()]
+    loader = rest()
+    batches = Attempt().epoch(loader, fresh_state(loader, 0))
+    skipping.advance(batches, 3)
+    assert [batch.noise.tolist() for batch in Attempt().epoch(rest(), batches.state_dict())] == expected[2:] != []
 
 
 def test_late_resume_loads_no_skipped_sample() -> None:

@@ -35,6 +35,7 @@ def test_verdict_names_the_earliest_cause() -> None:
     comparisons = [compare(trace(), trace(weights=1)), compare(trace(), trace(weights=1, batch=1))]
     detail = verdict(comparisons, deterministic_kernels=True).detail
     assert "in step 6, the batch of rank 1" in detail
+    assert "state.loop(loader, replay=True)" in detail
     assert "data position" in detail
 
 
