@@ -40,6 +40,7 @@ def run(launcher: list[str], directory: Path, kill_at: int) -> str:
 
     A restart is slower until the imports are preloaded, so the script postpones its kill until then.
     """
+    print(f"starting the {directory.name} run", file=sys.stderr, flush=True)
     directory.mkdir()
     log = directory / "output.log"
     variables = {"OMP_NUM_THREADS": "1", "REKNIT_HOME": str(directory / "home")}
@@ -48,6 +49,7 @@ def run(launcher: list[str], directory: Path, kill_at: int) -> str:
         deadline, preloaded = time.monotonic() + TIMEOUT, directory / "preloaded"
         while process.poll() is None and time.monotonic() < deadline:
             if not preloaded.exists() and any(PRELOADED in title(pid) for pid in tracker.alive()):
+                print("the imports are preloaded", file=sys.stderr, flush=True)
                 preloaded.touch()
             time.sleep(0.2)
         if process.returncode != 0:
