@@ -87,6 +87,10 @@ def _probe_ring_mode() -> None:
         _expect("get_worker_info", torch.utils.data.get_worker_info(), info)
 
 
+def _probe_loader_iterator() -> None:
+    _expect("the iterator of persistent workers", _torch_compat.can_set_persistent_iterator(), True)
+
+
 def _probe_nccl_transport() -> None:
     import torch.distributed as dist
 
@@ -205,12 +209,18 @@ BUCKET_ORDER = Feature(
     "with three or more ranks, a resumed run can differ by rounding",
     _probe_bucket_order,
 )
+LOADER_ITERATOR = Feature(
+    "saving the state of persistent loader workers",
+    "a resume loads the consumed batches again, and is exact only in the first epoch",
+    _probe_loader_iterator,
+)
 RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
 NCCL_TRANSPORT = Feature("the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport)
 FEATURES = (
     HANG_DETECTION,  # This is first, because torch configures its flight recorder with the first process group.
     GROUP_TIMEOUT,
     BUCKET_ORDER,
+    LOADER_ITERATOR,
     RING_MODE,
     NCCL_TRANSPORT,
     Feature("removing wrapper prefixes from weight names", "exported names may keep a prefix", _probe_wrapper_names),
