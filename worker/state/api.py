@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import socket
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from torch.nn.parallel import DistributedDataParallel
+from torch import nn
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import agent_channel
 
 from .capture import capture
-from .ddp import ordered_reduction as ordered
+from .ddp.bucket_order import ddp_models
+from .ddp.ordered_reduction import OrderedHooks
 from .group import report
 from .items import Items
 
@@ -41,15 +43,13 @@ class State:
 
     Args:
         snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the time.
-        ordered_reduction: Whether to register a communication hook on each ``DistributedDataParallel`` item that adds
-            gradients in rank order. Without it, a resumed run can differ by rounding.
         on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after resuming with a different world size.
         skip_restore_check: The names of items that must not be read back after a restore, for example because their
             ``state_dict()`` has side effects or their ``load_state_dict()`` ignores some tensors on purpose.
         **items: The state to save.
 
     Raises:
-        UsageError: If an option is invalid, or if a model already has a communication hook.
+        UsageError: If an option is invalid.
 
     Example::
 
@@ -68,13 +68,17 @@ class State:
         self,
         *,
         snapshot_every: int | None = None,
-        ordered_reduction: bool = True,
         on_resize: Callable[[int, int], object] | None = None,
         skip_restore_check: Collection[str] = (),
         **items: Any,
     ) -> None:
         if snapshot_every is not None and (type(snapshot_every) is not int or snapshot_every < 1):
             raise UsageError(f"snapshot_every must be a positive number of steps, not {snapshot_every!r}")
+        if "ordered_reduction" in items:
+            raise UsageError(
+                "State no longer has the option ordered_reduction",
+                hint="remove it; State keeps DDP's own all-reduce or your communication hook, and resumes exactly",
+            )
         for name in items:
             _check_name(name)
         if isinstance(skip_restore_check, str) or not set(skip_restore_check) <= items.keys():
@@ -82,15 +86,20 @@ class State:
                 f"skip_restore_check must be a list of the names of declared items, not {skip_restore_check!r}",
                 hint=f"the declared items are: {', '.join(items)}",
             )
-        runner = _Runner(Items(items), snapshot_every or 0, ordered_reduction, on_resize, skip_restore_check)
+        runner = _Runner(Items(items), snapshot_every or 0, on_resize, skip_restore_check)
         object.__setattr__(self, "_runner", runner)
 
-    def loop(self, iterable: Iterable[T]) -> Loop[T]:
+    def loop(self, iterable: Iterable[T], *, replay: bool = False) -> Loop[T]:
         """Iterate over ``iterable``, continuing at the saved position after a restart. Calls may be nested.
 
         The state is restored when the loop starts, not when ``State`` is created. All ranks must run the same
         iterations. To number the items, declare a counter: ``enumerate(state.loop(x))`` would count from zero again
         after a restart.
+
+        Args:
+            iterable: The epochs, steps or batches.
+            replay: Whether a resume loads and discards the consumed batches of a ``DataLoader``, instead of skipping
+                their indices. This is slow, but reproduces a random generator that the dataset keeps in each worker.
 
         Raises:
             StateError: After the first step, if an item cannot be serialized. The message names it. After a
@@ -103,7 +112,7 @@ class State:
                 hint="iterate over ring.steps(...) inside `with reknit.join(state) as ring:`; to use state.loop(), "
                 "remove reknit.join and --ring",
             )
-        return Loop(iterable, self._runner.run)
+        return Loop(iterable, functools.partial(self._runner.run, replay=replay))
 
     @property
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
@@ -125,6 +134,8 @@ class State:
         """
         _check_name(name)
         self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
+        if isinstance(value, nn.Module):
+            self._runner.hooks.register(ddp_models(self._runner.items))
 
 
 class Loop(Generic[T]):
@@ -151,13 +162,12 @@ class _Runner:
         self,
         items: Items,
         snapshot_every: int,
-        ordered_reduction: bool,
         on_resize: Callable[[int, int], object] | None,
         unchecked: Collection[str],
     ) -> None:
         self.items, self._unchecked = items, unchecked
         self.open_loops = 0
-        self._snapshot_every, self._ordered_reduction, self._on_resize = snapshot_every, ordered_reduction, on_resize
+        self._snapshot_every, self._on_resize = snapshot_every, on_resize
         self._loops: Loops | None = None
         self._checked = False
         self._agent = agent_channel.to_agent()
@@ -168,36 +178,26 @@ class _Runner:
                 "warning: State saves nothing in this process. It works in restart mode, in the Python process that "
                 "`reknit run` starts, and not in a child process or with --no-python."
             )
-        self._hooks = [] if self.in_ring_mode else self._install_hooks()
+        self.hooks = OrderedHooks("ring", compress=False)
+        if self._agent is not None:
+            context = from_env(WORKER, WorkerContext)
+            self.hooks = OrderedHooks(context.reduction, compress=context.gradient_dtype == "bf16")
+        self.hooks.register(ddp_models(items))
 
     def restart_options(self) -> list[str]:
         """Return the names of the options that the script has set, all of which belong to restart mode."""
         is_set = {
             "snapshot_every": self._snapshot_every,
-            "ordered_reduction": not self._ordered_reduction,
             "on_resize": self._on_resize,
             "skip_restore_check": self._unchecked,
         }
         return [name for name, value in is_set.items() if value]
 
-    def _install_hooks(self) -> list[ordered.HookState]:
-        compress = WORKER in os.environ and from_env(WORKER, WorkerContext).gradient_dtype == "bf16"
-        models = {
-            submodule: name
-            for name, module in (self.items.modules().items() if self._ordered_reduction else ())
-            for submodule in module.modules()
-            if isinstance(submodule, DistributedDataParallel)
-        }
-        if compress and not models:
-            report(
-                "warning: --gradient-dtype bf16 has no effect, because State has not registered its communication "
-                "hook on any DistributedDataParallel model"
-            )
-        return [ordered.install(name, model, compress=compress) for model, name in models.items()]
-
-    def run(self, iterable: Iterable[T]) -> Iterator[T]:
+    def run(self, iterable: Iterable[T], *, replay: bool) -> Iterator[T]:
         return self._counting(
-            self._run_unchanged(iterable) if self._agent is None else self._attach(self._agent).run(iterable)
+            self._run_unchanged(iterable)
+            if self._agent is None
+            else self._attach(self._agent).run(iterable, replay=replay)
         )
 
     def _counting(self, loop: Iterator[T]) -> Iterator[T]:
@@ -216,7 +216,7 @@ class _Runner:
             from .coordinator import Coordinator  # noqa: PLC0415
             from .loops.nested_loops import Loops  # noqa: PLC0415
 
-            coordinator = Coordinator(self.items, agent, snapshot_every=self._snapshot_every, hooks=self._hooks)
+            coordinator = Coordinator(self.items, agent, snapshot_every=self._snapshot_every, hooks=self.hooks)
             self._loops = Loops(self.items, coordinator, self._on_resize, self._unchecked)
         return self._loops
 
