@@ -94,12 +94,13 @@ def _run_script(order: WorkerSpec, args: list[str], start: agent_channel.Start, 
     record = functools.partial(packages_to_preload.save_imports, Path(imports_file)) if imports_file else None
     recorder = hang_detection.FlightRecorder(agent, required=start.require_hang_detection)
     reporter = ProgressReporter(agent, recorder, start.stall_after, record)
+    # If this change of the environment were recorded as one by the script, torch could not be preloaded.
+    _torch_compat.enable_flight_recorder()
     packages_to_preload.record_baseline()
     if imports_file:
         packages_to_preload.record_import_order(start.environment, process_group_exists)
     agent_channel.set_agent(agent)
     seed_generators(from_env(WORKER, WorkerContext))
-    _torch_compat.enable_flight_recorder()
     reporter.start()
     error = script_runner.run(order.script, args, module=order.module)
     if os.getpid() == pid:  # A child that the script forked with os.fork() also returns here.
