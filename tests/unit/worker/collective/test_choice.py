@@ -45,6 +45,7 @@ def test_nccl_requires_parameters_on_one_gpu(
 ) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
+    monkeypatch.setattr("reknit.runtime._torch_compat.missing_nccl_apis", list)
     with pytest.raises(UsageError, match=f"all parameters on one cuda device, but they are on {words}"):
         TransportChoice("nccl", tensors)
 
