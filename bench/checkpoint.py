@@ -1,6 +1,6 @@
 """Measures the training stall and latency of checkpoints: `python bench/checkpoint.py --mb 400 --json`.
 
-The same model and Adam optimizer train in one process under reknit, and in plain loops that save with
+The same model and Adam optimizer train in one process in both modes of reknit, and in plain loops that save with
 `torch.distributed.checkpoint.async_save` (DCP), `torch.save` and safetensors. Each system runs in a new process.
 
     stall_ms       Total extra time of the steps after a save.
@@ -34,9 +34,11 @@ from harness.offspring import ProcessTracker
 
 from reknit.events import CheckpointCommitted
 
-SYSTEMS = ("reknit", "dcp", "torch_save", "safetensors")
+SYSTEMS = ("reknit", "reknit_restart", "dcp", "torch_save", "safetensors")
+"""`reknit` is ring mode. The first three are compared, so they always run."""
 STALL, DURABLE, OVERHEAD = 0.5, 0.75, 3.0
 """Targets: the maximum stall and time to durability relative to DCP, and the maximum throughput loss in percent."""
+LIMITS = (("reknit", "stall_ms", STALL), ("reknit", "durable_ms", DURABLE), ("reknit_restart", "stall_ms", STALL))
 WINDOW = 10
 """Number of steps after a save that can be slowed down by it. The remaining steps are the baseline."""
 WITHIN = 400.0
@@ -68,9 +70,17 @@ def train(system: str, directory: Path, offspring: ProcessTracker, args: Sequenc
     """Train one system to completion. Returns the end time of each step and the time each save became durable."""
     log = directory / "printed.log"
     durable: dict[int, float] = {}
-    if system == "reknit":
+    if system.startswith("reknit"):
         flags = ["--checkpoint-every-steps", args[args.index("--every") + 1], "--keep", "2"]
-        job = Job(offspring, directory, "saving.py", [str(directory), *args], workers=workers, flags=flags)
+        job = Job(
+            offspring,
+            directory,
+            "saving.py",
+            [str(directory), *args],
+            workers=workers,
+            flags=flags,
+            ring=system == "reknit",
+        )
         job.start()
         with job.listening() as (_, event_log):
             wait_for("the end of the training", lambda: len([*directory.glob("*.ended")]) == workers, WITHIN, every=0.1)
@@ -146,11 +156,10 @@ def overhead(workers: int, saves: int) -> dict[str, Any]:
 
 def misses(found: Mapping[str, Any]) -> list[str]:
     """Return a message for each target that the results miss."""
-    ours, theirs = found["reknit"], found["dcp"]
     missed = [
-        f"{name}: {ours[name]} with reknit and {theirs[name]} with DCP; the ratio must be at most {limit}"
-        for name, limit in (("stall_ms", STALL), ("durable_ms", DURABLE))
-        if not ours[name] <= limit * theirs[name]
+        f"{name}: {found[system][name]} with {system} and {found['dcp'][name]} with DCP; the limit is {limit} x"
+        for system, name, limit in LIMITS
+        if not found[system][name] <= limit * found["dcp"][name]
     ]
     if not found["overhead_pct"] <= OVERHEAD:
         missed.append(f"a checkpoint every {WINDOW} steps costs {found['overhead_pct']}%; the limit is {OVERHEAD}%")
@@ -165,12 +174,14 @@ def main() -> int:
     parser.add_argument(
         "--saves", type=int, default=10, help="saves per run; with fewer than the default, the stall is mostly noise"
     )
+    parser.add_argument("--only-dcp", action="store_true", help="omit torch.save and safetensors")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
-    measured: dict[str, Turn] = {system: defaultdict(list) for system in SYSTEMS}
+    systems = SYSTEMS[:3] if args.only_dcp else SYSTEMS
+    measured: dict[str, Turn] = {system: defaultdict(list) for system in systems}
     for number in range(args.rounds):
-        for system in SYSTEMS if number % 2 == 0 else SYSTEMS[::-1]:
+        for system in systems if number % 2 == 0 else systems[::-1]:
             for name, values in turn(system, args.mb, args.saves).items():
                 measured[system][name] += values
             print(f"{system}: {dict(measured[system])}", file=sys.stderr, flush=True)

@@ -6,6 +6,7 @@ It records when each step ended and when each save became durable. With `--resto
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import time
@@ -85,6 +86,15 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
 
         restored = read_checkpoint(path)
         serialization.load(Tracked(model=model, optimizer=optimizer), restored.layout, restored.memory)
+    elif system == "reknit_restart":
+        from reknit.worker.state.checkpoints.source import CheckpointSource
+        from reknit.worker.state.items import Items
+        from reknit.worker.state.restore import Restorer
+        from reknit.worker.state.saved import SavedState
+
+        saved = SavedState(CheckpointSource(path), 0, 1)
+        saved.fetch(dict)
+        Restorer(Items({"model": model, "optimizer": optimizer}), saved).restore(["model", "optimizer"])
     elif system == "dcp":
         import torch.distributed.checkpoint as dcp
 
@@ -118,6 +128,24 @@ def train_reknit(workload: Workload, optimizer_of: Callable[..., Optimizer], arg
             ended.append(time.time())
             if len(ended) == args.steps:
                 break
+    (Path(args.directory) / f"{os.getpid()}.ended").write_text(json.dumps({"ended": ended}))
+
+
+def train_with_state(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
+    """Train the loop of `train_alone` in restart mode, where `State` writes the checkpoints."""
+    import reknit
+
+    model = workload.model()
+    optimizer = optimizer_of(model.parameters())
+    ended: list[float] = []
+    state = reknit.State(model=model, optimizer=optimizer)
+    loader = DataLoader(workload.data(), workload.batch, shuffle=True)
+    batches = itertools.chain.from_iterable(itertools.repeat(loader))
+    for x, y in state.loop(itertools.islice(batches, args.steps)):
+        workload.loss(model(x), y).backward()
+        optimizer.step()
+        optimizer.zero_grad()  # State would otherwise save the gradients too, which the other systems omit.
+        ended.append(time.time())
     (Path(args.directory) / f"{os.getpid()}.ended").write_text(json.dumps({"ended": ended}))
 
 
@@ -165,7 +193,9 @@ def restore(workload: Workload, optimizer_of: Callable[..., Optimizer], args: ar
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("directory")
-    parser.add_argument("--system", choices=("reknit", "dcp", "torch_save", "safetensors"), required=True)
+    parser.add_argument(
+        "--system", choices=("reknit", "reknit_restart", "dcp", "torch_save", "safetensors"), required=True
+    )
     parser.add_argument(
         "--mb", type=int, default=0, help="size of the state in MB; 0 uses the transformer of the throughput benchmark"
     )
@@ -176,7 +206,8 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_num_threads(1)
     workload = stack(args.mb) if args.mb else WORKLOADS["transformer"]
-    act = restore if args.restore else train_reknit if args.system == "reknit" else train_alone
+    train = {"reknit": train_reknit, "reknit_restart": train_with_state}.get(args.system, train_alone)
+    act = restore if args.restore else train
     momentum = partial(torch.optim.SGD, lr=0.01, momentum=0.9)  # As in the throughput benchmark.
     act(workload, torch.optim.Adam if args.mb else momentum, args)
 
