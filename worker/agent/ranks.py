@@ -272,6 +272,8 @@ class Ranks:
         self._receive_all(exited.worker)
         step = step_counter.read(self._processes[exited.worker].step_counter)
         process = self._remove(exited.worker)
+        if self._spec.init_from and exited.code == 0 and process.started_at is not None and not process.attached:
+            self._warn_once("--init-from had no effect, because the script has not run a loop of reknit.State")
         stack = process.progress.stack if process.progress is not None else ""
         return dataclasses.replace(exited, error=process.error, stack=stack, step=step)
 
@@ -304,6 +306,11 @@ class Ranks:
         await asyncio.to_thread(self._snapshots.close)
         await asyncio.to_thread(self._writer.flush)
 
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._warnings:
+            self._warnings.add(warning)
+            self._writer.write(self._console[2], f"reknit: warning: {warning}\n".encode())
+
     def _listen(self, port: int) -> socket.socket:
         host = self._context.host
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -332,9 +339,8 @@ class Ranks:
         match message:
             case agent_channel.Progress():
                 process.progress = message
-            case agent_channel.FeatureDisabled(warning=warning) if warning not in self._warnings:
-                self._warnings.add(warning)
-                self._writer.write(self._console[2], f"reknit: warning: {warning}\n".encode())
+            case agent_channel.FeatureDisabled(warning=warning):
+                self._warn_once(warning)
             case agent_channel.Raised() if not process.stop_requested:
                 process.error = message.error
             case agent_channel.Connecting():
