@@ -40,7 +40,7 @@ def test_resume_that_differs_is_reported_after_the_job_has_completed(sandbox: Sa
         """
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import ResumeChecked
-from reknit.worker.restart import channel
+from reknit.worker.process import agent_channel as channel
 event = ResumeChecked(from_env(WORKER, WorkerContext).run, 1, 40, "differs", "the weights differ")
 channel.send(channel.to_agent(), channel.ResumeCompared(event))
 """,

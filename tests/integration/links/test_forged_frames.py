@@ -10,7 +10,7 @@ from reknit.links.link import LinkBroken
 from reknit.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Chunk, Section, Shape
 from reknit.worker.ring.collective.all_reduce import Reduction, Route
-from reknit.worker.ring.collective.step_agreement import Settled, StepRequests
+from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from support.ring.links import linked
 
 CUT = (Chunk("f4", 0, 16), Chunk("f4", 16, 32))
@@ -51,7 +51,7 @@ def test_unexpected_frame_is_rejected(
             chain=1,
             own=lambda: [SlotSum(where.before, where.before + 1, np.zeros(32, np.uint8))],
             requests=StepRequests,
-            settle=lambda _requests: Settled(()),
+            decide=lambda _requests: StepDecision(()),
         )
         reduction.chunks = CUT
         with pytest.raises(LinkBroken, match="protocol"):

@@ -95,7 +95,8 @@ def test_permissions_cover_all_events_that_workers_and_agents_create() -> None:
         *root.glob("src/reknit/launcher/**/*.py"),
     ):
         # The ranks of `reknit.State` hand their events to the agent, which publishes them.
-        role = "agent" if {"agent", "cli", "launcher", "resume"} & set(file.relative_to(root).parts) else "worker"
+        role = "agent" if {"agent", "cli", "launcher", "state"} & set(file.relative_to(root).parts) else "worker"
+        role = "worker" if file.name == "writer.py" else role  # Ring workers publish the reports of their writers.
         text = file.read_text()
         for node in ast.walk(ast.parse(text if "reknit.events" in text else "")):
             kind = getattr(events, getattr(node.func, "id", ""), None) if isinstance(node, ast.Call) else None

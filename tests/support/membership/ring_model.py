@@ -28,7 +28,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.ring.collective.step_agreement import Plan, Settled, StepRequests, can_exit, merge
+from reknit.worker.ring.collective.step_agreement import Plan, StepDecision, StepRequests, can_exit, merge
 from reknit.worker.ring.protocol import recovery
 from reknit.worker.ring.protocol.state_machine import LAST_CHECKPOINT_TIMEOUT
 from reknit.worker.ring.training.checkpointing import STANDBY_WRITERS
@@ -331,7 +331,7 @@ class Workers(FakeCluster):
             requests = mine if requests is None else merge(requests, mine)
         assert requests is not None
         current = [p.name for p in ring if p.has_state]
-        settled = recovery.settle_step(
+        settled = recovery.decide_step(
             requests,
             owners,
             SLOTS,
@@ -367,7 +367,7 @@ class Workers(FakeCluster):
             unwritten=not process.stopping and process.last_save.is_unwritten(self.now),
         )
 
-    def _commit(self, process: Process, settled: Settled, copy: Copy) -> None:
+    def _commit(self, process: Process, settled: StepDecision, copy: Copy) -> None:
         """Apply the result of a step as the worker's main thread does."""
         self._write_snapshot(process)
         process.step, process.owners, process.last = copy.step, settled.owners, copy
@@ -376,7 +376,9 @@ class Workers(FakeCluster):
         if settled.checkpoint not in ("", process.taken):
             process.taken, process.taken_at, process.copied = settled.checkpoint, copy.step, copy
 
-    def _release_if_idle(self, process: Process, settled: Settled, owners: Any, short: Callable[[Any], bool]) -> None:
+    def _release_if_idle(
+        self, process: Process, settled: StepDecision, owners: Any, short: Callable[[Any], bool]
+    ) -> None:
         """Report a leaving worker as idle once it has no slots, like the end of `Engine._commit`."""
         me, busy = process.name, {r.worker for r in settled.owners}
         if not process.leaving or process.leaving == "idle" or settled.stop or process.stopping:

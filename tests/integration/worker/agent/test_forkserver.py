@@ -11,7 +11,7 @@ import os, signal
 from multiprocessing.connection import wait
 from reknit.worker.agent.forkserver import Forkserver
 from reknit.worker.process.script_runner import WorkerSpec
-from reknit.worker.restart import channel
+from reknit.worker.process import agent_channel as channel
 
 def fork_idle_rank():
     ours, theirs = channel.pair()

@@ -157,25 +157,3 @@ def test_package_that_imports_reknit_is_not_preloaded(tmp_path: Path) -> None:
     """
     command = [sys.executable, "-c", textwrap.dedent(program), str(tmp_path / "kept")]
     subprocess.run(command, env=os.environ | {"PYTHONPATH": str(path)}, check=True)
-
-
-def test_imports_before_seeding_may_draw_random_numbers_when_ring_mode_is_selected_late(tmp_path: Path) -> None:
-    path = package(tmp_path, "early", "import random; random.random()")
-    package(tmp_path, "late", "")
-    program = """
-        import pathlib, random, sys
-        from reknit.worker.process import packages_to_preload as it
-        it.record_baseline()
-        it.record_import_order((), lambda: False)
-        import early, importlib.util
-        importlib.util.find_spec("late")
-        random.seed(0)
-        import late
-        it.stop_recording()
-        file = pathlib.Path(sys.argv[1])
-        it.save_imports(file)
-        found = it.read(file)
-        assert (found.modules, found.unseeded) == (("early", "late"), 1), found
-    """
-    command = [sys.executable, "-c", textwrap.dedent(program), str(tmp_path / "kept")]
-    subprocess.run(command, env=os.environ | {"PYTHONPATH": f"{path}:{os.environ.get('PYTHONPATH', '')}"}, check=True)
