@@ -265,7 +265,7 @@ import torch
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.checkpoint.manifest import directory_name, write_manifest, assign, file_numbers
 from reknit.checkpoint.tensor_layout import chunk_count
-from reknit.worker.state.chunk_writer import Writer
+from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.ring.training.snapshotter import Snapshotter
 from reknit.worker.ring.training.tracked import Tracked
 from reknit.checkpoint.commit import commit

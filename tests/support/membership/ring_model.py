@@ -361,7 +361,7 @@ class Workers(FakeCluster):
         return StepRequests(
             leaving=self._leavers | (frozenset({process.name}) if leaves else frozenset()),
             checkpoint=process.asked if process.step + 1 >= process.asked_from else "",
-            fed=fed and not process.last_save.is_urgent(self.now),
+            has_joining_worker=fed and not process.last_save.is_urgent(self.now),
             stopping=process.stopping,
             unsaved=not process.stopping and process.last_save.is_due(self.now, process.step + 1),
             unwritten=not process.stopping and process.last_save.is_unwritten(self.now),

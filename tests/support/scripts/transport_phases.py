@@ -75,5 +75,5 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
     )
     _wrap(group_transport, "outgoing_buckets", before=before_transfers)
     _wrap(Reduction, "conclude", before=lambda *_: reach("trailer", reducing))
-    _wrap(Reduction, "_take_settled", before=lambda *_: reach("control_message", reducing))
+    _wrap(Reduction, "_take_step_decision", before=lambda *_: reach("control_message", reducing))
     return on_device.train(ring, gate, **options)
