@@ -27,6 +27,7 @@ TORCH_TESTS = (
     "tests/integration/runtime/test_torch_compat.py",
     "tests/e2e/restart/test_hang_detection.py",
     "tests/e2e/promises",
+    "--ignore=tests/e2e/promises/test_generated_scripts.py",  # These scripts would take longer than all other tests.
 )
 
 
