@@ -5,6 +5,7 @@ The arguments are the directory for records and the seconds per step.
 
 from __future__ import annotations
 
+import functools
 import sys
 import time
 from pathlib import Path
@@ -35,11 +36,23 @@ class SnapshotMarker:
         """Do nothing, because the marker has no state."""
 
 
+def add_in_rank_order(_state, bucket):
+    """A communication hook that adds the gradients as the soak test's reduction servers do, unlike gloo."""
+    gradients = bucket.buffer().div_(dist.get_world_size())
+    gathered = [torch.empty_like(gradients) for _ in range(dist.get_world_size())]
+    dist.all_gather(gathered, gradients)
+    result = torch.futures.Future()
+    result.set_result(gradients.copy_(functools.reduce(torch.add, gathered)))
+    return result
+
+
 def main(directory: Path, pace: float) -> None:
     recorder = Recorder(directory)
     dist.init_process_group("gloo")
     data, module, optimizer = build()
     model = DistributedDataParallel(module)
+    if not pace:  # This is the reference run under torchrun.
+        model.register_comm_hook(None, add_in_rank_order)
     sampler = DistributedSampler(data)
     loader = DataLoader(data, batch_size=GLOBAL_BATCH // NODES, sampler=sampler)
     torch.manual_seed(dist.get_rank())
