@@ -74,7 +74,8 @@ class LogSubscription:
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
         self._latest_time = 0.0  # Storage time of the latest delivered event.
-        self._low: set[str] = set()  # Delivered sequence numbers that are low enough for the event to be copied later.
+        # The sequence number and ID of each delivered event that may be copied later. A new log reuses low numbers.
+        self._low: set[tuple[str, str | None]] = set()
         self._known = (0, 0.0)  # Sequence number and time up to which events were delivered before the log was lost.
         self._foreign = 0
         self._foreign_logged_at = 0.0
@@ -188,12 +189,13 @@ class LogSubscription:
     def _deliver(self, stored: StoredMessage) -> None:
         self._delivered[stored.subject] = stored.seq
         self.last = max(self.last, stored.seq)
+        event_id = stored.headers.get("ce-id")
         # Ignore a filler's timestamp, because slightly older events may still need to be delivered (see `restart`).
-        if stored.subject == FILLER or stored.headers.get(COPY_OF) in self._low:
+        if stored.subject == FILLER or (stored.headers.get(COPY_OF), event_id) in self._low:
             return
         if stored.seq > self._known[0] or stored.time > self._known[1]:
             if stored.seq <= MAX_COPIED_EVENTS:
-                self._low.add(str(stored.seq))
+                self._low.add((str(stored.seq), event_id))
             self._latest_time = max(self._latest_time, stored.time)
             self._sink(stored)
 

@@ -10,7 +10,7 @@ import pytest
 from reknit.bus.bus import Received
 from reknit.bus.follow import LogSubscription
 from reknit.bus.jetstream import StoredMessage
-from reknit.bus.lost_log import FILLER
+from reknit.bus.lost_log import COPY_OF, FILLER
 from support.buses import Broker, joined, numbered, numbers, until
 
 
@@ -85,6 +85,17 @@ async def test_filler_does_not_hide_earlier_event(broker: Broker) -> None:
         follow._deliver(StoredMessage("reknit.j.job.x", 5, {}, b"", time=0.5))
         follow._deliver(StoredMessage("reknit.j.job.x", 6, {}, b"", time=2.0))
         assert received == [1205, 6]
+
+
+async def test_copy_is_not_mistaken_for_lost_event_with_same_number(broker: Broker) -> None:
+    """A follower may read the repaired log before it learns of the loss."""
+    async with joined(broker.endpoint) as bus:
+        received: list[int] = []
+        follow = LogSubscription(bus._connection, bus._event_log, [], lambda stored: received.append(stored.seq))
+        follow._deliver(StoredMessage("reknit.j.job.x", 1, {"ce-id": "lost"}, b"", time=1.0))
+        follow._deliver(StoredMessage("reknit.k.job.x", 9000, {"ce-id": "new", COPY_OF: "1"}, b"", time=2.0))
+        follow._deliver(StoredMessage("reknit.j.job.x", 9001, {"ce-id": "lost", COPY_OF: "1"}, b"", time=3.0))
+        assert received == [1, 9000]
 
 
 async def test_event_from_new_client_reaches_reconnecting_followers(broker: Broker) -> None:
