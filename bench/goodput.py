@@ -21,8 +21,9 @@ The results for each system are:
     useful_seconds      For each second of the trace, the progress in seconds of failure-free training.
     unexpected_exits    Launchers that exited by themselves. The benchmark restarts them immediately.
 
-The exit status is 1 unless both modes of reknit have a higher goodput than both peers. draw_goodput.py draws the
-report, and goodput_sim.py extrapolates it. See docs/benchmarks.md for the settings of the peers.
+The exit status is 1 unless both modes of reknit have a higher goodput than both peers, and restart mode keeps at least
+73 %. draw_goodput.py draws the report, and goodput_sim.py extrapolates it. See
+docs/benchmarks.md for the settings of the peers.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ WARMUP_SECONDS = 60.0
 """Seconds in which reknit's four nodes prepare their standbys, which would otherwise lower the failure-free rate."""
 BASELINE_SECONDS = 15.0
 """Seconds of training in which the failure-free rate is measured."""
+MIN_RESTART_GOODPUT = 0.73
 GLOBAL_BATCH = spot_systems.MICRO_BATCHES * spot_systems.MICRO_BATCH
 
 
@@ -134,6 +136,8 @@ def misses(systems: dict[str, dict[str, Any]]) -> list[str]:
     """Return a message for each system without a result, and for each mode of reknit that does not beat a peer."""
     goodput = {name: results["goodput"] for name, results in systems.items() if "goodput" in results}
     messages = [f"{name} was not measured: {systems[name]['error']}" for name in systems if name not in goodput]
+    if (restart := goodput.get("reknit-restart", MIN_RESTART_GOODPUT)) < MIN_RESTART_GOODPUT:
+        messages.append(f"the goodput of reknit-restart is {restart}, below the target of {MIN_RESTART_GOODPUT}")
     return messages + [
         f"the goodput of {mode} is {goodput[mode]}, which is not above the {goodput[peer]} of {peer}"
         for mode in MODES

@@ -1,13 +1,15 @@
 """Compares restart mode with torchrun on one node: the start, restarts, and the resources beside the ranks.
 
-Each script runs once under each launcher. One rank is killed right after the first step. Further kills follow, each as
-soon as reknit's standbys are ready. The ranks sleep between steps, as if they waited for a GPU, because standbys import
-at a low CPU priority. No measured recovery includes such a sleep.
+Each script starts three times under each launcher, in alternation, and the median time to the first step is reported.
+In the last run, one rank is killed right after the first step. Further kills follow, each as soon as reknit's standbys
+are ready. The ranks sleep between steps, as if they waited for a GPU, because standbys import at a low CPU priority.
+No measured recovery includes such a sleep.
 """
 
 from __future__ import annotations
 
 import ctypes
+import itertools
 import os
 import random
 import statistics
@@ -47,6 +49,7 @@ TARGETS = (
 )
 _PAUSE = "--pause=0.05"
 _CPU_SECONDS = 20.0
+_STARTS = 3
 _PACKAGE = """\
 import os
 import threading
@@ -65,18 +68,23 @@ def measure(parts: Collection[str], workers: int, kills: int, seed: int, new_dir
     """Measure some of the `PARTS`, and return the results by part."""
     report: Report = {}
     for script in (script for script in SCRIPTS if script in parts):
-        runs = {}
+        runs: Report = {}
+        starts: dict[str, list[float]] = {"reknit": [], "torchrun": []}
         # reknit runs first, so that a cold page cache cannot favor it.
-        for name, launcher in (("reknit", Restarted), ("torchrun", Torchrun)):
-            with ProcessTracker() as offspring, new_directory(f"{name}-{script}") as directory:
+        for _, (name, launcher) in itertools.product(range(_STARTS), (("reknit", Restarted), ("torchrun", Torchrun))):
+            with ProcessTracker() as offspring, new_directory(f"{name}-{script}-{len(starts[name])}") as directory:
                 (packages := directory / "site-packages").mkdir()
                 (packages / "import_side_effects.py").write_text(_PACKAGE)
                 path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(packages)]))
                 args = [_PAUSE, *(f"--import={module}" for module in SCRIPTS[script])]
                 system = launcher(offspring, directory, "kill-worker", workers, args=args, env={"PYTHONPATH": path})
-                runs[name] = _run(system, script, workers, kills, random.Random(seed))
+                starts[name].append(_start(system, workers))
+                if len(starts[name]) == _STARTS:
+                    runs[name] = {"first_step_s": statistics.median(starts[name]), "first_steps_s": starts[name]}
+                    runs[name] |= _run(system, script, workers, kills, random.Random(seed))
                 system.stop()
-            print(f"{script}, {name}: { {k: v for k, v in runs[name].items() if k != 'faults'} }", file=sys.stderr)
+        for name, run in runs.items():
+            print(f"{script}, {name}: { {k: v for k, v in run.items() if k != 'faults'} }", file=sys.stderr)
         report[script] = runs | _compare(runs["reknit"], runs["torchrun"])
     if "resize" in parts:
         with ProcessTracker() as offspring, new_directory("reknit-resize") as directory:
@@ -106,6 +114,13 @@ def misses(report: Report) -> list[str]:
     return messages
 
 
+def _start(system: Restarted | Torchrun, workers: int) -> float:
+    """Start a job, and return the seconds until all ranks have completed a step."""
+    started_at = time.time()
+    system.start()
+    return round(until_whole(system, system.offspring, workers, 0.0) - started_at, 2)
+
+
 def _run(system: Restarted | Torchrun, script: str, workers: int, kills: int, rng: random.Random) -> Report:
     hit: Counter[str] = Counter()
     faults = []
@@ -117,10 +132,7 @@ def _run(system: Restarted | Torchrun, script: str, workers: int, kills: int, rn
             raise SystemExit(f"no recovery within {system.within:g} s after {fault.victim} was killed:\n{output}")
         return fault.whole_again_s
 
-    started_at = time.time()
-    system.start()
-    results: Report = {"first_step_s": round(until_whole(system, system.offspring, workers, 0.0) - started_at, 2)}
-    results["early_recovery_s"] = kill((0.0, 0.0))
+    results: Report = {"early_recovery_s": kill((0.0, 0.0))}
     # torchrun prepares nothing, so its first restart is like any other.
     recoveries = [results["early_recovery_s"]] if isinstance(system, Torchrun) else []
     _wait_for_standbys(system)

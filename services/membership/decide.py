@@ -75,7 +75,17 @@ from .observations import (
 from .quarantine import Quarantine
 from .reconfiguration import final_membership, propose, propose_targets
 from .run_outcome import outcome
-from .state import LocalObservations, LogState, MembershipState, Node, PendingProbe, Worker, WorkerIncarnation
+from .state import (
+    LocalObservations,
+    LogState,
+    MembershipState,
+    Node,
+    PendingProbe,
+    Worker,
+    WorkerIncarnation,
+    node_key,
+    put,
+)
 
 BATCH_DELAY = 0.001  # Seconds from an event to the decision, so that events caused by the same fault are batched.
 EVICTION_TTL = 1.0
@@ -85,7 +95,7 @@ LINK_PROBE_DELAY = 0.005
 RECHECK_DELAY = 0.02  # Seconds until a worker that is about to be declared dead is checked again.
 LOST_AFTER = 60.0
 """Seconds without agent heartbeats after which a node with no live workers is declared lost."""
-QUIET_TICK = 0.6  # Maximum seconds between two decisions while `is_quiet` holds.
+QUIET_TICK = 1.2  # Maximum seconds between two decisions while `is_quiet` holds.
 HEARTBEAT_BATCH = 256  # The maximum number of heartbeats that are applied together.
 PROBE_INTERVAL = 1.0  # Minimum seconds between two probes of the same worker.
 PROBE_DELAYS = (0.0, 0.004, 0.006, 0.009, 0.014, 0.02, 0.03, 0.045, 0.07, 0.1, 0.15)
@@ -141,6 +151,8 @@ def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipS
         if input_.at:
             state = dataclasses.replace(state, local=dataclasses.replace(state.local, ahead=input_.at - input_.now))
         return _conclude(state, input_.now)
+    if isinstance(event, Disconnected) and state.log_state.mode != "ring":
+        return _agent_disconnected(state, event, input_.now)
     if isinstance(event, Disconnected):
         local, processes = record_disconnect(state.log_state, state.local, event.client_id, event.name, input_.now)
         state, probes = _start_probes(dataclasses.replace(state, local=local), processes, input_.now, urgent=True)
@@ -455,6 +467,19 @@ def _suspects(
         if known is not None and (broken or is_unresponsive(local, worker, now)):
             found.append(known.key)
     return tuple(found)
+
+
+def _agent_disconnected(state: MembershipState, client: Disconnected, now: float) -> Decision[MembershipState]:
+    """Probe an agent that has lost its broker connection in restart mode. Only a refusal stops the ranks early."""
+    log_state, attempt = state.log_state, state.log_state.attempts.latest
+    role, _, name = client.name.partition("/")
+    node = log_state.nodes.get(name)
+    if role != "agent" or node is None or node.left:
+        return Decision(state)
+    local = dataclasses.replace(state.local, disconnected=put(state.local.disconnected, node_key(name), now))
+    ranks = [member for member in attempt.running if member.node == name] if attempt is not None else []
+    probes = (TcpProbe(ranks[0].worker, ranks[0].incarnation, node.liveness),) if ranks and node.liveness else ()
+    return Decision(dataclasses.replace(state, local=local), do=probes)
 
 
 def _start_probes(

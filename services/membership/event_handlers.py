@@ -165,7 +165,15 @@ def _drain(log_state: LogState, event: DrainRequested) -> LogState:
 
 def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
     node = Node(
-        event.node, event.nproc, event.client_id, seq, event.host, event.labels, event.gossip, capacity=event.capacity
+        event.node,
+        event.nproc,
+        event.client_id,
+        seq,
+        event.host,
+        event.labels,
+        event.gossip,
+        capacity=event.capacity,
+        liveness=event.liveness,
     )
     if event.again:
         log_state = _retain_node_workers(log_state, event.node, seq)

@@ -21,12 +21,13 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
+from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 
 from . import tracing
 from .phi_accrual import EVIDENCE, LATE, Window
 from .state import LocalObservations, LogState, WorkerIncarnation, node_key, put
 
-OUTAGE_AFTER = 0.75  # Seconds without any heartbeat (three intervals) after which the service assumes a local outage.
+OUTAGE_INTERVALS = 3  # Intervals without any heartbeat after which the service assumes a local outage.
 CUT_OFF = 60.0
 """Seconds without any heartbeat after which disconnects and failed probes count as evidence again."""
 NEW_MEMBER = Window(0.0, expected=1.0)  # A new member's first heartbeat may take a second or two.
@@ -39,7 +40,7 @@ def is_local_outage(local: LocalObservations, now: float) -> bool:
 
     This suggests a problem with the broker or the service itself, so the missed heartbeats do not count as failures.
     """
-    return now - local.last_heartbeat > OUTAGE_AFTER
+    return now - local.last_heartbeat > OUTAGE_INTERVALS * local.heartbeat_interval
 
 
 def is_cut_off(local: LocalObservations, now: float) -> bool:
@@ -61,10 +62,10 @@ def apply_heartbeats(
     streams, latest, working = dict(local.streams), dict(local.heartbeats), dict(local.working)
     rtt, reports, stalls = dict(local.rtt), dict(local.reports), dict(local.stalls)
     disconnected, noticed, last_heartbeat = dict(local.disconnected), local.noticed, local.last_heartbeat
+    interval = INTERVAL if log_state.mode == "ring" else RESTART_MODE_INTERVAL
     for heartbeat, now in heartbeats:
-        if (
-            now - last_heartbeat > OUTAGE_AFTER
-        ):  # After a total outage, senders that are still reconnecting get a new timeout.
+        # After a total outage, senders that are still reconnecting get a new timeout.
+        if now - last_heartbeat > OUTAGE_INTERVALS * interval:
             streams, disconnected = {key: window.restart_timeout(now) for key, window in streams.items()}, {}
             noticed = {k: at for k, at in noticed.items() if k[0] != "unreachable"}
         last_heartbeat = now
@@ -93,6 +94,7 @@ def apply_heartbeats(
     return dataclasses.replace(
         local,
         last_heartbeat=last_heartbeat,
+        heartbeat_interval=interval,
         streams=streams,
         heartbeats=latest,
         working=working,

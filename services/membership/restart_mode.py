@@ -37,6 +37,7 @@ from reknit.events import (
     WorkerExited,
     WorkerFailed,
     WorkerLeaving,
+    WorkerUnreachable,
     WorldChanged,
 )
 from reknit.run.hangs import find_hang
@@ -113,6 +114,11 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             attempts = dataclasses.replace(attempts, latest=resize_plan.apply(attempts.latest, event))
         case WorkerLeaving() | WorkerExited():
             return _worker_reported(attempts, event)
+        case WorkerUnreachable(refused=True) if attempts.latest is not None:
+            # The probe went to the rank's agent. The kernel kills the ranks of an agent that has died.
+            for member in attempts.latest.running:
+                if (member.worker, member.incarnation) == (event.worker, event.incarnation):
+                    attempts = _record_node_exit(attempts, member.node, "its agent has died")
     return attempts
 
 

@@ -33,6 +33,7 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
+from reknit.events.heartbeats import INTERVAL
 from reknit.run import lifecycle
 
 from .phi_accrual import Window
@@ -220,6 +221,7 @@ class Node:
     lost: bool = False  # Whether the node was declared lost, as opposed to leaving by itself.
     gave_up: bool = False  # Whether the node left because its agent no longer restarts the failed workers.
     draining: bool = False
+    liveness: str = ""  # Restart mode: the address that refuses connections once the agent has died.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -439,6 +441,7 @@ class LocalObservations:
     stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(default_factory=dict)
     """The stalled ranks of each node, from its latest heartbeat (restart mode)."""
     last_heartbeat: float = 0.0  # Time of the latest heartbeat from any sender.
+    heartbeat_interval: float = INTERVAL  # Seconds between two heartbeats of an agent in this job's mode.
     world_at: float = -1e9
     breaks_since: float | None = None
     joins_since: float | None = None

@@ -22,9 +22,10 @@ import psutil
 
 from reknit.bus.bus import Bus, Received
 from reknit.config import socket_directory
-from reknit.config.address import split
+from reknit.config.address import join, split
 from reknit.config.child_process_env import AGENT, AgentContext, from_env
 from reknit.events import AgentJoined, AnyHeartbeat, JobSubmitted, NodeHeartbeat, WorkerHeartbeat, WorldChanged
+from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 from reknit.gossip.config import PRESETS
 from reknit.gossip.dissemination import GossipEvent
 from reknit.runtime import _stdlib_compat, log, telemetry
@@ -88,10 +89,10 @@ from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerPro
 # ------------------------------------------------------------------------------------------------------- The event loop
 
 
-_TICK = 0.25
-_OBSERVE_EVERY = 4
-"""Number of ticks between two scans of the process table and of the node's free resources."""
-_MEASURE_DISK_EVERY = 20  # In ticks. Each measurement starts a thread.
+_OBSERVE_SECONDS = 1.0
+"""Seconds between two scans of the process table and of the node's free resources."""
+_MEASURE_DISK_SECONDS = 5.0  # Each measurement starts a thread.
+_PREPARING_STANDBY_CHECK = 0.25
 _STANDBY_CHECK = 1.0
 _FLUSH_SECONDS = 5.0
 _SLOW_LOADING = 30.0
@@ -125,6 +126,7 @@ class Agent:
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._event_cache = EventCache(context.run)
         self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
+        self._liveness: asyncio.Server | None = None
         self._store: ForkServerProcess | None = None
         self._store_start: asyncio.Task[None] | None = None
         self._forked: dict[str, ForkedProcess] = {}  # The connections of each running process.
@@ -205,6 +207,9 @@ class Agent:
             self._liveness_locks.missing(problem)
         if problem := await self._gossip.open(context.host):
             self._report(problem)
+        if context.mode != "ring":
+            with suppress(OSError):  # Reserving the ports of the ranks reports the cause.
+                self._liveness = await endpoints.open_liveness_port(context.host)
         seq = await self._announce(bus)
         self._gossip.start(seq)
         bus.on_loss.append(lambda: self._tasks.start(self._restore_event_log(bus)))
@@ -227,6 +232,7 @@ class Agent:
             labels=context.labels,
             gossip=self._gossip.address,
             probe=self._bandwidth.open(),
+            liveness=join(*self._liveness.sockets[0].getsockname()[:2]) if self._liveness is not None else "",
             identity=context.identity,
             capacity=worker_capacity(self._threads),
             again=self._state.joined,
@@ -308,16 +314,17 @@ class Agent:
 
     async def _tick(self, bus: Bus) -> None:
         count, contact = 0, OutageReporter()
+        interval = INTERVAL if self._context.mode == "ring" else RESTART_MODE_INTERVAL
         while True:
-            await asyncio.sleep(_TICK)
+            await _sleep_until_multiple_of(interval)
             count += 1
             samples = {
                 w: sample for w, r in self._running.items() if (sample := procfs.sample(r.handle.pid)) is not None
             }
             self._dispatch(Ticked(time.monotonic(), samples))
-            if count % _MEASURE_DISK_EVERY == 1:
+            if count % round(_MEASURE_DISK_SECONDS / interval) == 1:
                 self._disk.refresh()
-            if count % _OBSERVE_EVERY == 1:
+            if count % round(_OBSERVE_SECONDS / interval) == 1:
                 self._orphan_killer.observe(self._pids(), self._forkserver.guard)
                 self._resources = measure_resources(self._pids().values(), self._disk, self._context.memory_bytes)
             self._gossip.use_key(self._context.endpoint.key, self._context.job)
@@ -347,7 +354,9 @@ class Agent:
             is_outdated = any(process.shared != shared for process in self._forked.values())
             if is_outdated and not self._state.attempt and self._forkserver.has_shared(shared, ready=True):
                 self._dispatch(Preloaded(time.monotonic()))
-            await asyncio.sleep(_TICK if self._standbys.status == "preparing" else _STANDBY_CHECK)
+            await _sleep_until_multiple_of(
+                _PREPARING_STANDBY_CHECK if self._standbys.status == "preparing" else _STANDBY_CHECK
+            )
         self._standbys.close()
 
     def _report_standbys(self) -> None:
@@ -637,6 +646,11 @@ class Agent:
         for running in self._running.values():
             running.finish()
         await self._ranks.close()
+
+
+async def _sleep_until_multiple_of(interval: float) -> None:
+    """Sleep for about ``interval`` seconds, so that periodic tasks and the reports of the ranks share a wakeup."""
+    await asyncio.sleep(1.5 * interval - (time.monotonic() + interval / 2) % interval)
 
 
 async def _readable(connection: socket.socket) -> None:

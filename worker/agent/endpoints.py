@@ -1,4 +1,4 @@
-"""Request handlers of the agent: HTTP health probes, checks for duplicate node names, and worker logs."""
+"""Request handlers of the agent: health probes, checks for duplicate node names, and worker logs."""
 
 from __future__ import annotations
 
@@ -57,6 +57,15 @@ async def serve_probes(host: str, port: int, state: Callable[[], State], report:
         report(f"failed to serve health probes: {error.strerror or error}; choose a different --health-port")
         return
     await server.serve_forever()
+
+
+async def open_liveness_port(host: str) -> asyncio.Server:
+    """Accept TCP connections and close them. A refused connection proves to the membership service that we died.
+
+    Raises:
+        OSError: If no port can be bound.
+    """
+    return await asyncio.start_server(lambda _reader, writer: writer.close(), host, 0)
 
 
 # ------------------------------------------------------------------------------------------- Ownership of the node name

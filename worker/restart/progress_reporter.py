@@ -23,7 +23,8 @@ from reknit.worker.process.script_runner import is_launcher_frame
 
 from .hang_detection import FlightRecorder
 
-_INTERVAL = 0.25  # Seconds between two reports.
+_INTERVAL = 0.25  # Seconds between two observations.
+_QUIET_REPORT_SECONDS = 1.0  # Seconds between two reports while the rank is neither stalled nor blocked.
 _STACK_DEPTH = 25
 _ACTIVE_REPORTS = 2  # Reports with new collectives and no new imports, after which the script has started up.
 _QUIET_SECONDS = 10.0  # Time without new imports after which a script that runs no collectives has started up.
@@ -41,7 +42,7 @@ def _distributed(name: str) -> Any:
 
 
 class ProgressReporter:
-    """A thread that reports a rank's Python stack and stalled collectives to the agent four times per second.
+    """A thread that reports a rank's Python stack and stalled collectives to the agent.
 
     Args:
         agent: The socket to the agent.
@@ -69,6 +70,8 @@ class ProgressReporter:
         self._active_at = time.monotonic()
         self._pending: tuple[str, str] | None = None
         self._stack = ""
+        self._reported = agent_channel.Progress("")
+        self._next_report_at = 0.0
         self._module_count = 0
         self._imported_at = time.monotonic()
         self._active_reports = 0
@@ -115,7 +118,10 @@ class ProgressReporter:
         # The lookup is too slow for a healthy job. The agent sends a message before a stop signal.
         is_still = not active and self._stack == before and agent_channel.has_message(self._agent)
         blocked = is_still and (initializing or (self._recorder.may_be_pending(counters) and any(self._oldest())))
-        agent_channel.send(self._agent, agent_channel.Progress(self._stack, stall, blocked))
+        if stall or blocked or self._reported.stall or now >= self._next_report_at:
+            self._reported = agent_channel.Progress(self._stack, stall, blocked)
+            self._next_report_at = now - now % _QUIET_REPORT_SECONDS + _QUIET_REPORT_SECONDS
+            agent_channel.send(self._agent, self._reported)
         self._check_started_up(now, active=active and initialized)
 
     def _stall(self, seconds: float, *, initializing: bool, initialized: bool) -> Stall | None:

@@ -1,4 +1,4 @@
-"""Heartbeats, which workers, agents and reduction servers send four times per second and which are not stored."""
+"""Heartbeats, which workers, agents and reduction servers send several times per second and which are not stored."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Literal
 from .common import Heartbeat, Part
 
 INTERVAL = 0.25  # Seconds between two heartbeats.
+RESTART_MODE_INTERVAL = 0.5
+"""Replaces `INTERVAL` for agents in restart mode, where no timeout for heartbeats is shorter than two seconds."""
 
 
 def heartbeat_stride(members: int) -> int:
@@ -79,7 +81,7 @@ StandbyStatus = Literal["off", "preparing", "ready"]
 
 
 class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
-    """The heartbeat that each node's agent sends four times per second, with the node's health and resource usage."""
+    """The heartbeat of a node's agent, with the node's health and resource usage."""
 
     node: str
     workers: dict[str, str] = {}  # Maps each worker to its kernel process state, such as `R` or `T`.

@@ -23,6 +23,7 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
     capacity: int = 0  # Number of workers that the node's CPUs or accelerators can support, or 0 if unknown.
     again: int = 0  # If republished after the event log was lost, the original sequence number. Otherwise 0.
     probe: str = ""  # `host:port` of the node's bandwidth probe, or empty if it has none.
+    liveness: str = ""  # Restart mode: `host:port` that accepts connections for as long as the agent's process exists.
 
 
 class NodeReady(Event, frozen=True, tag="node.ready"):

@@ -146,6 +146,7 @@ def start_broker(
     any_port: bool = False,
     credentials: Credentials | None = None,
     temporary: bool = False,
+    ping_interval: int = 1,
 ) -> Broker:
     """Start a NATS broker that stores its data in `directory`. The caller must hold the directory's lock.
 
@@ -162,6 +163,7 @@ def start_broker(
         secure=secure if secure.exists() else None,
         credentials=credentials,
         temporary=temporary,
+        ping_interval=ping_interval,
     )
     try:
         broker.start()

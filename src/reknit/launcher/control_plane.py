@@ -45,6 +45,8 @@ LOCAL_SERVICE_TIMEOUT = 10.0
 PING_INTERVAL = 1.0
 _HEALTHY_PING_INTERVAL = 3.0  # Replaces `PING_INTERVAL` while all services are local and have replied to the last ping.
 _PING_TIMEOUT = 0.8
+_RESTART_MODE_BROKER_PING_INTERVAL = 5
+"""Seconds between the broker's pings. Only ring mode needs the disconnect of an unresponsive client as evidence."""
 _JOIN_TIMEOUT = 10.0  # Seconds to wait for a broker that another process runs.
 _TRACES = "REKNIT_TRACE_DIR"
 _PORT_FILE = "REKNIT_MONITOR_PORT_FILE"
@@ -71,7 +73,9 @@ class ControlPlane:
         notify: Notify,
         *,
         standby: bool = False,
+        restart_mode_only: bool = False,
     ) -> None:
+        self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
         self.directory = directory  # The directory with the broker's store; None for an external broker.
         self.ours = False  # Whether this process runs the broker.
         self._logs = logs
@@ -145,6 +149,7 @@ class ControlPlane:
                 port=port or self._port,
                 any_port=self._endpoint is None,
                 credentials=self._credentials,
+                ping_interval=self._broker_ping_interval,
             )
         except BaseException:
             self._lock.close()

@@ -218,6 +218,7 @@ class Broker:
         secure: Directory of a certificate authority. If set, clients need a credentials file.
         credentials: Replacement for the credentials in the store.
         temporary: Select a free port and do not save it, so that the clients of the previous server do not reconnect.
+        ping_interval: Seconds between two pings. An unresponsive client is disconnected after three intervals.
     """
 
     def __init__(
@@ -230,7 +231,9 @@ class Broker:
         secure: Path | None = None,
         credentials: Credentials | None = None,
         temporary: bool = False,
+        ping_interval: int = 1,
     ) -> None:
+        self._ping_interval = ping_interval
         self._temporary = temporary
         self._given_credentials = credentials
         self._secure = secure
@@ -435,8 +438,8 @@ class Broker:
             "host": self.host,
             "port": port,
             "max_payload": MAX_PAYLOAD,
-            # Disconnect an unresponsive client after 3 s instead of the default 6 minutes.
-            "ping_interval": "1s",
+            # By default, an unresponsive client is disconnected only after 6 minutes.
+            "ping_interval": f"{self._ping_interval}s",
             "ping_max": 2,
             # Use a relative path, because the configuration language cannot express all characters.
             "log_file": self.log_file.name,

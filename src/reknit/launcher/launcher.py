@@ -132,7 +132,12 @@ class Launch:
         self._spec = order.spec
         self._supervisor = process_supervisor.ProcessSupervisor(self._on_process_change, self._on_agent_output)
         self._plane = ControlPlane(
-            plane_at.directory, directory, self._supervisor, self._notify, standby=plane_at.standby
+            plane_at.directory,
+            directory,
+            self._supervisor,
+            self._notify,
+            standby=plane_at.standby,
+            restart_mode_only=order.spec.training_mode != "ring",
         )
         hosts = order.hosts
         self._hosts = (

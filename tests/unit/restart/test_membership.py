@@ -29,6 +29,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run.hangs import find_hang
+from reknit.service_runner.service import Disconnected, ReducerInput
 from reknit.services.membership.decide import decide
 from reknit.services.membership.progress import PROGRESS_SECONDS
 from reknit.services.membership.restart_mode import RETURN_TIMEOUT
@@ -78,7 +79,7 @@ class Cluster:
 
     def join(self, nodes: str) -> None:
         for node in nodes:
-            self.desk.publish(AgentJoined(node=node, run="r", host=node, pid=1, nproc=2))
+            self.desk.publish(AgentJoined(node=node, run="r", host=node, pid=1, nproc=2, liveness=f"{node}:1"))
             self.alive.append(node)
         self.ready(nodes)
 
@@ -532,3 +533,21 @@ def test_find_hang_names_the_rank_that_the_others_wait_for(stalls: list[Stall | 
 def test_find_hang_names_both_ranks_when_there_is_no_majority() -> None:
     description = find_hang([waits("all_reduce"), waits("barrier")], 30).description
     assert "rank 0 waits in all_reduce, rank 1 waits in barrier" in description
+
+
+@pytest.mark.parametrize("refused", [True, False])
+def test_only_a_refused_probe_of_a_disconnected_agent_ends_the_attempt_without_a_timeout(refused: bool) -> None:
+    cluster = Cluster("ab", min_nodes=1)
+    cluster.alive.remove("b")
+    decision = decide(cluster.desk.state, ReducerInput("j", Disconnected(7, "agent/b"), cluster.desk.now))
+    cluster.desk.state = decision.state
+    (probe,) = decision.do
+    assert probe.address == "b:1"
+    cluster.desk.publish(probe.failed("j", "membership", "error", refused=refused, unique="1").event)
+    cluster.wait(0.25)
+    assert (cluster.desk.events(WorldChanged)[-1].status == "paused") == refused
+    if refused:
+        cluster.stop_others(2, 3)
+        cluster.ready("a")
+        assert cluster.layout == "aa"
+        assert [failure.error for failure in cluster.failures] == ["node b was lost: its agent has died"]
