@@ -281,7 +281,7 @@ class Ranks:
     def exited(self, exited: Exited) -> Exited:
         """Close the sockets of a rank process that has exited, and add its error and last step to ``exited``."""
         self._receive_all(exited.worker)
-        step = step_counter.read(self._processes[exited.worker].step_counter)
+        step = step_counter.read(self._processes[exited.worker].step_counter).step
         process = self._remove(exited.worker)
         if self._spec.init_from and exited.code == 0 and process.started_at is not None and not process.attached:
             self._warn_once("--init-from had no effect, because the script has not run a loop of reknit.State")

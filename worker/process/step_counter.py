@@ -1,4 +1,4 @@
-"""The number of steps that a rank has completed, in memory that the rank shares with its agent.
+"""A rank's completed steps and the time that it has spent saving, in memory that the rank shares with its agent.
 
 A rank that aborts or receives SIGKILL cannot report its last step, and a periodic report would be out of date. The
 agent therefore reads the counter itself, even after the rank has exited. Counting a step needs no system call.
@@ -6,16 +6,29 @@ agent therefore reads the counter itself, even after the rank has exited. Counti
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import struct
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from reknit.runtime import memfd
 
 UNKNOWN = -1
-"""The value of a counter until ``reknit.State`` has determined the step at which training starts."""
+"""The step of a counter until ``reknit.State`` has determined the step at which training starts."""
 
-_LAYOUT = struct.Struct("q")
+_LAYOUT = struct.Struct("qddd")
+
+
+class Reading(NamedTuple):
+    """The contents of a step counter."""
+
+    step: int = UNKNOWN  # The number of completed steps, including those before the latest restart.
+    step_at: float = 0.0  # The monotonic time at which that step was completed or restored.
+    saving_before: float = 0.0  # Seconds for which saving has blocked this process before `step_at`.
+    saving_after: float = 0.0  # The same after `step_at`.
 
 
 class StepCounter:
@@ -27,17 +40,25 @@ class StepCounter:
 
     def __init__(self) -> None:
         self.descriptor = memfd.create("reknit-step-counter")
-        os.write(self.descriptor, _LAYOUT.pack(UNKNOWN))
-        self._value = memoryview(mmap.mmap(self.descriptor, _LAYOUT.size)).cast("q")
+        os.write(self.descriptor, _LAYOUT.pack(*Reading()))
+        memory = memoryview(mmap.mmap(self.descriptor, _LAYOUT.size))
+        # Each field is written with one aligned store. `pack_into` would first clear the memory.
+        self._step, self._seconds = memory[:8].cast("q"), memory[8:].cast("d")
 
     def store(self, step: int) -> None:
         """Record the number of completed steps, including those before the latest restart."""
-        self._value[0] = step
+        seconds = self._seconds
+        seconds[0], seconds[1], seconds[2] = time.monotonic(), seconds[1] + seconds[2], 0.0
+        self._step[0] = step
+
+    @contextlib.contextmanager
+    def saving(self) -> Iterator[None]:
+        """Count the duration of a block as time for which saving has blocked training."""
+        started_at = time.monotonic()
+        yield
+        self._seconds[2] += time.monotonic() - started_at
 
 
-def read(descriptor: int | None) -> int:
-    """Return the value of a rank's step counter, or `UNKNOWN` if the rank has not sent one."""
-    if descriptor is None:
-        return UNKNOWN
-    step: int = _LAYOUT.unpack(os.pread(descriptor, _LAYOUT.size, 0))[0]
-    return step
+def read(descriptor: int | None) -> Reading:
+    """Return the contents of a rank's step counter. The step is `UNKNOWN` if the rank has not sent a counter."""
+    return Reading() if descriptor is None else Reading(*_LAYOUT.unpack(os.pread(descriptor, _LAYOUT.size, 0)))
