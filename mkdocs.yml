@@ -112,6 +112,7 @@ nav:
       - reference/events.md
       - reference/alerts.md
       - reference/metrics.md
+      - reference/report.md
       - glossary.md
   - Design:
       - architecture.md
@@ -129,5 +130,6 @@ nav:
       - design/shards.md
       - design/checkpoints.md
       - design/monitor.md
+      - design/report.md
       - design/security.md
       - design/simulation.md

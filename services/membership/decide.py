@@ -225,15 +225,12 @@ def _conclude_restart_mode(state: MembershipState, now: float) -> Decision[Membe
                 state, [*publications, Publication(proposal, id=name)], now, "a resize is planned"
             )
         case WorkerFailed():
-            failed = TraceStart("worker.died", proposal.error)
-            publications.append(
-                Publication(proposal, id=f"failed/{state.job}/{proposal.worker}/{proposal.incarnation}", opens=failed)
-            )
+            name = f"failed/{state.job}/{proposal.worker}/{proposal.incarnation}"
+            publications.append(Publication(proposal, id=name))
             return _request_publications(state, publications, now, proposal.error)
         case WorldChanged():
             ident = f"world/{state.job}/{proposal.generation}/{state.proposer}"
-            started = TraceStart("ranks.started") if proposal.status == "running" else None
-            publications.append(Publication(proposal, id=ident, expect_last=log_state.world_seq, opens=started))
+            publications.append(Publication(proposal, id=ident, expect_last=log_state.world_seq))
             return _request_publications(state, publications, now, proposal.reason)
     return _request_publications(state, publications, now, "")
 

@@ -24,6 +24,7 @@ from reknit.service_runner.service import Runner, Service, run_process, run_serv
 from reknit.status.json_report import report
 from reknit.status.status import Status
 
+from . import recovery_trace
 from .dashboard.auth import load_token
 from .dashboard.routes import Jobs, worker_output
 from .dashboard.server import application, serving
@@ -50,9 +51,11 @@ async def _run() -> None:
     provision = Provisioner(settings)
     instance_id = f"monitor-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
 
-    async def act(bus: Bus, _job: str, action: Any) -> None:
+    async def act(bus: Bus, job: str, action: Any) -> None:
         if isinstance(action, ProviderRequest):
             provision.request(bus, action)
+        elif isinstance(action, recovery_trace.RecoveryTrace):
+            recovery_trace.record(job, action)
         else:
             assert isinstance(action, Notification)
             notifier.notify(action)

@@ -12,6 +12,7 @@ from . import autoscaler
 from .alerting import Finding, reconcile
 from .notifications import notification
 from .notifications.notification import Notification
+from .recovery_trace import RecoveryTrace, count_ended, traces_of
 from .rules import RULES
 from .rules.stragglers import slowness
 from .state import View, flush_heartbeats, with_event, with_heartbeat
@@ -46,9 +47,10 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
     elif now - view.last_evaluation < _evaluation_interval(view):
         return Decision(view, wake=_silence_ends(view, item.at))
     view, notifications = _notifications(before, view, item)
+    view, traces = _recovery_traces(view)
     if not item.live:
         return Decision(view)
-    do = (*notifications, *autoscaler.provider_requests(view, event))
+    do = (*notifications, *traces, *autoscaler.provider_requests(view, event))
     if (
         isinstance(event, Event)
         and len(view.status.workers) >= LARGE_JOB_WORKERS
@@ -63,6 +65,15 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
 def is_quiet(view: View) -> bool:
     """Return whether a job is in restart mode, where heartbeats have no steps or losses that need a prompt alert."""
     return view.status.mode != "ring"
+
+
+def _recovery_traces(view: View) -> tuple[View, tuple[RecoveryTrace, ...]]:
+    """Return the monitor's new state, and the traces of the incidents that have ended since the previous call."""
+    ended = count_ended(view.timeline)
+    if ended <= view.traced:
+        return view, ()
+    traces = () if view.status.mode == "ring" else traces_of(view.timeline, range(view.traced, ended))
+    return dataclasses.replace(view, traced=ended), traces
 
 
 def _evaluation_interval(view: View) -> float:

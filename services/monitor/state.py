@@ -21,6 +21,8 @@ from reknit.events import (
     WorkerFailed,
     WorkerHeartbeat,
 )
+from reknit.report import reducer as report_reducer
+from reknit.report.timeline import Timeline
 from reknit.service_runner.reducer_types import ReducerInput
 from reknit.status.reducer import apply_event, apply_heartbeats
 from reknit.status.status import Key, Status
@@ -123,6 +125,8 @@ class View:
 
     status: Status  # Derived from the event log and from heartbeats.
     history: History = dataclasses.field(default_factory=History)  # The job's history, for the dashboard.
+    timeline: Timeline = dataclasses.field(default_factory=Timeline)  # The use of the job's time, for the report.
+    traced: int = 0  # The number of the timeline's incidents that need no further trace.
     incidents: Incidents = dataclasses.field(default_factory=Incidents)  # Failures that are not resolved yet.
     signals: HealthSignals = dataclasses.field(
         default_factory=HealthSignals
@@ -187,7 +191,9 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
     scalings = view.scalings.apply(event, before, status, at, item.seq)
     totals = view.totals.apply(event, before, status, item.wall)
     view = dataclasses.replace(view, status=status, history=history, incidents=incidents, totals=totals)
-    return dataclasses.replace(view, signals=signals, scalings=scalings)
+    timeline = report_reducer.apply_event(view.timeline, event, status, at)
+    traced = view.traced if timeline.first_run == view.timeline.first_run else 0
+    return dataclasses.replace(view, signals=signals, scalings=scalings, timeline=timeline, traced=traced)
 
 
 def with_heartbeat(view: View, heartbeat: AnyHeartbeat, now: float) -> View:

@@ -574,7 +574,7 @@ class Agent:
             incarnation,
             threads=self._threads,
             sources=self._forkserver.sources,
-            trace=self._publisher.startup_trace(action.worker) if incarnation else "",
+            trace=self._publisher.startup_trace(action.worker) if incarnation and self._context.mode == "ring" else "",
             memory=self._snapshots.ring_paths(),
         )
 

@@ -25,6 +25,7 @@ from reknit.events import (
     RankError,
     ReductionServerJoined,
     ReductionServerLeft,
+    WorkerExited,
     WorkerHeartbeat,
     WorldChanged,
 )
@@ -97,6 +98,7 @@ class Ranks:
         self._running, self._dispatch, self._post = running, dispatch, post
         self._snapshots = snapshots
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
+        self._first_run, self._reached_step = "", 0
         self._processes: dict[str, RankProcess] = {}
         self._servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTest] = {}  # By worker.
@@ -145,7 +147,11 @@ class Ranks:
         asyncio.get_running_loop().add_reader(process.channel, self._receive, worker)
 
     def on_event(self, event: Event) -> None:
-        """Tell the ranks that use ``reknit.State`` that a reduction server has joined or left."""
+        """Track the highest step that training has reached, and tell the ranks about reduction servers."""
+        if isinstance(event, JobSubmitted) and (event.first_run or event.run) != self._first_run:
+            self._first_run, self._reached_step = event.first_run or event.run, 0
+        elif isinstance(event, WorkerExited):
+            self._reached_step = max(self._reached_step, event.last_step)
         if not isinstance(event, ReductionServerJoined | ReductionServerLeft) or event.run != self._context.run:
             return
         if isinstance(event, ReductionServerJoined):
@@ -281,12 +287,22 @@ class Ranks:
     def exited(self, exited: Exited) -> Exited:
         """Close the sockets of a rank process that has exited, and add its error and last step to ``exited``."""
         self._receive_all(exited.worker)
-        step = step_counter.read(self._processes[exited.worker].step_counter).step
+        counter = step_counter.read(self._processes[exited.worker].step_counter)
         process = self._remove(exited.worker)
         if self._spec.init_from and exited.code == 0 and process.started_at is not None and not process.attached:
             self._warn_once("--init-from had no effect, because the script has not run a loop of reknit.State")
         stack = process.progress.stack if process.progress is not None else ""
-        return dataclasses.replace(exited, error=process.error, stack=stack, step=step)
+        stall = process.progress.stall if process.progress is not None else None
+        idle_seconds = stall.seconds if stall is not None and stall.collective else None
+        return dataclasses.replace(
+            exited,
+            error=process.error,
+            stack=stack,
+            step=counter.step,
+            idle_seconds=idle_seconds if counter.step == step_counter.UNKNOWN else exited.now - counter.step_at,
+            saving_before=counter.saving_before,
+            saving_after=counter.saving_after,
+        )
 
     def heartbeats(self) -> tuple[WorkerHeartbeat, ...]:
         """Return a heartbeat for each rank that is running."""
@@ -308,6 +324,7 @@ class Ranks:
                     in_phase=time.monotonic() - process.started_at,
                     rss=procfs.resident_bytes(self._running[worker].handle.pid),
                     stall=stall,
+                    saving_seconds=step_counter.read(process.step_counter).saving_before,
                 )
             )
         return tuple(heartbeats)
@@ -370,6 +387,8 @@ class Ranks:
                 self._post(Post(event, f"{event.checkpoint}-ended"))
             case agent_channel.ResumeCompared(event=checked):
                 self._post(Post(checked, f"resume-{checked.run}-{checked.generation}"))
+            case agent_channel.MilestonePassed(event=reached):
+                self._post(Post(reached, f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"))
             case agent_channel.ServersSelected(event=selected):
                 self._post(Post(selected, f"servers-{self._generation}-{time.monotonic_ns()}"))
             case agent_channel.ResumeTestAdvanced(test=test):
@@ -412,6 +431,7 @@ class Ranks:
             self._spec.on_resume_mismatch,
             self._spec.test_resume,
             self._resume_tests.get(worker, agent_channel.ResumeTest()),
+            self._reached_step,
         )
         self._processes[worker].attached = True
         with suppress(ConnectionError):

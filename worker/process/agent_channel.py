@@ -14,6 +14,7 @@ import msgspec
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
+    MilestoneReached,
     RankError,
     ReductionSelected,
     ReductionServerJoined,
@@ -91,6 +92,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
     test_resume: bool = False
     resume_test: ResumeTest = ResumeTest()
+    reached_step: int = 0  # The highest number of steps that a rank has completed, in this run or one that it resumes.
 
 
 class ServerChanged(msgspec.Struct, frozen=True, tag=True):
@@ -129,6 +131,12 @@ class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
     event: ResumeChecked
 
 
+class MilestonePassed(msgspec.Struct, frozen=True, tag=True):
+    """Message that asks the agent to publish that a part of a start or restart is complete."""
+
+    event: MilestoneReached
+
+
 class ResumeTestAdvanced(msgspec.Struct, frozen=True, tag=True):
     """Message that gives the agent the progress of a resume test. Unless the test is finished, the ranks restart."""
 
@@ -164,7 +172,7 @@ class SignalSent(msgspec.Struct, frozen=True, tag=True):
 Message = (
     Start | Connecting | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
-    | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating
+    | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating | MilestonePassed
 )  # fmt: skip
 
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.

@@ -29,6 +29,7 @@ from .description import LOOPS
 from .group import Group
 from .initial_state import initialize
 from .items import Items
+from .milestones import Milestones
 from .saved import SavedState, Source
 from .snapshots.buffers import SnapshotMemory
 from .snapshots.contents import PartContents
@@ -68,6 +69,8 @@ class Coordinator:
         self.group = Group()
         self._step_counter = StepCounter()
         attached = agent_channel.attach(agent, self._step_counter.descriptor)
+        reporter = agent if self.group.rank == 0 else None
+        self._milestones = Milestones(reporter, attached, self._context.run, self._step_counter.descriptor)
         checkpoints = CheckpointSchedule(
             attached.checkpoint_steps, attached.checkpoint_seconds, attached.checkpoint_overhead
         )
@@ -128,6 +131,7 @@ class Coordinator:
                 self.group.report(initialize(self._items, path, self._context.init_digest, self.group.is_true_on_all))
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
             self._step_counter.store(0)
+            self.restored()
             return None
         manifest, saved = found
         self._resume(saved)
@@ -135,6 +139,10 @@ class Coordinator:
         self.group.report(f"resuming after step {saved.step} from checkpoint {manifest.directory}")
         self.group.report("resume not compared: a checkpoint has no record of later steps")
         return saved
+
+    def restored(self) -> None:
+        """Record that the loops have returned to their saved position. Only the first call has an effect."""
+        self._milestones.restored(self._step)
 
     def set_looping(self, *, looping: bool) -> None:
         """Tell the agent whether the script is inside ``state.loop()``, where it can save before stopping."""
@@ -160,6 +168,7 @@ class Coordinator:
             return
         self._step += 1
         self._step_counter.store(self._step)
+        self._milestones.step_completed(self._step)
         self._memory.record(self._step, self._check.record_step(self._step) if self._is_recorded(self._step) else None)
         if self._step == self._check.last_step:
             self._conclude_check()
@@ -180,7 +189,8 @@ class Coordinator:
         self._measure(postpone=True)
         if self._check.last_step:
             self._conclude_check()
-        self._snapshot(locate, checkpoint=True, planned=resumable, loop_ended=not resumable)
+        with self._step_counter.saving():
+            self._snapshot(locate, checkpoint=True, planned=resumable, loop_ended=not resumable)
         self._finish_saving()
 
     def finish_saving(self) -> None:
@@ -217,7 +227,8 @@ class Coordinator:
         self._checkpoint_step, age = self._checkpoints.latest_step_and_age()
         self._checkpoint_at -= age
         reached = max(copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot)
-        repeated = format_count(reached - saved.step, "completed step")
+        self._milestones.reached = max(self._milestones.reached, reached)
+        repeated = format_count(self._milestones.reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
         self._check.start(saved.step, None if saved.resized else copies)
         if saved.resized:
@@ -308,14 +319,16 @@ class Coordinator:
         if measured.servers_changed and self._servers is not None:
             self._servers.agree()
         if self._checkpoints.has_pending and not measured.writing:
-            self._checkpoints.finish(wait=False)
+            with self._step_counter.saving():
+                self._checkpoints.finish(wait=False)
         plan = schedule.plan(
             self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
         )
         self._digest_interval = plan.digest_interval
         starts_test = 0 < self._check.test_step <= self._step and not measured.postpone
         if plan.snapshot or starts_test:
-            self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop or starts_test)
+            with self._step_counter.saving():
+                self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop or starts_test)
         if starts_test and not self._intervals.in_memory:
             raise UsageError(
                 "--test-resume needs snapshots in memory", hint="raise --snapshot-memory, or omit the test"
@@ -367,10 +380,11 @@ class Coordinator:
             self._checkpoint_step, self._checkpoint_at = self._step, time.monotonic()
 
     def _finish_saving(self, message: str = "") -> None:
-        self._memory.wait_for_replication()
-        if self._checkpoints.finish(wait=True) and message:
-            self.group.report(message)
-        self.group.barrier()  # No rank may exit before rank 0 has committed.
+        with self._step_counter.saving():
+            self._memory.wait_for_replication()
+            if self._checkpoints.finish(wait=True) and message:
+                self.group.report(message)
+            self.group.barrier()  # No rank may exit before rank 0 has committed.
 
     def _wait_for_signal(self) -> None:
         """Let the agent send its stop signal, which replaces a deferred one. A script that handles it continues."""

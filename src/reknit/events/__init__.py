@@ -58,6 +58,8 @@ from .job import (
     JobStopRequested,
     JobSubmitted,
     JobUnverified,
+    Milestone,
+    MilestoneReached,
     ResumeChecked,
 )
 from .lease import (

@@ -73,6 +73,7 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     current: bool = False  # Whether the worker's state is up to date. False while it is syncing.
     cpu_seconds: float = 0.0  # CPU time that the process has used since it started.
     stall: Stall | None = None
+    saving_seconds: float = 0.0  # Restart mode: the total time for which saving has blocked this process.
     store_error: str = ""  # Ring mode: the latest error of the object store while the worker waits for a checkpoint.
 
 

@@ -140,6 +140,20 @@ class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
     test: bool = False  # Whether `--test-resume` restarted the ranks on purpose.
 
 
+Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]
+
+
+class MilestoneReached(Event, frozen=True, tag="job.milestone"):
+    """Reports that rank 0 has completed one part of a start or restart with `reknit.State`."""
+
+    run: str
+    generation: int  # The generation of the attempt.
+    milestone: Milestone  # The part that is complete. `repeated_steps` is omitted if there are none.
+    step: int  # The number of completed steps, once the state has been restored.
+    repeated_steps: int = 0  # With `restore`, the number of the following steps that an earlier attempt has completed.
+    saving_seconds: float = 0.0  # Seconds for which saving has blocked the rank in this attempt.
+
+
 class JobUnverified(Event, frozen=True, tag="job.unverified"):
     """Reports that a training step committed by a single worker may be corrupt and cannot be verified.
 

@@ -46,6 +46,7 @@ class StepsCommitted(Event, frozen=True, tag="shards.committed"):
     The first step after a membership change is not counted.
     """
     seconds: float = 0.0  # Total duration of the steps that are counted in `times`.
+    age: float = 0.0  # Seconds from the commit of the last of these steps to the publication, or 0 if unknown.
     metrics: dict[str, float] = {}  # Global means of the metrics that the script logged in the last step.
     dead: int = 0  # Number of failed members that the ring bypassed (`ring.repaired`). Orders events in a generation.
     orders: tuple[OrderDrawn, ...] = ()  # The script's sampler orders for the epochs that start in these steps.

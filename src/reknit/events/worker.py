@@ -67,6 +67,10 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     log: str = ""  # Path of the worker's log file on its node.
     error: RankError | None = None  # Restart mode: the exception that the rank raised before it was asked to stop.
     asked_to_leave: bool = False  # Ring mode: the worker was asked to exit, so its script may not have finished.
+    idle_seconds: float | None = None
+    """Restart mode: seconds since the rank's last step or, if it hung without `reknit.State`, its last collective."""
+    saving_before: float = 0.0  # Restart mode: seconds for which saving blocked the rank before its last step.
+    saving_after: float = 0.0  # The same after its last step.
 
 
 class WorkerFailed(Event, frozen=True, tag="worker.failed"):

@@ -31,7 +31,7 @@ from reknit.status.status import Status
 
 from . import broker_lookup, output
 
-_HEARTBEAT_WINDOW = 0.6
+_HEARTBEAT_WINDOW = 0.8  # Seconds. It covers the longest interval of an agent, which is 0.5 s.
 T = TypeVar("T")
 SOURCE = "cli"
 _REPLY_TIMEOUT = 0.4  # Seconds to wait for a launcher's reply to a liveness request.
@@ -58,7 +58,6 @@ class JobReader:
         """
         latest: dict[str, AnyHeartbeat] = {}
         if self.live:
-            # Members send four heartbeats per second.
             await self.bus.subscribe_heartbeats(
                 lambda _job, heartbeat: latest.update({sender_of(heartbeat): heartbeat}), job=self.job
             )
@@ -232,6 +231,11 @@ async def build_status(reader: JobReader) -> tuple[Status, Liveness]:
     found = Status(reader.job)
     for received in await reader.log():
         found = apply_event(found, received.event, time.monotonic(), received.time, received.seq)
+    return await with_heartbeats(reader, found)
+
+
+async def with_heartbeats(reader: JobReader, found: Status) -> tuple[Status, Liveness]:
+    """Add heartbeats to a status from the event log. Also return whether any of the job's nodes is running."""
     if found.finished is not None:
         return found, ABSENT
     heartbeats = await reader.heartbeats(_HEARTBEAT_WINDOW)

@@ -43,6 +43,7 @@ from .outcome import (
     RunSummary,
     final_summary,
     finish_event,
+    goodput_line,
     next_steps,
     nodes_that_may_continue,
     should_publish,
@@ -461,7 +462,11 @@ class Launch:
         self._screen.status("")
         seen, seconds = self._observer, time.monotonic() - self._started
         ending = RunSummary(outcome, reason, seconds, seen.status, seen.failures, proof, self._agent_code, self._fatal)
-        for text, color in [*final_summary(ending), *next_steps(seen.status, outcome)]:
+        for text, color in [
+            *final_summary(ending),
+            *next_steps(seen.status, outcome),
+            *goodput_line(seen.timeline, seen.status),
+        ]:
             self._screen.note(text, color)
 
     async def _wait_for_other_nodes(self, bus: Bus, outcome: str) -> None:

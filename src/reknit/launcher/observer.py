@@ -24,6 +24,8 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.leases.progress import describe_resumed
+from reknit.report import reducer as report_reducer
+from reknit.report.timeline import Timeline
 from reknit.runtime.errors import ReknitError
 from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import GONE, Status
@@ -55,6 +57,7 @@ class Observer:
     def __init__(self, job: str, screen: Screen, plane: ControlPlane) -> None:
         self.status = Status(job)
         self.failures = Failures()
+        self.timeline = Timeline()
         self.agent_left: AgentLeft | None = None  # The event with which this node's agent left.
         self.has_joined = False  # Whether this node's agent has joined the job.
         self.over = asyncio.Event()
@@ -78,6 +81,7 @@ class Observer:
         event, before = received.event, self.status
         self.status = apply_event(self.status, event, time.monotonic(), received.time, received.seq)
         self.failures.observe(event)
+        self.timeline = report_reducer.apply_event(self.timeline, event, self.status, received.stored)
         if self.status.finished is not None and self.status.run == self.spec.run:
             self.over.set()
         if not self.live:

@@ -25,9 +25,12 @@ from reknit.events import (
 )
 from reknit.leases.progress import progress_of, summary_lines
 from reknit.ledger.report import Proof
+from reknit.report.summary import summarize
+from reknit.report.text import describe_goodput
+from reknit.report.timeline import Timeline
 from reknit.run import lifecycle
 from reknit.runtime.errors import ReknitError
-from reknit.runtime.formatting import format_count, format_names
+from reknit.runtime.formatting import format_count, format_duration, format_names
 from reknit.status.resume_checks import summarize_checks
 from reknit.status.status import CheckpointStatus, Status
 
@@ -304,6 +307,16 @@ def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
     if status.saving.step >= 0 and status.saving.finite and outcome in {"completed", "stopped"}:
         commands.append(f"`reknit checkpoints export --job {status.job} --to model.safetensors`")
     return [(f"  next: {' or '.join(commands)}", "")] if commands else []
+
+
+def goodput_line(timeline: Timeline, status: Status) -> list[tuple[str, Color]]:
+    """Return the last line of `reknit run`, unless the job has not trained."""
+    report = summarize(timeline, status)
+    if not report["goodput"]:
+        return []
+    runs = f" in {len(report['runs'])} runs" if len(report["runs"]) > 1 else ""
+    total = f"{format_duration(report['wall_seconds'])}{runs}"
+    return [(f"  goodput: {describe_goodput(report)} of {total} (`reknit report --job {status.job}`)", "")]
 
 
 def summarize_outcome(status: Status, outcome: str) -> str:

@@ -26,7 +26,7 @@ from .control_plane import DASHBOARD_PORT_FILE, SERVICES, STANDBY, ControlPlane,
 from .local_addresses import check_host
 
 _STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
-_HEARTBEAT_WINDOW = 1.0  # Seconds to wait for the heartbeats of running jobs. Nodes send four per second.
+_HEARTBEAT_WINDOW = 1.0  # Seconds to wait for the heartbeats of running jobs. Nodes send at least two per second.
 PID_FILE = "up.json"
 
 

@@ -11,6 +11,14 @@ def format_count(number: int, word: str, plural: str = "") -> str:
     return f"{number} {word if number == 1 else plural or word + 's'}"
 
 
+def format_duration(seconds: float) -> str:
+    """Format a duration, such as `0.25 s`, `12.5 s`, `3 min 20 s` or `50 h 5 min`."""
+    if round(seconds, 1) < 60:
+        return f"{seconds:.2f} s" if seconds < 1 else f"{seconds:.1f} s"
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
+
+
 def format_bytes(count: int) -> str:
     """Format a number of bytes, such as `1.5 GiB`, `20.0 MiB` or `3.1 KiB`."""
     unit, scale = next(

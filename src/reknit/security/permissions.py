@@ -29,7 +29,7 @@ _EVENTS = {
     # The launcher and CLI commands that use a node's credentials file also have this role.
     "agent": {
         "checkpoint": "requested committed failed",  # `reknit.State` commits its checkpoints itself.
-        "job": "submitted imports hosts scaled drain stop chaos resume_checked finished",
+        "job": "submitted imports hosts scaled drain stop chaos milestone resume_checked finished",
         "monitor": "silenced",
         "node": "joined ready resizing prepared unhealthy left",
         "reduction": "joined left selected",  # Reduction servers have this role too.

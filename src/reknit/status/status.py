@@ -40,7 +40,7 @@ from reknit.runtime.formatting import format_names
 from reknit.sampling.sample_order import known_schedule
 
 GONE = frozenset({"finished", "lost", "dead"})  # States of workers that no longer participate.
-SILENT = 3.0  # A node is unresponsive after this many seconds without a heartbeat. Nodes send four per second.
+SILENT = 3.0  # A node is unresponsive after this many seconds without a heartbeat.
 MAX_MEMBERSHIP_RECORDS = 200
 MAX_LOSS_POINTS = 400  # When the loss curve exceeds this many points, every other point is dropped.
 

@@ -116,6 +116,9 @@ def on_exit(state: State, exited: Exited) -> Decision:
         expected=requested or exited.code == 0,
         log=exited.log,
         error=error if exited.code != 0 else None,
+        idle_seconds=exited.idle_seconds,
+        saving_before=exited.saving_before,
+        saving_after=exited.saving_after,
     )
     post = Post(event, f"exited/{record.worker}/{record.incarnation}")
     vacant = WorkerRecord(record.worker, "empty", record.wanted, attempt=record.attempt, incarnation=record.incarnation)

@@ -269,6 +269,9 @@ class Exited:
     log: str = ""  # Path of the worker's log file.
     error: RankError | None = None  # The exception that a rank reported.
     stack: str = ""  # The latest Python stack that a rank reported.
+    idle_seconds: float | None = None  # This field and the next two are those of `WorkerExited`.
+    saving_before: float = 0.0
+    saving_after: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

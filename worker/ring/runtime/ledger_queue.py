@@ -33,6 +33,7 @@ class Record(msgspec.Struct, frozen=True):
     commit: Committed
     loss: float | None
     seconds: float = 0.0  # The time since the previous commit of the same generation, or 0 if unknown.
+    at: float | None = None  # The monotonic time of the commit, unless another worker has sent the record.
 
 
 class LedgerQueue:
@@ -58,8 +59,8 @@ class LedgerQueue:
         """Queue the record of a committed step. With `publish`, also publish the queue if a flush is due."""
         now, of = time.monotonic(), record.commit
         previous, self._previous = self._previous, (of.step, of.generation, now)
-        if previous is not None and previous[:2] == (of.step - 1, of.generation):
-            record = Record(of, record.loss, now - previous[2])
+        seconds = now - previous[2] if previous is not None and previous[:2] == (of.step - 1, of.generation) else 0.0
+        record = Record(of, record.loss, seconds or record.seconds, now)
         with self._lock:
             self._records.append(record)
             self._invalid = self._invalid or bool(coverage_fault(of.owners, self._slots))
@@ -155,6 +156,7 @@ class LedgerQueue:
             compared=sum(r.commit.decision.audit.checked for r in batch),
             times=step_time_histogram.count(times),
             seconds=sum(times),
+            age=0.0 if last.at is None else time.monotonic() - last.at,
             metrics=dict(itertools.islice(last.commit.decision.metrics.items(), _MAX_METRICS)),
             orders=tuple(orders[r.commit.step] for r in batch if r.commit.step in orders),
         )

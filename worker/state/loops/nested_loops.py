@@ -191,6 +191,8 @@ class Loops:
                 self._check_fingerprint(loop, self._target.frames[depth])
             self._restore_early()
             self._return_to(self._values["iterations"][depth])
+        else:
+            self._coordinator.restored()
         loop.at_iteration = self._moment() if encloses_loops else None
         loop.inner_loops = []
         self._coordinator.iteration_starts(item)

@@ -96,9 +96,9 @@ class Root:
             self.end()
             threading.Thread(target=flush, name="trace", daemon=True).start()
 
-    def end(self) -> None:
-        """Record the root span, to be exported with the next batch."""
-        self._span.end(self._at)
+    def end(self, at: int = 0) -> None:
+        """Record the root span, to be exported with the next batch. It has a duration only if ``at`` is given."""
+        self._span.end(at or self._at)
 
 
 def add(

@@ -1,0 +1,108 @@
+"""`reknit report`: a job's goodput, its lost time and its incidents."""
+
+from __future__ import annotations
+
+import textwrap
+import time
+from typing import Any
+
+from reknit.cli import options
+from reknit.cli.app import app, command_handler
+from reknit.launcher import output
+from reknit.launcher.job_reader import JobReader, read_job, with_heartbeats
+from reknit.report import reducer
+from reknit.report.summary import summarize
+from reknit.report.text import explain_goodput
+from reknit.report.timeline import Timeline
+from reknit.runtime.errors import UsageError
+from reknit.runtime.formatting import format_count, format_duration
+from reknit.status.liveness import displayed_state
+from reknit.status.reducer import apply_event
+from reknit.status.status import Status
+
+_LISTED_INCIDENTS = 20
+_WIDTH = 100
+
+
+@app.command()
+@command_handler
+def report(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> None:
+    """Show a job's goodput and what its failures have cost.
+
+    The goodput is the share of the wall time in which the job trained steps that it did not have to repeat. The report
+    covers a running or finished job, and the earlier runs that it has resumed.
+    """
+    summary = read_job(options.settings(job=job, nats=nats), _read)
+    if as_json:
+        output.document(summary)
+    else:
+        _show(summary)
+
+
+async def _read(reader: JobReader) -> dict[str, Any]:
+    status, timeline = Status(reader.job), Timeline()
+    for received in await reader.log():
+        status = apply_event(status, received.event, time.monotonic(), received.time, received.seq)
+        timeline = reducer.apply_event(timeline, received.event, status, received.stored)
+    if status.spec is None:
+        raise UsageError(f"job {reader.job!r} was never submitted", hint="start it with: reknit run script.py")
+    status, liveness = await with_heartbeats(reader, status)
+    summary = summarize(timeline, status, time.monotonic() + reader.bus.ahead if liveness.state == "running" else None)
+    replacement = displayed_state(status, liveness)
+    return summary if replacement is None else summary | {"state": replacement[0]}
+
+
+def _show(summary: dict[str, Any]) -> None:
+    runs = f", {len(summary['runs'])} runs" if len(summary["runs"]) > 1 else ""
+    output.data(f"job      {summary['job']}  ({summary['state']}, {summary['mode']} mode{runs})")
+    output.data(f"time     {format_duration(summary['wall_seconds'])} since {_format_time(summary['started'])}")
+    output.data(f"goodput  {explain_goodput(summary)}")
+    if summary["goodput"] is not None:
+        output.data("")
+        output.table(("phase", "time", "share"), map(_phase_row, summary["phases"]))
+    shown = summary["incidents"][-_LISTED_INCIDENTS:]
+    if omitted := summary["incident_count"] - len(shown):
+        output.data(f"\n{format_count(omitted, 'earlier incident')} not shown; --json lists more")
+    for incident in shown:
+        output.data("")
+        _show_incident(incident)
+    if summary["nodes"]:
+        output.data("")
+        rows = [(node["node"], node["failures"], format_duration(node["seconds"])) for node in summary["nodes"]]
+        output.table(("node", "failures", "lost time"), rows)
+    if summary["advice"]:
+        output.data("")
+    for advice in summary["advice"]:
+        output.data(_wrap(advice, "advice: "))
+
+
+def _phase_row(phase: dict[str, Any]) -> tuple[str, str, str]:
+    if phase["seconds"] is None:
+        return phase["label"], "unknown", ""
+    return phase["label"], format_duration(phase["seconds"]), f"{phase['share']:.1%}"
+
+
+def _show_incident(incident: dict[str, Any]) -> None:
+    facts = [f"{format_duration(incident['seconds'])} lost{' so far' if incident['ongoing'] else ''}"]
+    if incident["repeated_steps"] is not None:
+        facts.append(format_count(incident["repeated_steps"], "repeated step"))
+    if incident["resume"] is not None:
+        facts.append(f"resume {incident['resume']}")
+    node = f" (node {incident['node']})" if incident["node"] else ""
+    title = f"incident {incident['number']} at {_format_time(incident['started'])}: {incident['kind']}{node}"
+    output.data(f"{title}, {', '.join(facts)}")
+    output.data(_wrap(incident["cause"], "  cause: "))
+    seconds: dict[str, float] = {}
+    for phase in incident["phases"]:
+        seconds[phase["label"]] = seconds.get(phase["label"], 0.0) + phase["seconds"]
+    if seconds:
+        output.data(_wrap(", ".join(f"{label} {format_duration(value)}" for label, value in seconds.items()), "  "))
+
+
+def _wrap(text: str, prefix: str) -> str:
+    indent = " " * len(prefix)
+    return textwrap.fill(text, _WIDTH, initial_indent=prefix, subsequent_indent=indent, break_on_hyphens=False)
+
+
+def _format_time(unix_time: float) -> str:
+    return time.strftime("%F %T", time.localtime(unix_time))

@@ -1,0 +1,96 @@
+"""An interruption of training, and its division into phases. Times are Unix times on the broker's clock."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Literal, NamedTuple
+
+Phase = Literal[
+    "startup", "detection", "stopping", "waiting_for_nodes", "setup", "restoring", "repeated_steps", "saving"
+]
+Kind = Literal["start", "end", "failure", "hang", "node lost", "resize", "planned restart", "preemption", "stop"]
+
+FAILURES: frozenset[Kind] = frozenset({"failure", "hang", "node lost"})
+
+
+class Mark(NamedTuple):
+    """The moment at which an incident enters a phase."""
+
+    phase: Phase
+    at: float
+    has_nodes: bool = True  # False while the job waits for its scheduler, and therefore occupies no node.
+
+
+class Span(NamedTuple):
+    """One phase of an incident."""
+
+    phase: Phase
+    start: float
+    end: float
+    has_nodes: bool = True
+
+    @property
+    def seconds(self) -> float:
+        """The duration of the phase."""
+        return self.end - self.start
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Incident:
+    """The time from the last step before a disruption to the start of the first step that is not a repetition."""
+
+    kind: Kind
+    start: float  # The end of the last step. Later events may correct it.
+    noticed: float  # The time of the first event about the disruption.
+    cause: str = ""
+    node: str = ""  # The node that caused it, if there is one.
+    generation: int = 0  # Ring mode: the first generation after the disruption.
+    marks: tuple[Mark, ...] = ()
+    last_step: int | None = None  # The number of steps that were complete at `start`.
+    saving_before: float = 0.0  # Seconds for which saving blocked training since the previous incident.
+    saving_after: float = 0.0  # Seconds for which it blocked the ranks after `start`.
+    first_step_at: float | None = None  # The end of the first step after the disruption.
+    step_seconds: float | None = None  # The duration of a normal step.
+    repeated_steps: int | None = None
+    recovered_at: float | None = None  # Set by the last event of the recovery.
+    verdict: str | None = None  # The result of comparing the repeated steps with the original ones.
+
+    def enter(self, phase: Phase, at: float, *, has_nodes: bool = True) -> Incident:
+        """Return the incident with a further phase, unless it is in that phase already."""
+        if self.marks and (self.marks[-1].phase, self.marks[-1].has_nodes) == (phase, has_nodes):
+            return self
+        return dataclasses.replace(self, marks=(*self.marks, Mark(phase, at, has_nodes)))
+
+    def spans(self, start: float, limit: float, step_seconds: float | None = None) -> list[Span]:
+        """Return the consecutive phases of the incident, as far as they lie between two times.
+
+        ``step_seconds`` is used if the incident does not know the duration of a normal step.
+        """
+        first: Phase = "startup" if self.kind == "start" else "detection" if self.kind in FAILURES else "stopping"
+        marks = [Mark("saving", self.start), Mark(first, self.start + self.saving_after), *self.marks]
+        end = limit if self.recovered_at is None else self.recovered_at
+        if self.first_step_at is not None:
+            # The time by which the first step exceeds a normal one belongs to the phase before it.
+            normal = self.step_seconds or step_seconds
+            step_start = max(marks[-1].at, self.first_step_at - normal) if normal else marks[-1].at
+            if self.repeated_steps:
+                marks.append(Mark("repeated_steps", step_start))
+            else:
+                end = step_start
+        end = max(start, min(end, limit))
+        # The request for a graceful stop precedes the last step, for example, so the marks may be out of order.
+        times = [min(at, end) for at in itertools.accumulate((mark.at for mark in marks[1:]), max, initial=start)]
+        spans = (Span(m.phase, a, b, m.has_nodes) for m, a, b in zip(marks, times, [*times[1:], end], strict=True))
+        return [span for span in spans if span.seconds > 0]
+
+
+def divide(incidents: Sequence[Incident], until: float, step_seconds: float | None = None) -> Iterator[list[Span]]:
+    """Yield the phases of each of a job's incidents up to a time. An incident ends when the next one starts."""
+    starts = [incident.start for incident in incidents[:1]]
+    for previous, incident in itertools.pairwise(incidents):
+        has_trained = previous.first_step_at is not None or previous.recovered_at is not None
+        starts.append(max(starts[-1], incident.start if has_trained else incident.noticed))
+    for incident, start, limit in zip(incidents, starts, [*starts[1:], until], strict=False):
+        yield incident.spans(min(start, until), min(limit, until), step_seconds)

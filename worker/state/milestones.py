@@ -1,0 +1,54 @@
+"""Reports when the phases of a restart end, so that `reknit report` can tell where the time went."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+
+from reknit.events import Milestone, MilestoneReached
+from reknit.worker.process import agent_channel, step_counter
+
+
+class Milestones:
+    """Sends the milestones of one attempt to the agent, starting with the end of the script's setup.
+
+    Args:
+        agent: The socket to the agent, or None on the ranks that do not report.
+        attached: The agent's reply to this rank.
+        run: The ID of the run.
+        counter: The file descriptor of this rank's step counter.
+    """
+
+    def __init__(self, agent: socket.socket | None, attached: agent_channel.Attached, run: str, counter: int) -> None:
+        self._agent, self._run, self._generation, self._counter = agent, run, attached.generation, counter
+        self.reached = attached.reached_step
+        """The highest number of steps that an earlier attempt has completed."""
+        self._restored_step: int | None = None
+        self._send("setup", 0)
+
+    def restored(self, step: int) -> None:
+        """Report that training continues after a step. Only the first call has an effect."""
+        if self._restored_step is None:
+            self._restored_step = step
+            self._send("restore", step, max(0, self.reached - step))
+
+    def step_completed(self, step: int) -> None:
+        """Report the first step and the last repeated step."""
+        if step - 1 == self._restored_step:
+            self._send("first_step", step)
+        if step == self.reached:
+            self._send("repeated_steps", step)
+
+    def _send(self, milestone: Milestone, step: int, repeated_steps: int = 0) -> None:
+        if self._agent is None:
+            return
+        event = MilestoneReached(
+            run=self._run,
+            generation=self._generation,
+            milestone=milestone,
+            step=step,
+            repeated_steps=repeated_steps,
+            saving_seconds=step_counter.read(self._counter).saving_before,
+        )
+        with suppress(OSError):
+            agent_channel.send(self._agent, agent_channel.MilestonePassed(event))
