@@ -133,7 +133,7 @@ def is_replaced(log: Log, kill: Kill) -> bool:
     )
 
 
-def build_report(log: Log, kill: Kill, spans: list[list[dict[str, Any]]]) -> dict[str, Any]:
+def build_report(log: Log, kill: Kill, spans: list[dict[str, Any]]) -> dict[str, Any]:
     """Extract the timeline of the recovery from the event log and traces. Times are in seconds after the kill."""
     first = log.first
     noticed = min(log.after(*FAILURE_EVENTS), key=lambda row: row[0], default=None)
@@ -162,7 +162,7 @@ def build_report(log: Log, kill: Kill, spans: list[list[dict[str, Any]]]) -> dic
         "that the replacement's micro-batches were committed",
         (r for r in log.after("shards.committed") if r[0] >= active[0] and has_slots(r[3], kill.worker)),
     )
-    trace = next((group for group in spans if group[0]["trace"] == changed[2][3:35]), [])
+    trace = [span for span in spans if span["trace"] == changed[2][3:35]]
     return {
         "killed": {"worker": kill.worker, "pid": kill.pid},
         "noticed": {"after": noticed[0], "by": noticed[1], "how": how(noticed[3])},
@@ -196,7 +196,7 @@ def build_report(log: Log, kill: Kill, spans: list[list[dict[str, Any]]]) -> dic
         "trace": {
             "id": changed[2][3:35],
             "spans": len(trace),
-            "processes": len({span["process"] for span in trace}),
+            "processes": len({span["pid"] for span in trace}),
         },
     }
 
@@ -313,7 +313,7 @@ def run_demo(stage: Stage, epochs: int, victim: int, show: Callable[[str], None]
         show("the run finished before the replacement joined; retrying with twice as many epochs")
         stage.job, epochs = f"{JOB}-{attempt + 1}", 2 * epochs
     proof = stage.json("ledger", "verify", "--job", stage.job)
-    spans = stage.json("debug", "trace", "--job", stage.job, "--last", "100000")
+    spans = stage.spans()
     show("Baseline: the same training with one worker and no failures.")
     _, baseline = train(stage, epochs, None, show)
     report = build_report(Log(rows, kill), kill, spans)
@@ -374,7 +374,7 @@ def main() -> int:
         print_report(report)
         if args.keep:
             print(
-                f"\n  The records are in {home}. To inspect them: REKNIT_HOME={home} reknit debug trace --job "
+                f"\n  The records are in {home}. To inspect them: REKNIT_HOME={home} reknit report --job "
                 f"{stage.job}"
             )
     return 0 if all(report["checks"].values()) else 1

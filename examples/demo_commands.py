@@ -54,6 +54,12 @@ class Stage:
         except ValueError:
             raise Failed(f"`reknit {' '.join(args)}` exited with {process.returncode}:\n{err.strip()}") from None
 
+    def spans(self) -> list[dict[str, Any]]:
+        """Return the trace spans that the job's processes have written."""
+        files = self.home.glob(f"jobs/{self.job}/traces/*.jsonl")
+        # The killed worker can leave an incomplete last line.
+        return [json.loads(line) for file in files for line in file.read_text().split("\n")[:-1]]
+
     def end(self) -> None:
         """Stop all running commands, first with SIGTERM and then with SIGKILL."""
         for process in self._running:

@@ -34,7 +34,7 @@ from .time_series import Point, Series, add, filter_increasing_steps, points_bet
 
 # --------------------------------------------------------------------------------------------------- Membership changes
 # These details come from the event log alone, so they are available for every job, wherever its nodes ran. Details that
-# only the processes have, such as which slot was recomputed, are in the traces (`reknit debug trace`).
+# only the processes have, such as which slot was recomputed, are in the traces.
 
 
 MAX_CHANGES = 500

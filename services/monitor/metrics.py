@@ -68,6 +68,7 @@ def add_job(metrics: MetricSet, job: str, view: View, now: float) -> None:
     _add_totals(metrics, job, view)
     _add_workers_and_alerts(metrics, job, view, summary)
     _add_reduction_servers(metrics, job, summary)
+    _add_goodput(metrics, job, view.report())
 
 
 def _add_progress(metrics: MetricSet, job: str, summary: dict[str, Any]) -> None:
@@ -169,6 +170,19 @@ def _add_reduction_servers(metrics: MetricSet, job: str, summary: dict[str, Any]
         metrics.counter("reduction_server_failed_rounds", server["failed_rounds"], help_text, **labels)
         help_text = "Connections that a reduction server closed because of an invalid or stale frame."
         metrics.counter("reduction_server_rejected_connections", server["rejected"], help_text, **labels)
+
+
+def _add_goodput(metrics: MetricSet, job: str, job_report: dict[str, Any]) -> None:
+    if job_report["goodput"] is None:
+        return
+    help_text = "Share of the wall time that was training, from 0 to 1, over a run and the runs that it resumes."
+    metrics.gauge("goodput_ratio", job_report["goodput"], help_text, job_name=job)
+    help_text = "1 if the goodput is an upper bound because the script does not use State, else 0."
+    metrics.gauge("goodput_is_upper_bound", job_report["goodput_is_upper_bound"], help_text, job_name=job)
+    help_text = "Wall time that was not training, by phase. It can decrease when a later event corrects an incident."
+    for phase in job_report["phases"]:
+        if phase["phase"] != "training":
+            metrics.gauge("lost_seconds", phase["seconds"], help_text, job_name=job, phase=phase["phase"])
 
 
 # ----------------------------------------------------------------------------------------- Processes, brokers and nodes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
+from typing import Any
 
 from reknit.events import (
     Alert,
@@ -22,6 +23,7 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.report import reducer as report_reducer
+from reknit.report.summary import summarize
 from reknit.report.timeline import Timeline
 from reknit.service_runner.reducer_types import ReducerInput
 from reknit.status.reducer import apply_event, apply_heartbeats
@@ -159,6 +161,14 @@ class View:
     def raised(self) -> Mapping[Key, Alert]:
         """The active alerts, according to the event log."""
         return self.status.alerts
+
+    def report(self) -> dict[str, Any]:
+        """Compute the job's report, which docs/reference/report.md describes.
+
+        The report ends at the latest heartbeat or event, because the time after nodes have vanished is not training.
+        """
+        has_heartbeats = self.last_heartbeat > float("-inf")
+        return summarize(self.timeline, self.status, self.last_heartbeat + self.ahead if has_heartbeats else None)
 
     def seconds_subscribed(self, now: float) -> float:
         """Return for how many seconds the monitor has been subscribed to live heartbeats."""

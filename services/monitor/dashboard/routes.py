@@ -6,6 +6,7 @@
 | `/stream?job=` | Server-sent events: one `whole` snapshot, followed by `patch` events. |
 | `/charts?job=&since=&until=&most=` | The time series of the current run, as columns. |
 | `/change?job=&generation=` | The spans of one membership change. |
+| `/report?job=` | The goodput, the incidents and the advice, as in `reknit report --json`. |
 | `/runs?job=` | The loss of each run, by step. |
 | `/output?job=&worker=` | The latest output of a worker. Requires the token. |
 | `POST /ask` | Requests a drain, scale, checkpoint, stop or silence. Requires the token. |
@@ -72,6 +73,7 @@ def routes(jobs: Jobs) -> list[Route]:
         Route("/stream", handlers.stream),
         Route("/charts", handlers.charts),
         Route("/change", handlers.change),
+        Route("/report", handlers.report),
         Route("/runs", handlers.runs),
         Route("/output", handlers.output),
         Route("/ask", handlers.ask, methods=["POST"]),
@@ -139,6 +141,10 @@ class _Handlers:
         generation = request.query_params.get("generation", "")
         found = spans(self._view(request).history, int(generation) if generation.isdecimal() else -1)
         return JSONResponse(found, headers=_LIVE)
+
+    async def report(self, request: Request) -> Response:
+        view = self._view(request)
+        return JSONResponse(view.report() | {"state": state_of(view.status, live=self._jobs.live)}, headers=_LIVE)
 
     async def runs(self, request: Request) -> Response:
         view = self._view(request)

@@ -4,7 +4,7 @@
 * `commands` has one module for each command, and `help_layout` assigns commands and flags to sections of the help.
 * `options` has the shared options. It generates the flags of `reknit run` from `reknit.config.settings`, so a new flag
   is declared there.
-* `status_lines` formats a job's status for `reknit status` and for the full-screen view in `top`.
+* `status_lines` formats a job's status for `reknit status`.
 
 Starting the CLI must not import torch. Only commands that read tensors import it, when they run.
 """

@@ -15,7 +15,7 @@ from reknit.config.settings import GROUPS
 
 COMMAND_SECTIONS = {
     "Training": ("run", "stop", "scale", "drain", "checkpoints"),
-    "Monitoring": ("status", "report", "top", "dashboard", "alerts", "events"),
+    "Monitoring": ("status", "report", "dashboard", "alerts", "events"),
     "Data": ("ledger", "shards"),
     "Cluster": ("up", "down", "secure", "service"),
     "Troubleshooting": ("doctor", "config", "debug"),

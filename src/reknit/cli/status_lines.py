@@ -1,4 +1,4 @@
-"""Formats a job's status report for `reknit status` and `reknit top`. All functions are pure."""
+"""Formats a job's status report for `reknit status`. All functions are pure."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ class JobReader:
         latest: dict[str, AnyHeartbeat] = {}
         if self.live:
             await self.bus.subscribe_heartbeats(
-                lambda _job, heartbeat: latest.update({sender_of(heartbeat): heartbeat}), job=self.job
+                lambda _job, heartbeat: latest.update({_sender_of(heartbeat): heartbeat}), job=self.job
             )
             await asyncio.sleep(seconds)
         return list(latest.values())
@@ -74,7 +74,7 @@ class JobReader:
         return liveness_without_heartbeats(status, self.directory.launchers(), broker_reachable=reachable)
 
 
-def sender_of(heartbeat: AnyHeartbeat) -> str:
+def _sender_of(heartbeat: AnyHeartbeat) -> str:
     """Return a key that identifies the sender of a heartbeat among the workers, nodes and servers of a job."""
     match heartbeat:
         case WorkerHeartbeat():

@@ -37,7 +37,7 @@ _WORDS: dict[Color, tuple[str, ...]] = {
 _COLOR_OF = {word: color for color, words in _WORDS.items() for word in words}
 
 
-def color_of(word: str) -> Color:
+def _color_of(word: str) -> Color:
     """Return the color for a state name such as `running`, or an empty string for any other word."""
     return _COLOR_OF.get(word, "")
 
@@ -124,7 +124,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     widths = [max(cell_len(row[i]) for row in [heads, *texts]) for i in range(len(columns))]
     data(paint(_aligned(heads, heads, widths), "dim", sys.stdout))
     for row in texts:
-        shown = [paint(cell, color_of(cell), sys.stdout) for cell in row]
+        shown = [paint(cell, _color_of(cell), sys.stdout) for cell in row]
         data(_aligned(row, shown, widths))
 
 

@@ -1,14 +1,12 @@
-"""Reads the spans that a job's processes wrote on this machine, and selects traces for `reknit debug trace`."""
+"""Reads the spans that a job's processes wrote on this machine, and selects steps for `reknit debug trace`."""
 
 from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from reknit.config.home import JobDirectory
 from reknit.runtime.errors import MALFORMED
 
 
@@ -28,16 +26,9 @@ class Span:
     reason: str = ""  # The error message, if the status is `error`.
 
 
-def read_spans(directories: Iterable[Path], job: JobDirectory) -> list[Span]:
-    """Return all spans in the job's trace directory, and the spans of shared services that belong to the job."""
-    own: list[Span] = []
-    shared: list[Span] = []
-    for path in directories:
-        for file in sorted(path.glob("*.jsonl")):
-            (own if path == job.traces else shared).extend(_read(file))
-    ids = {span.trace for span in own}
-    ids |= {span.trace for span in shared if span.attributes.get("reknit.job") == job.name}
-    return own + [span for span in shared if span.trace in ids]
+def read_spans(directory: Path) -> list[Span]:
+    """Return all spans in a job's trace directory."""
+    return [span for file in sorted(directory.glob("*.jsonl")) for span in _read(file)]
 
 
 def _read(file: Path) -> list[Span]:
@@ -68,29 +59,17 @@ def _read(file: Path) -> list[Span]:
     return spans
 
 
-def latest_traces(spans: list[Span], count: int, *, every: bool = False) -> list[list[Span]]:
-    """Return the latest `count` traces, oldest first, each sorted by start time with parents before children.
+def latest_step_traces(spans: list[Span], count: int) -> list[list[Span]]:
+    """Return the traces of the latest `count` traced steps, oldest first.
 
-    Traces of successful checkpoints are omitted unless `every` is set.
+    The workers run concurrently, so the spans that follow the root are sorted by process, and then by start time.
     """
     traces: dict[str, list[Span]] = {}
     for span in spans:
         traces.setdefault(span.trace, []).append(span)
-    groups = [group for group in traces.values() if every or _is_notable(group)]
-    ordered = sorted(groups, key=lambda group: min(span.start for span in group))
-    return [sorted(group, key=lambda s: (s.start, bool(s.parent), -s.end)) for group in ordered[-count:]]
-
-
-def latest_failure_traces(spans: list[Span]) -> list[list[Span]]:
-    """Return the traces of the latest worker failure and of its replacement, or the latest trace if none failed."""
-    groups = latest_traces(spans, len(spans))
-    failures = [number for number, group in enumerate(groups) if any(span.name == "worker.died" for span in group)]
-    return groups[failures[-1] :][:2] if failures else groups[-1:]
-
-
-def _is_notable(group: list[Span]) -> bool:
-    """Return False for the trace of a successful checkpoint, because those are frequent and routine."""
-    return any(span.status == "error" or not span.name.startswith("checkpoint.") for span in group)
+    steps = [group for group in traces.values() if any(span.name in ("step", "step.reduce") for span in group)]
+    steps.sort(key=lambda group: min(span.start for span in group))
+    return [sorted(group, key=lambda s: (bool(s.parent), s.process, s.start, -s.end)) for group in steps[-count:]]
 
 
 def compute_depths(spans: list[Span]) -> dict[str, int]:

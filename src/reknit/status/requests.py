@@ -1,6 +1,6 @@
 """Validates user requests against the status of a job, and creates the events that carry them out.
 
-The CLI (`reknit drain`, `scale`, `alerts silence` and `top`) and the dashboard share these functions.
+The CLI (`reknit drain`, `scale` and `alerts silence`) and the dashboard share these functions.
 """
 
 from __future__ import annotations

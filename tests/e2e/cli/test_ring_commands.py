@@ -2,62 +2,16 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
-import pty
-import re
 import signal
-import struct
-import subprocess
-import termios
-import threading
 
 import pytest
 
-from support.agents import until
 from support.ipv6 import has_ipv6
-from support.launchers import REKNIT, Command, Sandbox
+from support.launchers import Command, Sandbox
 from support.runs.probes import TRAINING, committed_steps, latest_checkpoint_step, members, poll, wait_for_steps
 from support.timeouts import TIMEOUT
-
-
-class Terminal:
-    """A command on a pseudo-terminal with 100 columns and 30 rows."""
-
-    def __init__(self, *args: str, env: dict[str, str]) -> None:
-        self._controller, self._terminal = pty.openpty()
-        fcntl.ioctl(self._terminal, termios.TIOCSWINSZ, struct.pack("HHHH", 30, 100, 0, 0))
-        self.initial_mode = self.mode
-        streams = dict.fromkeys(("stdin", "stdout", "stderr"), self._terminal)
-        self.process = subprocess.Popen([*REKNIT, *args], env=env | {"TERM": "xterm"}, **streams)
-        self._output = ""
-        self._reader = threading.Thread(target=self._read, daemon=True)
-        self._reader.start()
-
-    @property
-    def mode(self) -> list[object]:
-        return termios.tcgetattr(self._terminal)
-
-    def _read(self) -> None:
-        while True:
-            try:
-                self._output += os.read(self._controller, 65536).decode(errors="replace")
-            except OSError:
-                return
-
-    def press(self, keys: str) -> None:
-        os.write(self._controller, keys.encode())
-
-    def wait_for(self, text: str) -> None:
-        until(lambda: text in re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", self._output), text, TIMEOUT, every=0.1)
-
-    def close(self) -> None:
-        self.process.kill()
-        self.process.wait()
-        os.close(self._terminal)
-        self._reader.join(1.0)
-        os.close(self._controller)
 
 
 @pytest.fixture(scope="module")
@@ -92,23 +46,11 @@ def test_drain_lists_the_valid_targets_when_the_target_is_unknown(sandbox: Sandb
     assert "n-0" in sandbox.call("drain", "n-7", "--job", "t", code=2).shown
 
 
-def test_top_prints_the_status_when_it_has_no_terminal(sandbox: Sandbox) -> None:
-    assert "n-0" in sandbox.call("top", "--job", "t").shown
-
-
-def test_top_drains_and_scales_by_key_and_restores_the_terminal(sandbox: Sandbox) -> None:
-    terminal = Terminal("top", "--job", "t", env=sandbox.env)
-    try:
-        terminal.wait_for("n-2")
-        terminal.press("\x1b[B\x1b[Bdy")  # Select the second worker, drain it, and confirm.
-        poll(lambda: members(sandbox, "t").keys() == {"n-0", "n-2"}, "the drain")
-        terminal.press("s3\ry")
-        poll(lambda: len(members(sandbox, "t")) == 3, "the new worker")
-        terminal.press("q")
-        assert terminal.process.wait(TIMEOUT) == 0
-        assert terminal.mode == terminal.initial_mode
-    finally:
-        terminal.close()
+def test_scale_replaces_a_drained_worker(sandbox: Sandbox) -> None:
+    sandbox.call("drain", "n-1", "--job", "t")
+    poll(lambda: members(sandbox, "t").keys() == {"n-0", "n-2"}, "the drain")
+    sandbox.call("scale", "3", "--job", "t")
+    poll(lambda: len(members(sandbox, "t")) == 3, "the new worker")
 
 
 def test_ledger_show_attributes_a_sample_to_the_worker_of_its_slot(sandbox: Sandbox) -> None:

@@ -9,15 +9,16 @@ import signal
 from support.agents import until
 from support.launchers import Sandbox
 from support.servers.browser import (
+    OVERFLOWING,
     By,
     Keys,
+    Page,
     chromium,
     errors,
     needs_chromium,
     save_screenshot,
     set_color_scheme,
     size,
-    webdriver,
 )
 
 SCRIPT = """
@@ -56,39 +57,10 @@ import(new URL("elements.js", document.querySelector("script[type=module]").src)
   arguments[0](button("1") === button("2") && element.tBodies[0].textContent === "2");
 });
 """
-# The visible elements that extend beyond the screen, or that cut off their content horizontally.
-OVERFLOWING = """
-const screenWidth = document.documentElement.clientWidth;
-return [...document.querySelectorAll("header *, main *")]
-  .filter(e => e.checkVisibility() && !e.closest("h1, svg, .uplot"))
-  .filter(e => e.getBoundingClientRect().right > screenWidth + 1 ||
-    (getComputedStyle(e).overflowX !== "visible" && e.scrollWidth > e.clientWidth + 1))
-  .map(e => e.outerHTML.slice(0, 100));
-"""
 # The horizontal position of each timeline marker, or null for a marker that stands for several membership changes.
 MARKER_POSITIONS = """
 return [...document.querySelectorAll("#marks button")].map(e => e.dataset.count ? null : e.offsetLeft);
 """
-
-
-class Page:
-    """Reads and clicks elements. Each is found and used in one script, because the page can replace it at any time."""
-
-    def __init__(self, driver: webdriver.Chrome) -> None:
-        self.driver = driver
-
-    def text(self, selector: str) -> str:
-        seen = "[...document.querySelectorAll(arguments[0])].filter(e => e.checkVisibility())"
-        return self.driver.execute_script(f"return {seen}.map(e => e.innerText).join(' ')", selector)
-
-    def shows(self, selector: str, text: str, within: float = 120.0) -> None:
-        until(
-            lambda: text in self.text(selector), f"{text!r} in {selector}: {self.text(selector)!r}", within, every=0.2
-        )
-
-    def click(self, selector: str) -> None:
-        script = "const e = document.querySelector(arguments[0]); e?.click(); return !!e"
-        until(lambda: self.driver.execute_script(script, selector), selector, 120.0, every=0.2)
 
 
 @needs_chromium
@@ -121,6 +93,10 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
         page.click("#marks [data-kind=lost]")
         page.shows("#change", victim["worker"])
         page.shows("#change", "commit")
+        page.shows("#incidents", "1. failure")
+        assert "resume" not in page.text("#incidents th")
+        assert "slots" in page.text("#workers th")
+        assert "generation" in page.text("#ring")
         save_screenshot(driver, "page")
         driver.find_element(By.TAG_NAME, "body").send_keys(Keys.ESCAPE)
         until(lambda: not driver.find_element(By.ID, "change").is_displayed(), "the details to close")
@@ -156,6 +132,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
         driver.get(again.out[0])
         page.shows("#state", "stopped")
         page.shows("#metrics", "test loss")
+        page.shows("#failing-nodes td", "n 1 ")
 
         # A finished run sends no updates, so the markers must be in place after the first render.
         assert driver.find_elements(By.CSS_SELECTOR, "#marks [data-kind=lost]")

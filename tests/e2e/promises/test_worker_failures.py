@@ -142,12 +142,11 @@ def test_spans_of_a_recovery_reach_the_otlp_collector(job: RingJob, killed: Kill
 
 
 @pytest.mark.usefixtures("killed")
-def test_debug_trace_shows_a_recovery_as_json(job: RingJob) -> None:
+def test_report_shows_a_recovery_as_json(job: RingJob) -> None:
     def shows_recovery() -> bool:
-        names = ({span["name"] for span in trace} for trace in job.json("debug", "trace"))
-        return any(trace >= {"worker.died", "ring.first_commit"} for trace in names)
+        return any(one["kind"] == "failure" and not one["ongoing"] for one in job.json("report")["incidents"])
 
-    job.wait(shows_recovery, "the trace of the failure")
+    job.wait(shows_recovery, "the report of the failure")
 
 
 def test_status_shows_progress_and_workers_as_json(job: RingJob) -> None:

@@ -56,7 +56,7 @@ def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> Non
 
     job.finish(node)
     assert job.status()["world"]["restarts"] == 5
-    assert "worker.died" in sandbox.call("debug", "trace", "--job", JOB).shown
+    assert sandbox.json("report", "--job", JOB)["incident_count"] == 5
 
 
 def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandbox) -> None:

@@ -123,11 +123,12 @@ def test_spans_identify_their_job_and_process(job: TracedJob) -> None:
     assert {s.resource["reknit.node"] for s in spans if s.service == "reknit-worker"} == {"n"}
 
 
-def test_debug_trace_shows_the_exported_incidents(job: TracedJob) -> None:
-    """By default the command omits steps and successful checkpoints."""
-    shown = job.sandbox.json("debug", "trace", "--job", "t", "-n", "9")
-    roots = [s for s in job.collector.spans if not s.parent and s.name not in ("checkpoint.asked", "step")]
-    assert {(spans[0]["trace"], spans[0]["name"]) for spans in shown} == {(s.trace, s.name) for s in roots}
+def test_debug_trace_shows_the_exported_steps(job: TracedJob) -> None:
+    shown = job.sandbox.json("debug", "trace", "--job", "t", "-n", "100000")
+    steps = {s.trace for s in job.collector.spans if s.name in ("step", "step.reduce")}
+    assert steps
+    assert {spans[0]["trace"] for spans in shown} == steps
+    assert "step.reduce" in job.sandbox.call("debug", "trace", "--job", "t").shown
 
 
 def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(sandbox: Sandbox) -> None:

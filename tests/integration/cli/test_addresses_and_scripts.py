@@ -137,35 +137,23 @@ def span(
     }
 
 
-def test_traces_are_ordered_and_truncated_last_line_is_ignored(tmp_path: Path) -> None:
+def test_step_traces_are_ordered_and_truncated_last_line_is_ignored(tmp_path: Path) -> None:
     lines = [
-        span("child", 2_000_000, 3_000_000, parent="root", pid=2),
-        span("root", 1_000_000, 9_000_000),
-        span("grandchild", 2_500_000, 2_600_000, parent="child"),
-        span("newer", 20_000_000, 21_000_000, of="u"),
-        span("newer too", 20_500_000, 21_000_000, of="u", pid=2),
-        span("checkpoint.asked", 30_000_000, 31_000_000, of="v"),
-        span("checkpoint.asked", 19_000_000, 19_100_000, of="w", error="the disk is full"),
+        span("step.reduce", 20_000_000, 21_000_000, of="u", error="the ring broke"),
+        span("other worker", 1_500_000, 3_000_000, parent="step", pid=2),
+        span("grandchild", 2_000_000, 2_600_000, parent="child"),
+        span("child", 2_000_000, 3_000_000, parent="step"),
+        span("step", 1_000_000, 9_000_000),
+        span("worker.died", 30_000_000, 31_000_000, of="v"),
     ]
     (tmp_path / "a.jsonl").write_text("\n".join(json.dumps(line) for line in lines) + '\n{"name": "to')
-    spans = trace_files._read(tmp_path / "a.jsonl")
-    assert len(spans) == 7
-    found = trace_files.latest_traces(spans, 3)
-    names = [["root", "child", "grandchild"], ["checkpoint.asked"], ["newer", "newer too"]]
-    assert [[s.name for s in group] for group in found] == names
-    assert found[1][0].reason == "the disk is full"
-    assert [s.trace for s in trace_files.latest_traces(spans, 1, every=True)[0]] == ["v"]
-    assert trace_files.compute_depths(found[0]) == {"root": 0, "child": 1, "grandchild": 2}
-    assert trace_files.latest_traces([], 3) == []
-
-
-def test_default_selection_is_latest_failure_and_following_join(tmp_path: Path) -> None:
-    names = ["node.started", "worker.died", "worker.started", "worker.died", "worker.started", "worker.left"]
-    lines = [span(name, n * 1_000_000, n * 1_000_000 + 1, of=str(n)) for n, name in enumerate(names)]
-    (tmp_path / "a.jsonl").write_text("\n".join(json.dumps(line) for line in lines))
-    spans = trace_files._read(tmp_path / "a.jsonl")
-    assert [group[0].trace for group in trace_files.latest_failure_traces(spans)] == ["3", "4"]
-    assert [group[0].trace for group in trace_files.latest_failure_traces(spans[:1])] == ["0"]
+    spans = trace_files.read_spans(tmp_path)
+    assert len(spans) == 6
+    older, newer = trace_files.latest_step_traces(spans, 3)
+    assert [s.name for s in older] == ["step", "child", "grandchild", "other worker"]
+    assert [s.reason for s in newer] == ["the ring broke"]
+    assert trace_files.latest_step_traces(spans, 1) == [newer]
+    assert trace_files.compute_depths(older) == {"step": 0, "child": 1, "grandchild": 2, "other worker": 1}
 
 
 @pytest.mark.parametrize(("nodes", "spares", "starts"), [(1, 0, 2), (1, 1, 3), (3, 1, 2)])

@@ -109,6 +109,25 @@ def test_steps_are_counted_once_per_commit_and_again_after_restore() -> None:
     assert job.state.totals.steps == 20
 
 
+def test_goodput_and_lost_seconds_end_at_the_latest_heartbeat() -> None:
+    job = job_with_all_metrics()
+    found, report = samples(scrape(job)), job.state.report()
+    lost = sum(value for name, value in found.items() if name.startswith("reknit_lost_seconds "))
+    assert 0 < lost < report["wall_seconds"]
+    assert found["reknit_goodput_ratio"] == pytest.approx(1 - lost / report["wall_seconds"])
+    job.tick(1000)
+    assert samples(scrape(job))["reknit_goodput_ratio"] == found["reknit_goodput_ratio"]
+
+
+def test_unknown_lost_seconds_are_omitted() -> None:
+    job = MonitoredJob("w1-0", mode="restart")
+    job.advance(5, commit=False)
+    found = samples(scrape(job))
+    assert found["reknit_goodput_is_upper_bound"] == 1
+    assert "reknit_lost_seconds detection" in found
+    assert "reknit_lost_seconds repeated_steps" not in found
+
+
 def test_histogram_buckets_are_cumulative() -> None:
     histogram = Histogram().observe(0.0009).observe(0.1).merge({7: 3, 99: 1}, 5000.0)
     buckets = dict(histogram.buckets())

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from support.agents import until
+
 pytest.importorskip("selenium", reason="selenium is not installed; run `make setup`")
 
 from selenium import webdriver
@@ -17,8 +19,10 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
 __all__ = [
+    "OVERFLOWING",
     "By",
     "Keys",
+    "Page",
     "chromium",
     "errors",
     "needs_chromium",
@@ -32,6 +36,35 @@ CHROMIUM, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 needs_chromium = pytest.mark.skipif(
     not (CHROMIUM and DRIVER), reason="Chromium is not installed; run `apt install chromium chromium-driver`"
 )
+# The visible elements that extend beyond the screen, or that cut off their content horizontally.
+OVERFLOWING = """
+const screenWidth = document.documentElement.clientWidth;
+return [...document.querySelectorAll("header *, main *")]
+  .filter(e => e.checkVisibility() && !e.closest("h1, svg, .uplot"))
+  .filter(e => e.getBoundingClientRect().right > screenWidth + 1 ||
+    (getComputedStyle(e).overflowX !== "visible" && e.scrollWidth > e.clientWidth + 1))
+  .map(e => e.outerHTML.slice(0, 100));
+"""
+
+
+class Page:
+    """Reads and clicks elements. Each is found and used in one script, because the page can replace it at any time."""
+
+    def __init__(self, driver: webdriver.Chrome) -> None:
+        self.driver = driver
+
+    def text(self, selector: str) -> str:
+        seen = "[...document.querySelectorAll(arguments[0])].filter(e => e.checkVisibility())"
+        return self.driver.execute_script(f"return {seen}.map(e => e.innerText).join(' ')", selector)
+
+    def shows(self, selector: str, text: str, within: float = 120.0) -> None:
+        until(
+            lambda: text in self.text(selector), f"{text!r} in {selector}: {self.text(selector)!r}", within, every=0.2
+        )
+
+    def click(self, selector: str) -> None:
+        script = "const e = document.querySelector(arguments[0]); e?.click(); return !!e"
+        until(lambda: self.driver.execute_script(script, selector), selector, 120.0, every=0.2)
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Tests for the output of `reknit status` and `reknit top` in restart mode."""
+"""Tests for the output of `reknit status` in restart mode."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ function render(generation, change, spans) {
   const at = siblings.indexOf(generation);
   const navButton = (name, to) => siblings[to] && make("button", { type: "button", click: () => choose(siblings[to]) }, name);
   const after = change.recovered === undefined ? "" : `, next step committed after ${seconds(change.recovered)}`;
-  const trace = change.trace ? `, trace ${change.trace.slice(0, 8)} (see reknit debug trace)` : "";
+  const trace = change.trace ? `, trace ${change.trace.slice(0, 8)}` : "";
   const focus = panel.contains(document.activeElement) && document.activeElement.textContent;
   panel.replaceChildren(
     make("h3", {}, make("span", {}, change.reason || "first generation"),

@@ -2,6 +2,7 @@
 
 import "./alerts.js";
 import "./curves.js";
+import "./report.js";
 import "./ring.js";
 import "./timeline.js";
 import "./workers.js";
@@ -68,6 +69,7 @@ $("jobs").addEventListener("change", event => {
   connect(event.target.value, connection);
 });
 on(["state", "reason", "job"], header);
+on(["mode"], () => { document.body.dataset.mode = job.mode ?? ""; }); // style.css hides the panels of the other mode.
 on(["jobs", "job"], jobs);
 on(["progress", "world", "live", "latest", "leases", "resume"], stats);
 connect(new URLSearchParams(location.search).get("job") ?? "", connection);

@@ -1,4 +1,4 @@
-"""`reknit debug`: draw traces, decode messages and inject faults.
+"""`reknit debug`: draw the traces of steps, decode messages and inject faults.
 
 `nats --translate` starts `reknit debug decode` once for each message, so this module imports the NATS client lazily.
 """
@@ -14,22 +14,20 @@ import typer
 
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
-from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.config.value_types import OptionalIndex, PositiveInt
 from reknit.events import ChaosRequested
 from reknit.launcher import output
-from reknit.launcher.trace_files import Span, compute_depths, latest_failure_traces, latest_traces, read_spans
+from reknit.launcher.trace_files import Span, compute_depths, latest_step_traces, read_spans
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import UsageError, WireError
 from reknit.runtime.formatting import did_you_mean
 
 _BAR_WIDTH = 32
 _ATTRIBUTE_PREFIX = "reknit."
-_STEP = "step"
 _TARGETS = ("weights", "moments", "result")
 
-group = typer.Typer(no_args_is_help=True, help="Show traces, decode messages and inject faults.", rich_markup_mode=None)
+group = typer.Typer(no_args_is_help=True, help="Trace steps, decode messages and inject faults.", rich_markup_mode=None)
 chaos = typer.Typer(no_args_is_help=True, help="Inject a fault into a running job.", rich_markup_mode=None)
 app.add_typer(group, name="debug")
 group.add_typer(chaos, name="chaos")
@@ -42,48 +40,27 @@ def trace(
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
     last: Annotated[
-        int | None,
-        typer.Option(
-            "--last",
-            "-n",
-            metavar="N",
-            parser=options.value(PositiveInt),
-            help="Show the latest N traces. Default: the latest worker failure and the trace after it.",
-        ),
-    ] = None,
-    every: Annotated[bool, typer.Option("--all", help="Also show the traces of successful checkpoint saves.")] = False,
-    steps: Annotated[
-        bool, typer.Option("--steps", help="Show the timeline of each worker in the latest traced training step.")
-    ] = False,
+        int,
+        typer.Option("--last", "-n", metavar="N", parser=options.value(PositiveInt), help="Show the latest N steps."),
+    ] = 1,
     as_json: options.JsonFlag = False,
 ) -> None:
-    """Show timelines of worker failures and recoveries.
+    """Show where each worker spent its time in a step.
 
-    Each line is one OpenTelemetry span. The spans are read from local files, so processes on other machines are not
-    shown.
+    Ring mode traces a sample of its training steps. Each line is one OpenTelemetry span. The spans are read from local
+    files, so workers on other machines are not shown. For failures and recoveries, use `reknit report`.
     """
     from reknit.launcher.job_reader import job_directory
 
-    settings = options.settings(job=job, nats=nats)
-    home = Home.at(settings.control.home)
-    directory = job_directory(settings)
-    spans = read_spans([directory.traces, home.up.traces], directory)
-    step_traces = {span.trace for span in spans if span.name in (_STEP, f"{_STEP}.reduce")}
-    spans = [span for span in spans if (span.trace in step_traces) == steps]
-    if steps:
-        shown = latest_traces(spans, last or 1, every=True)
-        # The workers run concurrently, so group the spans by process.
-        shown = [sorted(group, key=lambda s: (bool(s.parent), s.process, s.start)) for group in shown]
-    else:
-        shown = latest_traces(spans, last, every=every) if last else latest_failure_traces(spans)
+    directory = job_directory(options.settings(job=job, nats=nats))
+    shown = latest_step_traces(read_spans(directory.traces), last)
     if as_json:
         output.document([[dataclasses.asdict(span) for span in spans] for spans in shown])
         return
     if not shown:
-        reason = "only ring mode traces steps, starting with step 10" if steps else "no failure or recovery was traced"
         output.note(
-            f"no {'step ' if steps else ''}traces of job {directory.name} in {directory.traces}: {reason}; "
-            "processes on other machines, or with OTEL_SDK_DISABLED, write no traces here"
+            f"no step traces of job {directory.name} in {directory.traces}: only ring mode traces steps, starting with "
+            "step 10; processes on other machines, or with OTEL_SDK_DISABLED, write no traces here"
         )
     for i, spans in enumerate(shown):
         if i:

@@ -66,7 +66,7 @@ def status(
     if history and not membership:
         raise UsageError("--history requires --membership", hint="run `reknit status --membership --history`")
     if follow and not services:
-        raise UsageError("--follow requires --services", hint="to watch a job, run `reknit top`")
+        raise UsageError("--follow requires --services", hint="to watch a job, run `reknit dashboard` or `watch reknit status`")
     settings = options.settings(job=job, nats=nats)
     if all_jobs:
         _show_jobs(settings, as_json=as_json)
@@ -84,10 +84,10 @@ def status(
         if as_json:
             output.document(summary)
         else:
-            show(summary)
+            _show(summary)
 
 
-def show(summary: dict[str, Any]) -> None:
+def _show(summary: dict[str, Any]) -> None:
     """Print a job's status report as text."""
     for name, text in status_lines.summary_lines(summary):
         output.data(f"{name:<8} {text}")
