@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format docs bench bench-peers soak coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format docs screenshot bench bench-peers soak coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -131,6 +131,11 @@ $(VENV)/.docs: $(READY)
 # mkdocstrings formats signatures with ruff if it finds ruff on the PATH.
 docs: $(VENV)/.docs  ## Build the documentation site into build/site
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/mkdocs build --strict
+
+screenshot: setup  ## Regenerate the README's screenshot of the dashboard
+	mkdir -p build/screenshots && rm -f build/screenshots/report.png
+	REKNIT_SCREENSHOTS=build/screenshots $(BIN)/pytest -m '' tests/e2e/monitor/test_dashboard_report.py
+	cp build/screenshots/report.png docs/images/report.png
 
 bench: setup  ## Run the benchmarks
 	$(BIN)/python bench/run.py

@@ -373,10 +373,7 @@ def main() -> int:
     else:
         print_report(report)
         if args.keep:
-            print(
-                f"\n  The records are in {home}. To inspect them: REKNIT_HOME={home} reknit report --job "
-                f"{stage.job}"
-            )
+            print(f"\n  The records are in {home}. To inspect them: REKNIT_HOME={home} reknit report --job {stage.job}")
     return 0 if all(report["checks"].values()) else 1
 
 

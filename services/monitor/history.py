@@ -203,10 +203,10 @@ def _kind(event: WorldChanged, before: Change | None) -> Kind:
         return "finished"
     if event.status == "paused":
         return "paused" if before is not None and before.kind != "waiting" else "waiting"
-    if event.mode == "restart" and event.removed:
-        return "lost"
     if before is None or before.size == 0:
         return "started"
+    if event.mode == "restart" and event.removed:
+        return "lost"
     if event.removed:
         return "left" if event.planned else "lost"
     return "joined" if event.added else "rebuilt"

@@ -93,7 +93,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
         page.click("#marks [data-kind=lost]")
         page.shows("#change", victim["worker"])
         page.shows("#change", "commit")
-        page.shows("#incidents", "1. failure")
+        page.shows("#incidents", "#1 failure")
         assert "resume" not in page.text("#incidents th")
         assert "slots" in page.text("#workers th")
         assert "generation" in page.text("#ring")

@@ -1,4 +1,4 @@
-"""The dashboard and the report of a job in restart mode, in a browser. `make screenshot` uses this job for the README."""
+"""The dashboard of a job in restart mode, in a browser. `make screenshot` takes the README's image from these tests."""
 
 from __future__ import annotations
 

@@ -47,12 +47,13 @@ function render(generation, change, spans) {
   const at = siblings.indexOf(generation);
   const navButton = (name, to) => siblings[to] && make("button", { type: "button", click: () => choose(siblings[to]) }, name);
   const after = change.recovered === undefined ? "" : `, next step committed after ${seconds(change.recovered)}`;
-  const trace = change.trace ? `, trace ${change.trace.slice(0, 8)}` : "";
+  const step = job.mode === "ring" ? `, step ${change.step}` : "";
+  const trace = change.trace && job.mode === "ring" ? `, trace ${change.trace.slice(0, 8)}` : "";
   const focus = panel.contains(document.activeElement) && document.activeElement.textContent;
   panel.replaceChildren(
     make("h3", {}, make("span", {}, change.reason || "first generation"),
       make("span", {}, navButton("previous", at - 1), navButton("next", at + 1), make("button", { type: "button", click: closeAndRefocus }, "close"))),
-    make("p", { class: "soft" }, `${clock(change.time)}, step ${change.step}, generation ${generation}${after}${trace}`),
+    make("p", { class: "soft" }, `${clock(change.time)}${step}, generation ${generation}${after}${trace}`),
     make("div", { class: "scroll" }, waterfall(spans, change.reason)));
   if (focus) [...panel.querySelectorAll("button")].find(button => button.textContent === focus)?.focus();
 }

@@ -78,7 +78,7 @@ function incidents() {
     class: "bar", role: "img", "aria-label": parts.map(part => `${part.label} ${duration(part.seconds)}`).join(", "),
   }, ...segments(parts));
   table($("incidents"), [
-    ["incident", one => `${one.number}. ${one.kind}`],
+    ["incident", one => `#${one.number} ${one.kind}`],
     ["time", one => clock(one.started)],
     ["node", one => one.node],
     ["cause", one => one.cause || UNKNOWN, "cause"],

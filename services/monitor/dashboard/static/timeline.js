@@ -121,5 +121,12 @@ function drawChangeLines(plot) {
   ctx.restore();
 }
 
+/** In restart mode, a chart appears with its first value, because the script may never report one. */
+function hideEmptyCharts() {
+  for (const chart of Object.values(charts)) chart.element.hidden = job.mode !== "ring" && chart !== charts.workers && !chart.data[0].length;
+}
+
 onCurves(updateCharts);
+onCurves(hideEmptyCharts);
+on(["mode"], hideEmptyCharts);
 on(["changes", "latest"], () => { ranges(); Object.values(charts).forEach(chart => chart.plot?.redraw(false)); });

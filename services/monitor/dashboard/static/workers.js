@@ -31,7 +31,7 @@ function workers() {
   table($("workers"), [
     ["worker", ([name]) => name],
     ["node", ([, w]) => w.node],
-    ["state", ([, w]) => [w.stuck || w.state + (w.phase ? `, ${w.phase} for ${seconds(w.in_phase)}` : ""), isUnhealthy(w) ? "lost" : null]],
+    ["state", ([, w]) => [w.stuck || w.state + (w.phase && job.mode === "ring" ? `, ${w.phase} for ${seconds(w.in_phase)}` : ""), isUnhealthy(w) ? "lost" : null]],
     ["slots", ([, w]) => number(w.slots), "number ring-only"],
     ["time per slot", ([, w]) => seconds(w.slot_seconds), "number ring-only"],
     ["memory", ([, w]) => bytes(w.memory), "number"],

@@ -66,7 +66,9 @@ def status(
     if history and not membership:
         raise UsageError("--history requires --membership", hint="run `reknit status --membership --history`")
     if follow and not services:
-        raise UsageError("--follow requires --services", hint="to watch a job, run `reknit dashboard` or `watch reknit status`")
+        raise UsageError(
+            "--follow requires --services", hint="to watch a job, run `reknit dashboard` or `watch reknit status`"
+        )
     settings = options.settings(job=job, nats=nats)
     if all_jobs:
         _show_jobs(settings, as_json=as_json)
