@@ -17,14 +17,14 @@ from reknit.bus.bus import Bus
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
-from reknit.runtime import log
+from reknit.report.incident import FAILURES
+from reknit.runtime import log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import UsageError
 from reknit.service_runner.service import Runner, Service, run_process, run_service
 from reknit.status.json_report import report
 from reknit.status.status import Status
 
-from . import recovery_trace
 from .dashboard.auth import load_token
 from .dashboard.routes import Jobs, worker_output
 from .dashboard.server import application, serving
@@ -35,6 +35,7 @@ from .notifications.delivery import Notifier, recipients
 from .notifications.notification import Notification
 from .providers.provider import ProviderRequest
 from .providers.provision import Provisioner
+from .recovery_trace import RecoveryTrace
 from .state import View
 
 _log = log.get("monitor")
@@ -54,8 +55,8 @@ async def _run() -> None:
     async def act(bus: Bus, job: str, action: Any) -> None:
         if isinstance(action, ProviderRequest):
             provision.request(bus, action)
-        elif isinstance(action, recovery_trace.RecoveryTrace):
-            recovery_trace.record(job, action)
+        elif isinstance(action, RecoveryTrace):
+            _record_trace(job, action)
         else:
             assert isinstance(action, Notification)
             notifier.notify(action)
@@ -111,6 +112,24 @@ def _status_handler(runner: Runner[View]) -> Any:
         return json.dumps(report(status, time.monotonic())).encode()
 
     return handle
+
+
+def _record_trace(job: str, trace: RecoveryTrace) -> None:
+    """Record a root span for an incident, and a child span for each of its phases."""
+    incident = trace.incident
+    attributes: dict[str, telemetry.Value] = {"job": job, "kind": incident.kind, "cause": incident.cause}
+    optional = {"node": incident.node or None, "repeated_steps": incident.repeated_steps}
+    attributes |= {name: value for name, value in optional.items() if value is not None}
+    error = incident.cause if incident.kind in FAILURES else ""
+    start, end = _nanoseconds(trace.spans[0].start), _nanoseconds(trace.spans[-1].end)
+    root = telemetry.Root("recovery", at=start, error=error, attributes=attributes, named=trace.name)
+    root.end(end)
+    for span in trace.spans:
+        telemetry.add(root.trace, f"recovery.{span.phase}", _nanoseconds(span.start), _nanoseconds(span.end))
+
+
+def _nanoseconds(seconds: float) -> int:
+    return round(seconds * 1e9)
 
 
 # ------------------------------------------------------------------------------------------------------------ Dashboard

@@ -68,7 +68,9 @@ def _finished(timeline: Timeline, event: JobFinished, status: Status, at: float)
         timeline = ring_mode.disrupt(timeline, at)
     kind = timeline.incident.kind
     if event.outcome == "stopped" and kind not in {"start", *FAILURES}:
-        timeline = timeline.amend(kind="stop" if status.stopping else "preemption", cause=event.reason, node="")
+        # A preempted run ends only when it is replaced, so the events before that tell more about the cause.
+        cause = event.reason if status.stopping else timeline.incident.cause or event.reason
+        timeline = timeline.amend(kind="stop" if status.stopping else "preemption", cause=cause, node="")
     elif event.outcome == "failed" and kind in ("start", "end"):
         worker = status.workers.get(event.root_worker)
         timeline = timeline.begin("failure", at, at) if kind == "start" else timeline

@@ -34,7 +34,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
         case WorkerExited() if (event.worker, event.incarnation) in attempt.running:
             timeline = _exited(disrupt(timeline, at), event, at)
         case WorkerFailed() if 0 <= event.rank < len(attempt.nodes):
-            timeline = _failed(disrupt(timeline, at), event, attempt.nodes[event.rank], status, at)
+            timeline = _failed(disrupt(timeline, at), event, attempt, at)
         case MilestoneReached() if (event.run, event.generation) == (status.run, attempt.generation):
             timeline = _milestone(timeline, attempt, event, at)
         case ResumeChecked() if (event.run, event.generation) == (status.run, attempt.generation):
@@ -124,12 +124,12 @@ def _last_step(timeline: Timeline, attempt: Attempt, event: WorkerExited, at: fl
     return dataclasses.replace(timeline.amend(-2, step_seconds=recovery.step_seconds or seconds), step_seconds=seconds)
 
 
-def _failed(timeline: Timeline, event: WorkerFailed, node: str, status: Status, at: float) -> Timeline:
+def _failed(timeline: Timeline, event: WorkerFailed, attempt: Attempt, at: float) -> Timeline:
+    node = attempt.nodes[event.rank]
     if event.signature.startswith("hang "):
         return timeline.amend(kind="hang", cause=event.error, node=node)
-    # The root cause of any other failure is published when no rank is left.
-    worker = status.workers.get(event.worker)
-    kind: Kind = "node lost" if worker is not None and worker.exit is None else "failure"
+    # The root cause of any other failure is published when no rank is left. A lost node reports no exits.
+    kind: Kind = "node lost" if (event.worker, event.incarnation) in attempt.running else "failure"
     timeline = timeline.amend(kind=kind, cause=event.error, node=node)
     return timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
 
@@ -145,7 +145,7 @@ def _milestone(timeline: Timeline, attempt: Attempt, event: MilestoneReached, at
             incident = dataclasses.replace(
                 incident.enter("setup", at),
                 repeated_steps=event.repeated_steps if is_known else None,
-                verdict="not compared" if event.step else None,
+                verdict="not compared" if event.step and event.repeated_steps else None,
             )
         case "first_step":
             incident = dataclasses.replace(incident, first_step_at=at, step_seconds=timeline.step_seconds)

@@ -68,7 +68,9 @@ def _changed(timeline: Timeline, world: WorldChanged, status: Status, at: float)
     worker = status.workers.get(next(iter(world.removed or world.added), ""))
     node = worker.node if worker is not None else ""
     kind: Kind = "resize"
-    if not world.planned and (world.removed or not world.added):
+    # The departure of the last worker is not a planned change, because no ring is left to finish a step.
+    has_left = bool(world.removed) and not world.evidence
+    if not world.planned and not has_left and (world.removed or not world.added):
         is_stuck = any(evidence.source in ("progress", "frozen") for evidence in world.evidence)
         is_lost = node in status.nodes and not status.nodes[node].up
         kind = "node lost" if is_lost else "hang" if is_stuck else "failure"

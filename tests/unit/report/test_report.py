@@ -188,7 +188,7 @@ def test_ring_mode_measures_the_gap_between_steps_even_if_their_records_are_late
     job.fork(1)
     job.world(10, "ab", added=("a", "b"))
     job.commit(20, 0, 9, 1, timed=9)
-    job.world(26, "a", removed=("b",), reason="b died")
+    job.world(26, "a", removed=("b",), reason="b died", evidence=(Evidence(about="b", source="exit", observer="b"),))
     job.commit(27, 10, 11, 1, timed=2, age=5)
     job.commit(30, 12, 14, 2, timed=2)
     report = job.report(now=30)

@@ -21,6 +21,7 @@ from reknit.status.reducer import apply_event
 from reknit.status.status import Status
 
 _LISTED_INCIDENTS = 20
+_LEAST_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.
 _WIDTH = 100
 
 
@@ -95,8 +96,8 @@ def _show_incident(incident: dict[str, Any]) -> None:
     seconds: dict[str, float] = {}
     for phase in incident["phases"]:
         seconds[phase["label"]] = seconds.get(phase["label"], 0.0) + phase["seconds"]
-    if seconds:
-        output.data(_wrap(", ".join(f"{label} {format_duration(value)}" for label, value in seconds.items()), "  "))
+    if shown := [f"{label} {format_duration(value)}" for label, value in seconds.items() if value >= _LEAST_SECONDS]:
+        output.data(_wrap(", ".join(shown), "  "))
 
 
 def _wrap(text: str, prefix: str) -> str:
