@@ -110,7 +110,10 @@ def test_steps_are_counted_once_per_commit_and_again_after_restore() -> None:
 
 
 def test_goodput_and_lost_seconds_end_at_the_latest_heartbeat() -> None:
-    job = job_with_all_metrics()
+    job = MonitoredJob("w1-0", "w2-0", mode="ring")
+    job.advance(5)
+    job.change("w1-0", reason="w2-0 died", removed=("w2-0",))
+    job.advance(3, commit=False)
     found, report = samples(scrape(job)), job.state.report()
     lost = sum(value for name, value in found.items() if name.startswith("reknit_lost_seconds "))
     assert 0 < lost < report["wall_seconds"]
