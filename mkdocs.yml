@@ -130,6 +130,7 @@ nav:
       - design/shards.md
       - design/checkpoints.md
       - design/monitor.md
+      - design/progress.md
       - design/report.md
       - design/security.md
       - design/simulation.md

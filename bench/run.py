@@ -29,6 +29,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "goodput": ("goodput.py", "--quick"),
     "state": ("state.py", "--scripts", "ema", "fsdp", "mlp"),
     "late_resume": ("late_resume.py",),
+    "reporting": ("reporting.py",),
     "frameworks": ("frameworks.py", "--scripts", "trainer_ddp", "lightning_automatic", "accelerate_loop"),
     "join": ("join.py", "--joins", "3"),
     "monitor": ("monitor.py", "--calm", "30", "--only", "worker-lost,worker-stuck,straggler,memory-low:growth"),

@@ -107,6 +107,20 @@ class _CountingStream(torch.Stream):
     def synchronize(self) -> None:
         counters["syncs"] += 1
 
+    def record_event(self, event: Any = None) -> Any:
+        return _Event()
+
+
+class _Event:
+    """An event that is incomplete when it is first queried, as if the device were still busy."""
+
+    def __init__(self) -> None:
+        self._queries = 0
+
+    def query(self) -> bool:
+        self._queries += 1
+        return self._queries > 1
+
 
 class FakeDeviceGroup(GlooGroup):
     """A process group that transfers tensors between fake devices without a copy to the host, as NCCL does."""

@@ -1,4 +1,7 @@
-"""The history of a job, derived from the event log: its curves, membership changes, checkpoints and earlier runs."""
+"""The history of a job: its curves, membership changes, checkpoints and earlier runs.
+
+It is derived from the event log, except for the curves of restart mode, which come from heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from reknit.events import (
     CheckpointDeleted,
     EvaluationFinished,
     Event,
+    NodeProgress,
     RingBroken,
     RingLinked,
     RingRecovered,
@@ -263,8 +267,8 @@ class Run:
     started: float  # Unix time, or 0 if unknown.
     ended: float  # Unix time of the run's latest event.
     outcome: str
-    steps: int
-    samples: int
+    steps: int | None
+    samples: int | None
     changes: int  # Number of membership changes after the first generation.
     workers: int  # Peak number of workers.
     loss: tuple[Point, ...]  # The loss curve, ordered by step.
@@ -283,6 +287,8 @@ class History:
     samples: Series = ()  # Cumulative number of committed samples. It does not decrease after a restore.
     workers: Series = ()
     loss: Series = ()
+    step_seconds: Series = ()  # Restart mode with `State`.
+    collective_rate: Series = ()  # Restart mode without `State`.
     logged: Mapping[str, Series] = dataclasses.field(default_factory=dict)  # Metrics that the script logs.
     # Evaluation results, keyed by `name metric`.
     measured: Mapping[str, Series] = dataclasses.field(default_factory=dict)
@@ -299,7 +305,7 @@ class History:
         if after.run != before.run:
             earlier = (*self.earlier, self.summary(before))[-MAX_RUNS:] if before.run else self.earlier
             history = History(started=time, earlier=earlier, checkpoints=self.checkpoints)
-        changes = history.changes.apply(event, time, trace, source, after.committed)
+        changes = history.changes.apply(event, time, trace, source, _step(after))
         history = dataclasses.replace(history, latest=max(history.latest, time), changes=changes)
         match event:
             case StepsCommitted() if after.committed > before.committed:
@@ -307,7 +313,7 @@ class History:
             case WorldChanged():
                 size = len(event.members) if event.status == "running" else 0
                 training_started = history.training_started or (time if size else 0.0)
-                workers = add(history.workers, time, after.committed, size, burst=0.0)
+                workers = add(history.workers, time, _step(after), size, burst=0.0)
                 return dataclasses.replace(history, training_started=training_started, workers=workers)
             case EvaluationFinished() if event.run == after.run:
                 means = {f"{event.name} {name}".strip(): value for name, value in event.means.items()}
@@ -320,6 +326,30 @@ class History:
                 return dataclasses.replace(history, checkpoints=kept)
         return history
 
+    def with_progress(self, before: NodeProgress, after: NodeProgress, time: float) -> History:
+        """Return the history with the values that the heartbeats of a job in restart mode have newly reported."""
+        step, loss, logged = after.step or 0, self.loss, self.logged
+        for name, one in after.metrics.items():
+            if one == before.metrics.get(name) or not math.isfinite(one.value):
+                continue
+            if name == "loss":
+                loss = add(loss, time, one.step or 0, one.value)
+            else:
+                logged = _append_points(logged, {name: one.value}, time, one.step or 0)
+        step_seconds, collective_rate = self.step_seconds, self.collective_rate
+        if after.step_seconds is not None and after.step != before.step:
+            step_seconds = add(step_seconds, time, step, after.step_seconds)
+        if after.collective_rate is not None and after.step is None:
+            collective_rate = add(collective_rate, time, step, after.collective_rate)
+        return dataclasses.replace(
+            self,
+            latest=max(self.latest, time),
+            loss=loss,
+            logged=logged,
+            step_seconds=step_seconds,
+            collective_rate=collective_rate,
+        )
+
     def downsampled(self) -> History:
         """Return the history with downsampled time series, to limit the memory that finished jobs use."""
 
@@ -331,6 +361,8 @@ class History:
             samples=thin(self.samples),
             workers=thin(self.workers),
             loss=thin(self.loss),
+            step_seconds=thin(self.step_seconds),
+            collective_rate=thin(self.collective_rate),
             logged={name: thin(series) for name, series in self.logged.items()},
             measured={name: thin(series) for name, series in self.measured.items()},
         )
@@ -343,12 +375,16 @@ class History:
             started=self.started,
             ended=self.latest,
             outcome=status.finished.outcome if status.finished else "interrupted",
-            steps=status.committed,
-            samples=int(self.samples[0][-1].high) if self.samples else 0,
+            steps=status.committed if status.mode == "ring" else status.reported.step,
+            samples=int(self.samples[0][-1].high) if self.samples else None,
             changes=max(len(self.changes.known) + self.changes.discarded - 1, 0),
             workers=int(max((p.high for level in self.workers for p in level), default=0)),
             loss=tuple(filter_increasing_steps(points)),
         )
+
+
+def _step(status: Status) -> int:
+    return status.committed if status.mode == "ring" else status.reported.step or 0
 
 
 def _committed(history: History, event: StepsCommitted, status: Status, steps: int, time: float) -> History:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -65,6 +66,8 @@ def add_job(metrics: MetricSet, job: str, view: View, now: float) -> None:
     """Add the Prometheus metrics of one job. `now` is the current monotonic time."""
     summary = report(view.status, now)
     _add_progress(metrics, job, summary)
+    if view.status.mode == "ring":
+        _add_step_totals(metrics, job, view)
     _add_totals(metrics, job, view)
     _add_workers_and_alerts(metrics, job, view, summary)
     _add_reduction_servers(metrics, job, summary)
@@ -77,11 +80,19 @@ def _add_progress(metrics: MetricSet, job: str, summary: dict[str, Any]) -> None
             "job_state", state == summary["state"], "1 for the job's current state, else 0.", job_name=job, state=state
         )
     metrics.gauge(
-        "step", progress["committed"], "Committed steps of the current run. Decreases after a restore.", job_name=job
+        "step", progress["committed"], "Completed steps of the current run. Decreases after a restore.", job_name=job
     )
-    metrics.gauge("planned_steps", progress["steps"], "Total steps of the run, or 0 if unknown.", job_name=job)
+    metrics.gauge("planned_steps", progress["steps"], "Total steps of the run.", job_name=job)
     metrics.gauge("epoch", progress["epoch"], "Current epoch, starting at 0.", job_name=job)
-    metrics.gauge("loss", progress["loss"], "Mean loss of the latest step over all workers.", job_name=job)
+    metrics.gauge("step_time_seconds", progress["step_seconds"], "Recent mean duration of a step.", job_name=job)
+    metrics.gauge("snapshot_step", progress["snapshot_step"], "Step of the latest snapshot in memory.", job_name=job)
+    help_text = "Recent rate of the collectives of rank 0, in restart mode."
+    metrics.gauge("collectives_per_second", progress["collective_rate"], help_text, job_name=job)
+    help_text = "Latest loss: the mean over all workers in ring mode, and the value from reknit.log in restart mode."
+    metrics.gauge("loss", progress["loss"], help_text, job_name=job)
+    for name, value in progress["metrics"].items():
+        help_text = "Latest value of a metric from reknit.log or step.log. NaN if it is not finite."
+        metrics.gauge("script_metric", math.nan if value is None else value, help_text, job_name=job, metric=name)
     metrics.gauge(
         "loss_finite", progress["loss_finite"], "1 if the loss is finite, 0 if it is NaN or infinite.", job_name=job
     )
@@ -94,7 +105,8 @@ def _add_progress(metrics: MetricSet, job: str, summary: dict[str, Any]) -> None
     )
 
 
-def _add_totals(metrics: MetricSet, job: str, view: View) -> None:
+def _add_step_totals(metrics: MetricSet, job: str, view: View) -> None:
+    """Add the totals that need a record of each step in the event log, which only ring mode has."""
     totals = view.totals
     metrics.counter("steps", totals.steps, "Committed steps over all runs of the job.", job_name=job)
     metrics.counter("samples", totals.samples, "Samples in committed steps.", job_name=job)
@@ -107,6 +119,10 @@ def _add_totals(metrics: MetricSet, job: str, view: View) -> None:
         "Time between consecutive committed steps within a generation.",
         job_name=job,
     )
+
+
+def _add_totals(metrics: MetricSet, job: str, view: View) -> None:
+    totals = view.totals
     for planned, times in sorted(totals.recoveries.items()):
         help_text = "Time from detecting a membership change to the next committed step."
         metrics.histogram("recovery_duration_seconds", times, help_text, job_name=job, cause=_cause(planned=planned))
@@ -141,7 +157,7 @@ def _add_workers_and_alerts(metrics: MetricSet, job: str, view: View, summary: d
     metrics.gauge("workers_wanted", view.status.wanted, "Requested number of active workers.", job_name=job)
     metrics.gauge("nodes", sum(n.up for n in view.status.nodes.values()), "Nodes whose agent is up.", job_name=job)
     for worker in summary["workers"]:
-        if worker["state"] not in GONE and worker.get("slots") is not None:
+        if worker["state"] not in GONE and "slots" in worker:
             labels = {"job_name": job, "worker": str(worker["worker"])}
             metrics.gauge("worker_slots", worker["slots"], "Micro-batches that a worker computes per step.", **labels)
             help_text = "Recent mean compute time of a worker per micro-batch, excluding waits for other workers."
@@ -213,7 +229,7 @@ def add_processes(metrics: MetricSet, job: str, processes: Iterable[Process]) ->
     for process in processes:
         labels = {"job_name": job, "process": process.kind, "name": process.name}
         metrics.gauge("process_resident_memory_bytes", process.memory, "Resident memory of a process.", **labels)
-        metrics.counter("process_cpu_seconds", process.cpu, "CPU time used by a process.", **labels)
+        metrics.counter("process_cpu_seconds", process.cpu or None, "CPU time used by a process.", **labels)
 
 
 def add_brokers(metrics: MetricSet, brokers: Iterable[dict[str, Any]]) -> None:

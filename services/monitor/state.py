@@ -218,4 +218,7 @@ def flush_heartbeats(view: View) -> View:
             if heartbeat.phase == "evaluate":
                 evaluated = max(evaluated, now)
         signals = signals.apply_heartbeat(heartbeat, now)
-    return dataclasses.replace(view, status=status, signals=signals, evaluated=evaluated, waiting=())
+    history = view.history
+    if status.reported is not view.status.reported and view.ahead:
+        history = history.with_progress(view.status.reported, status.reported, view.waiting[-1][1] + view.ahead)
+    return dataclasses.replace(view, status=status, history=history, signals=signals, evaluated=evaluated, waiting=())

@@ -10,12 +10,13 @@ if TYPE_CHECKING:
     from .runtime.errors import ShardsFailed
     from .worker.leases.api import lease
     from .worker.leases.file_cache.open_file import open as open  # noqa: A004
+    from .worker.process.metrics import log
     from .worker.ring.training.accumulation_schedule import GradientNoise
     from .worker.ring.training.ring_api import Ring, join
     from .worker.ring.training.step_api import Step
     from .worker.state.api import State
 
-__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "join", "lease", "load", "subscribe"]
+__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "join", "lease", "load", "log", "subscribe"]
 # `open` is not in `__all__`, so that `from reknit import *` does not shadow the built-in function.
 _LAZY_IMPORTS = {
     "GradientNoise": "reknit.worker.ring.training.accumulation_schedule",
@@ -23,6 +24,7 @@ _LAZY_IMPORTS = {
     "lease": "reknit.worker.leases.api",
     "ShardsFailed": "reknit.runtime.errors",
     "load": "reknit.checkpoint.formats.state_dicts",
+    "log": "reknit.worker.process.metrics",
     "open": "reknit.worker.leases.file_cache.open_file",
     "Ring": "reknit.worker.ring.training.ring_api",
     "State": "reknit.worker.state.api",

@@ -388,6 +388,7 @@ class Agent:
             **self._snapshots.heartbeat_fields(),
             ranks=self._ranks.heartbeats(),
             standbys=self._standbys.status,
+            progress=self._ranks.progress(),
         )
         self._bandwidth.measure(heartbeat.rtt)
         await bus.send_heartbeat(self._context.job, heartbeat)

@@ -22,6 +22,7 @@ from reknit.config.child_process_env import AgentContext
 from reknit.events import (
     Event,
     JobSubmitted,
+    NodeProgress,
     RankError,
     ReductionServerJoined,
     ReductionServerLeft,
@@ -36,6 +37,7 @@ from reknit.worker.restart.environment import lasting_environment, rank_environm
 
 from . import procfs
 from .decision.state import Blocked, Connecting, Exited, Input, Post, RestartRequested
+from .progress import RankProgress, node_progress
 from .snapshot_store import SnapshotStore
 from .standbys import Role
 from .worker_process import WorkerProcess
@@ -52,6 +54,7 @@ class RankProcess:
     incarnation: int
     started_at: float | None = None  # Monotonic time at which the script was started.
     progress: Progress | None = None
+    training: RankProgress = dataclasses.field(default_factory=RankProgress)
     error: RankError | None = None
     stop_requested: bool = False
     attached: bool = False  # The script uses `reknit.State`.
@@ -100,6 +103,7 @@ class Ranks:
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._first_run, self._reached_step = "", 0
         self._processes: dict[str, RankProcess] = {}
+        self._in_rank_order: list[str] = []  # This node's workers in the latest attempt.
         self._servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTest] = {}  # By worker.
         self._master_port: socket.socket | None = None
@@ -186,6 +190,7 @@ class Ranks:
         # Reporting a stall is slow, so a rank waits for half of the shortest hang timeout before it reports one.
         stall_after = min(spec.hang_alert_after, spec.stuck_after or spec.hang_alert_after) / 2
         local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
+        self._in_rank_order = [worker for _, worker in local]
         if not keep_ports:
             for _, worker in local:
                 self._processes[worker].port.close()
@@ -289,8 +294,9 @@ class Ranks:
         self._receive_all(exited.worker)
         counter = step_counter.read(self._processes[exited.worker].step_counter)
         process = self._remove(exited.worker)
-        if self._spec.init_from and exited.code == 0 and process.started_at is not None and not process.attached:
-            self._warn_once("--init-from had no effect, because the script has not run a loop of reknit.State")
+        for flag, value in (("--init-from", self._spec.init_from), ("--keep-best", self._spec.keep_best)):
+            if value and exited.code == 0 and process.started_at is not None and not process.attached:
+                self._warn_once(f"{flag} had no effect, because the script has not run a loop of reknit.State")
         stack = process.progress.stack if process.progress is not None else ""
         stall = process.progress.stall if process.progress is not None else None
         idle_seconds = stall.seconds if stall is not None and stall.collective else None
@@ -328,6 +334,14 @@ class Ranks:
                 )
             )
         return tuple(heartbeats)
+
+    def progress(self) -> NodeProgress | None:
+        """Return the step and the metrics of the running ranks, or None if no rank is running."""
+        processes = (self._processes.get(worker) for worker in self._in_rank_order)
+        running = [process for process in processes if process is not None and process.started_at is not None]
+        if running:
+            running[0].training.observe_counter(step_counter.read(running[0].step_counter))
+        return node_progress([process.training for process in running])
 
     async def close(self) -> None:
         """Stop serving state snapshots to other nodes, and wait until all output of the ranks has been written."""
@@ -367,6 +381,7 @@ class Ranks:
         match message:
             case agent_channel.Progress():
                 process.progress = message
+                process.training.observe_report(time.monotonic(), message.collective_count, message.metrics)
                 # Only a report after the signal counts, because the rank may have left the collective since the last.
                 if message.blocked and process.stop_requested and not process.deferred_signal:
                     self._dispatch_soon(Blocked(worker, time.monotonic()))

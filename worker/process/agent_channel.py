@@ -14,6 +14,7 @@ import msgspec
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
+    LoggedValue,
     MilestoneReached,
     RankError,
     ReductionSelected,
@@ -44,12 +45,14 @@ class Connecting(msgspec.Struct, frozen=True, tag=True):
 
 
 class Progress(msgspec.Struct, frozen=True, tag=True):
-    """Periodic message that gives the agent a rank's Python stack and tells it whether the rank is stalled."""
+    """Periodic message that gives the agent a rank's Python stack and metrics, and tells it whether the rank is stalled."""
 
     stack: str  # Python stack of the main thread.
     stall: Stall | None = None
     blocked: bool = False
     """The rank is being stopped, a collective is incomplete, and nothing has changed since the last report."""
+    collective_count: int | None = None  # The number of collectives that the rank has started, if it is known.
+    metrics: dict[str, LoggedValue] = {}
 
 
 class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):

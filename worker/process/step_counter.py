@@ -19,7 +19,7 @@ from reknit.runtime import memfd
 UNKNOWN = -1
 """The step of a counter until ``reknit.State`` has determined the step at which training starts."""
 
-_LAYOUT = struct.Struct("qddd")
+_LAYOUT = struct.Struct("qdddq")
 
 
 class Reading(NamedTuple):
@@ -29,6 +29,7 @@ class Reading(NamedTuple):
     step_at: float = 0.0  # The monotonic time at which that step was completed or restored.
     saving_before: float = 0.0  # Seconds for which saving has blocked this process before `step_at`.
     saving_after: float = 0.0  # The same after `step_at`.
+    snapshot_step: int = UNKNOWN  # The step of the latest snapshot in memory.
 
 
 class StepCounter:
@@ -43,13 +44,18 @@ class StepCounter:
         os.write(self.descriptor, _LAYOUT.pack(*Reading()))
         memory = memoryview(mmap.mmap(self.descriptor, _LAYOUT.size))
         # Each field is written with one aligned store. `pack_into` would first clear the memory.
-        self._step, self._seconds = memory[:8].cast("q"), memory[8:].cast("d")
+        self._step, self._seconds = memory[:8].cast("q"), memory[8:32].cast("d")
+        self._snapshot_step = memory[32:].cast("q")
 
     def store(self, step: int) -> None:
         """Record the number of completed steps, including those before the latest restart."""
         seconds = self._seconds
         seconds[0], seconds[1], seconds[2] = time.monotonic(), seconds[1] + seconds[2], 0.0
         self._step[0] = step
+
+    def store_snapshot(self, step: int) -> None:
+        """Record the step of the latest snapshot in memory."""
+        self._snapshot_step[0] = step
 
     @contextlib.contextmanager
     def saving(self) -> Iterator[None]:

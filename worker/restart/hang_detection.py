@@ -34,6 +34,10 @@ class FlightRecorder:
         """Return counters that change whenever a collective starts or completes."""
         return self._read(self._checked_counters) or []
 
+    def count(self, counters: list[dict[str, Any]]) -> int | None:
+        """Return the number of collectives that have started, or None if the recorder has not seen any."""
+        return self._read(lambda: _torch_compat.count_collectives(counters)) if counters else None
+
     def oldest_pending(self) -> tuple[str, str] | None:
         """Return the description and input shapes of the oldest incomplete collective, if there is one."""
         return self._read(_torch_compat.oldest_pending_collective)

@@ -1,7 +1,7 @@
 """The thread in a rank that reports its progress to the agent.
 
-The thread only observes: it reads torch's collective counters and the main thread's stack. It does not import modules
-or call into the script.
+The thread only observes: it reads torch's collective counters, the logged metrics and the main thread's stack. It does
+not import modules or call into the script.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 
 from reknit.events import Stall
 from reknit.runtime import _stdlib_compat
-from reknit.worker.process import agent_channel
+from reknit.worker.process import agent_channel, metrics
 from reknit.worker.process.script_runner import is_launcher_frame
 
 from .hang_detection import FlightRecorder
@@ -119,7 +119,13 @@ class ProgressReporter:
         is_still = not active and self._stack == before and agent_channel.has_message(self._agent)
         blocked = is_still and (initializing or (self._recorder.may_be_pending(counters) and any(self._oldest())))
         if stall or blocked or self._reported.stall or now >= self._next_report_at:
-            self._reported = agent_channel.Progress(self._stack, stall, blocked)
+            self._reported = agent_channel.Progress(
+                self._stack,
+                stall,
+                blocked,
+                collective_count=self._recorder.count(counters),
+                metrics=metrics.recorder.latest(),
+            )
             self._next_report_at = now - now % _QUIET_REPORT_SECONDS + _QUIET_REPORT_SECONDS
             agent_channel.send(self._agent, self._reported)
         self._check_started_up(now, active=active and initialized)

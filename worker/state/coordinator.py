@@ -7,7 +7,7 @@ import dataclasses
 import socket
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from reknit.checkpoint.policy import CheckpointSchedule
@@ -16,6 +16,7 @@ from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.worker.process import agent_channel
+from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
 
 from . import schedule
@@ -29,6 +30,7 @@ from .description import LOOPS
 from .group import Group
 from .initial_state import initialize
 from .items import Items
+from .keep_best import KeepBest
 from .milestones import Milestones
 from .saved import SavedState, Source
 from .snapshots.buffers import SnapshotMemory
@@ -42,6 +44,13 @@ Locate = Callable[[], tuple[bytes, Any]]
 
 _DEFAULT_CHECKPOINTS = CheckpointSchedule(every_seconds=300.0)
 _log = log.get("state")
+
+
+def publish_step(counter: StepCounter, step: int) -> None:
+    """Make the number of completed steps known to the agent and to ``reknit.log``."""
+    counter.store(step)
+    recorder.step = step
+    recorder.poll()
 
 
 class Coordinator:
@@ -83,6 +92,7 @@ class Coordinator:
         self._snapshot_at = self._checkpoint_at = self._coordination_at = time.monotonic()
         self._snapshot_seconds = 0.0
         self._digest_interval = 1
+        self.keep_best = KeepBest(self._context.keep_best, self.group)
         self._check = ResumeCheck(items, self.group, agent, attached, self._context.run)
         self.sigterm = DeferredSigterm(self._is_terminating)
         self._terminating = False
@@ -130,7 +140,7 @@ class Coordinator:
             if path := self._context.init_from:
                 self.group.report(initialize(self._items, path, self._context.init_digest, self.group.is_true_on_all))
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
-            self._step_counter.store(0)
+            publish_step(self._step_counter, self._step)
             self.restored()
             return None
         manifest, saved = found
@@ -167,14 +177,28 @@ class Coordinator:
         if self._stopped:
             return
         self._step += 1
-        self._step_counter.store(self._step)
+        publish_step(self._step_counter, self._step)
         self._milestones.step_completed(self._step)
         self._memory.record(self._step, self._check.record_step(self._step) if self._is_recorded(self._step) else None)
         if self._step == self._check.last_step:
             self._conclude_check()
-        if first or self._step >= self._next_coordination or 0 < self._check.test_step <= self._step:
-            postpone = self.bucket_orders.postpones_snapshot()  # This is collective, so it must not be skipped.
-            self._meet(locate, postpone=postpone or not resumable or self._items.has_unreduced_gradients())
+        evaluated = resumable and self.keep_best.is_pending
+        if first or evaluated or self._step >= self._next_coordination or 0 < self._check.test_step <= self._step:
+            with self.keep_best.explaining_delay() if evaluated else nullcontext():
+                measured = self._measure_at_boundary(resumable=resumable)
+            if resumable and measured.evaluated and measured.not_evaluated:
+                raise self.keep_best.missing_on_some_ranks()
+            self._meet(locate, measured)
+
+    def outer_iteration_completed(self, locate: Locate, *, resumable: bool) -> None:
+        """Write a checkpoint after an iteration with inner loops, if a rank has logged the metric of ``--keep-best``.
+
+        The arguments are those of :meth:`step_completed`.
+        """
+        if self._stopped or not resumable or not self.keep_best.metric:
+            return
+        if not self.group.is_true_on_all(not self.keep_best.is_pending):
+            self._meet(locate, self._measure_at_boundary(resumable=True))
 
     def loop_ended(self, locate: Locate, *, resumable: bool) -> None:
         """Write and commit a checkpoint after an outermost ``state.loop()`` has finished.
@@ -186,11 +210,13 @@ class Coordinator:
         """
         if self._stopped:
             return
-        self._measure(postpone=True)
+        measured = self._measure(postpone=True)
         if self._check.last_step:
             self._conclude_check()
+        evaluation = self.keep_best.take() if measured.evaluated else {}
+        self.keep_best.warn_if_unused()
         with self._step_counter.saving():
-            self._snapshot(locate, checkpoint=True, planned=resumable, loop_ended=not resumable)
+            self._snapshot(locate, checkpoint=True, evaluation=evaluation, planned=resumable, loop_ended=not resumable)
         self._finish_saving()
 
     def finish_saving(self) -> None:
@@ -222,6 +248,7 @@ class Coordinator:
             return None
         assert saved is not None
         self._memory.latest = part.snapshot
+        self._step_counter.store_snapshot(saved.step)
         self._resume(saved)
         # Frequent failures must not postpone the periodic checkpoints forever.
         self._checkpoint_step, age = self._checkpoints.latest_step_and_age()
@@ -240,7 +267,7 @@ class Coordinator:
     def _resume(self, saved: SavedState) -> None:
         saved.check_world_size()
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = saved.step
-        self._step_counter.store(saved.step)
+        publish_step(self._step_counter, self._step)
 
     def _is_recorded(self, step: int) -> bool:
         # The first step after a snapshot is always due, because every resume that repeats a step repeats this one.
@@ -302,6 +329,8 @@ class Coordinator:
             signaled=self.sigterm.is_pending,
             mismatch=self._check.has_mismatch(),
             testing=self._check.is_testing,
+            evaluated=self.keep_best.is_pending,
+            not_evaluated=not self.keep_best.is_pending,
         )
         measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
         if measured.step != -measured.negated_step:
@@ -312,8 +341,11 @@ class Coordinator:
             )
         return measured
 
-    def _meet(self, locate: Locate, *, postpone: bool) -> None:
-        measured = self._measure(postpone=postpone)
+    def _measure_at_boundary(self, *, resumable: bool) -> schedule.Measurements:
+        postpone = self.bucket_orders.postpones_snapshot()  # This is collective, so it must not be skipped.
+        return self._measure(postpone=postpone or not resumable or self._items.has_unreduced_gradients())
+
+    def _meet(self, locate: Locate, measured: schedule.Measurements) -> None:
         if measured.mismatch:
             self._conclude_check()
         if measured.servers_changed and self._servers is not None:
@@ -327,8 +359,11 @@ class Coordinator:
         self._digest_interval = plan.digest_interval
         starts_test = 0 < self._check.test_step <= self._step and not measured.postpone
         if plan.snapshot or starts_test:
+            evaluation = self.keep_best.take() if measured.evaluated else {}
             with self._step_counter.saving():
-                self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop or starts_test)
+                self._snapshot(
+                    locate, checkpoint=plan.checkpoint, evaluation=evaluation, planned=plan.stop or starts_test
+                )
         if starts_test and not self._intervals.in_memory:
             raise UsageError(
                 "--test-resume needs snapshots in memory", hint="raise --snapshot-memory, or omit the test"
@@ -348,7 +383,9 @@ class Coordinator:
             plan.next_coordination,
         )
 
-    def _snapshot(self, locate: Locate, *, checkpoint: bool, planned: bool = False, loop_ended: bool = False) -> None:
+    def _snapshot(
+        self, locate: Locate, *, checkpoint: bool, evaluation: dict[str, float], planned: bool, loop_ended: bool = False
+    ) -> None:
         start_time = time.monotonic()
         position, values = locate()
         self._snapshot_count += 1
@@ -369,6 +406,7 @@ class Coordinator:
             self._intervals = dataclasses.replace(self._intervals, in_memory=False)
         if self._intervals.in_memory:
             written = self._memory.write(contents, in_use=self._checkpoints.snapshot_in_use)
+            self._step_counter.store_snapshot(self._step)
         elif checkpoint:
             self._checkpoints.finish(wait=True)  # Only one private copy may exist at a time.
             written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
@@ -376,7 +414,7 @@ class Coordinator:
         self._snapshot_seconds = self._snapshot_at - start_time - self._memory.allocation_seconds
         _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
         if checkpoint:
-            self._checkpoints.start([written])
+            self._checkpoints.start([written], evaluation=evaluation)
             self._checkpoint_step, self._checkpoint_at = self._step, time.monotonic()
 
     def _finish_saving(self, message: str = "") -> None:

@@ -44,7 +44,9 @@ class Measurements:
     servers_changed: float = 0.0  # The connections to the reduction servers have changed.
     signaled: float = 0.0  # A rank has received SIGTERM directly.
     mismatch: float = 0.0  # A repeated step has given a different result.
-    testing: float = 0.0  # A resume test is running, so only a stop may cause a snapshot.
+    testing: float = 0.0  # A resume test is running, so only a stop or an evaluation may cause a snapshot.
+    evaluated: float = 0.0  # A rank has logged the metric of `--keep-best` for the current state.
+    not_evaluated: float = 0.0  # A rank has not.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -86,4 +88,5 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
     stop = bool(measured.stop_requested or measured.signaled)
     if measured.testing:
         snapshot = checkpoint = False
+    checkpoint = checkpoint or bool(measured.evaluated)
     return Plan(snapshot or checkpoint or stop, checkpoint or stop, stop, step + gap, digest_interval)

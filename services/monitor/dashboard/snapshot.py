@@ -23,7 +23,10 @@ MIN_DISPLAY_SECONDS = (
     2.0  # Seconds that a phase or a heartbeat gap must last to be displayed. Shorter ones would flicker.
 )
 ROUTINE_PHASES = ("compute", "reduce", "user")
-_PROGRESS_FIELDS = ("committed", "steps", "epoch", "epochs", "loss", "loss_finite", "step_seconds", "computed_again")
+_PROGRESS_FIELDS = (
+    *("committed", "steps", "epoch", "epochs", "loss", "loss_finite", "step_seconds", "computed_again"),
+    "snapshot_step",
+)
 _WORLD_FIELDS = ("generation", "status", "size", "spares", "awaiting", "restarts")
 
 
@@ -54,6 +57,7 @@ def snapshot(view: View, now: float | None) -> JsonObject:
                 {
                     **{name: progress[name] for name in _PROGRESS_FIELDS},
                     "rate": _round_significant(progress["rate"]),
+                    "collective_rate": _round_significant(progress["collective_rate"]),
                     "seconds_left": _round_significant(progress["seconds_left"], 2),
                 }
             ),
@@ -174,6 +178,8 @@ def curves(history: History, since: float = 0.0, until: float = math.inf, most: 
     return {
         "loss": _columns(cut(history.loss)),
         "rate": _columns(rate_of_change(cut(history.samples))),
+        "step_seconds": _columns(cut(history.step_seconds)),
+        "collective_rate": _columns(cut(history.collective_rate)),
         "workers": _columns(_step_function(history.workers, since, until, most)),
         "logged": {name: _columns(cut(curve)) for name, curve in history.logged.items()},
         "measured": {name: _columns(cut(curve)) for name, curve in history.measured.items()},

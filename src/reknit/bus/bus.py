@@ -36,7 +36,7 @@ from reknit.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import ReknitError, StaleWorld, UsageError, WireError
 
-from .connection import Connection, RequestError
+from .connection import Connection, Listener, RequestError
 from .envelope import Received, decode_event, encode_event
 from .event_log import EventLog, State
 from .follow import LogSubscription, subjects
@@ -326,7 +326,7 @@ class Bus:
 
     async def subscribe_heartbeats(
         self, callback: Callable[[str, AnyHeartbeat], None], *, job: str = "*", member: str = "*"
-    ) -> None:
+    ) -> Listener:
         """Subscribe to the heartbeats of workers and nodes. The callback receives the job name and the heartbeat.
 
         A process that runs on every node must set `member` to a worker or node name, or traffic grows quadratically
@@ -346,7 +346,7 @@ class Bus:
                 return
             callback(job_name, heartbeat)
 
-        await self._connection.subscribe(heartbeat_subject(_job(job), member), on_message)
+        return await self._connection.subscribe(heartbeat_subject(_job(job), member), on_message)
 
     async def disconnects(self, callback: Callable[[int, str], None]) -> bool:
         """Register a callback that receives the ID and name of each client that disconnects from the NATS broker.

@@ -9,7 +9,7 @@ therefore never deletes what an unrelated run saved.
 
 The value of `--keep-best`, called `goal` here, has the form `min:val_loss` or `max:accuracy`. It names a metric of
 `ring.evaluate`, optionally prefixed with the name of the evaluation: `val_loss` is the metric `loss` of the evaluation
-`val`.
+`val`. In restart mode, it names a metric of `reknit.log`.
 """
 
 from __future__ import annotations

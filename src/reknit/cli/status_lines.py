@@ -7,6 +7,7 @@ from typing import Any
 from reknit.leases import progress as leases
 from reknit.runtime.formatting import format_bandwidth, format_bytes, format_count, format_names
 from reknit.status.json_report import describe_nondeterminism, describe_reduction
+from reknit.status.progress import format_collective_rate, format_metric, format_step_time
 from reknit.status.worker_counts import format_worker_counts
 
 _RING_COLUMNS = ("worker", "node", "pid", "state", "phase", "step", "slots", "memory", "note")
@@ -17,7 +18,7 @@ ALERT = ("severity", "alert", "about", "reason")
 
 def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     """Return the label and text of each summary line at the top of the `reknit status` output."""
-    progress, world = report["progress"], report["world"]
+    world = report["world"]
     lines = [
         ("job", f"{report['job']}  ({report['script'] or 'no run'})"),
         ("state", report["state"] + (f": {report['reason']}" if report["reason"] else "")),
@@ -26,8 +27,8 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         lines.append(("note", "the following values are from the event log and may be out of date"))
     if report["mode"] != "ring":
         lines += [("mode", "restart"), ("restarts", _restarts(report))]
-    elif report["world"]["generation"] or not report["leases"]:
-        lines.append(("steps", "  ".join(_progress(report, progress))))
+    if world["generation"] or not report["leases"]:
+        lines += _progress_lines(report)
     lines += [("resume", line.removeprefix("resume ")) for line in report["resume"]["summary"]]
     lines += [("shards", line) for line in leases.summary_lines(report["leases"])]
     if world["generation"]:
@@ -42,6 +43,8 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         held = report["checkpoint"]["memory"]
         size = format_bytes(held["bytes"]) + " each" * (len(nodes) > 1)
         lines.append(("snapshot", f"step {held['step']}: in the memory of {format_names(nodes, 3)}, {size}"))
+    elif (step := report["progress"]["snapshot_step"]) is not None:
+        lines.append(("snapshot", f"step {step}: in memory"))
     lines += [("exact", f"no: {describe_nondeterminism(worker, why)}") for worker, why in report["inexact"].items()]
     if awaited := [h for h in report["hosts"] if not h["nodes"]]:
         text = ", ".join(f"{h['host']} ({h['slots']} workers)" if h["slots"] else h["host"] for h in awaited)
@@ -82,15 +85,23 @@ def _size(report: dict[str, Any]) -> str:
     return format_worker_counts(size - spares, spares) if report["mode"] == "ring" else format_count(size, "rank")
 
 
-def _progress(report: dict[str, Any], progress: dict[str, Any]) -> list[str]:
-    parts = [f"{progress['committed']}" + (f" of {progress['steps']}" if progress["steps"] else "")]
-    if progress["loss"] is not None:
-        parts.append(f"loss {progress['loss']:.4g}")
+def _progress_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return the summary lines with the step, the loss and the speed, and with the script's other metrics."""
+    progress = report["progress"]
+    step = "unknown" if progress["committed"] is None else progress["committed"]
+    parts = [f"{step} of {progress['steps']}" if progress["steps"] else str(step)]
+    if progress["loss"] is not None or progress["loss_finite"] is False:
+        parts.append(format_metric("loss", progress["loss"]))
+    if progress["committed"] is None and progress["collective_rate"] is not None:
+        parts.append(format_collective_rate(progress["collective_rate"]))
+    if progress["step_seconds"] and not report["outcome"]:
+        parts.append(format_step_time(progress["step_seconds"]))
     if progress["rate"]:
         parts.append(f"{progress['rate']:,.0f} samples/s")
     if progress["seconds_left"] and report["state"] in {"running", "degraded"}:
         parts.append(f"{progress['seconds_left']:.0f} s left")
-    return parts
+    metrics = [format_metric(name, value) for name, value in progress["metrics"].items() if name != "loss"]
+    return [("steps", "  ".join(parts)), *([("metrics", "  ".join(metrics))] if metrics else [])]
 
 
 def worker_columns(report: dict[str, Any]) -> tuple[str, ...]:

@@ -389,9 +389,9 @@ class CheckpointSettings:
     keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.")
     keep_best: MetricGoal = _setting(
         "",
-        "Also keep the checkpoint with the best value of METRIC, as reported by ring.evaluate. Saves a "
-        "checkpoint at each evaluation. A loss is minimized; prefix other metrics with min: or max:, as in "
-        "max:accuracy. Ring mode only.",
+        "Also keep the checkpoint with the best value of METRIC, as reported by reknit.log in restart mode or by "
+        "ring.evaluate in ring mode. Saves a checkpoint at each evaluation. A loss is minimized; prefix other metrics "
+        "with min: or max:, as in max:accuracy.",
         metavar="METRIC",
     )
     resume: RunToResume = _setting(

@@ -46,7 +46,17 @@ from .common import (
     Terms,
 )
 from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
-from .heartbeats import NodeHeartbeat, ServerHeartbeat, Stall, StandbyStatus, WorkerHeartbeat
+from .heartbeats import (
+    MAX_METRICS,
+    LoggedValue,
+    NodeHeartbeat,
+    NodeProgress,
+    ServerHeartbeat,
+    Stall,
+    StandbyStatus,
+    WorkerHeartbeat,
+    merge_metrics,
+)
 from .job import (
     ChaosRequested,
     DrainRequested,

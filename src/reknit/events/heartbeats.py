@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterable, Mapping
 from typing import Literal
 
 from .common import Heartbeat, Part
@@ -77,6 +79,36 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     store_error: str = ""  # Ring mode: the latest error of the object store while the worker waits for a checkpoint.
 
 
+MAX_METRICS = 64
+"""The number of metrics that a process, a node or a job can report."""
+
+
+class LoggedValue(Part, frozen=True):
+    """A value that a script has passed to `reknit.log`."""
+
+    value: float
+    step: int | None = None  # The number of steps that had been completed at the call, if it is known.
+
+
+def merge_metrics(sources: Iterable[Mapping[str, LoggedValue]]) -> dict[str, LoggedValue]:
+    """Return each metric from the first source that has it, up to `MAX_METRICS` metrics."""
+    merged: dict[str, LoggedValue] = {}
+    for source in sources:
+        for name, logged in source.items():
+            merged.setdefault(name, logged)
+    return dict(itertools.islice(merged.items(), MAX_METRICS))
+
+
+class NodeProgress(Part, frozen=True):
+    """The progress of a node's lowest rank, and the metrics of all its ranks (restart mode). None means unknown."""
+
+    step: int | None = None  # The number of steps that `reknit.State` has counted.
+    step_seconds: float | None = None  # The recent mean duration of a step.
+    snapshot_step: int | None = None  # The step of the latest snapshot in memory.
+    collective_rate: float | None = None  # The recent number of collectives per second.
+    metrics: dict[str, LoggedValue] = {}
+
+
 StandbyStatus = Literal["off", "preparing", "ready"]
 """Whether a node could restart its workers without importing the script's packages again."""
 
@@ -105,6 +137,7 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     bandwidth: dict[str, float] = {}  # Bytes per second from each other node, measured before training started.
     ranks: tuple[WorkerHeartbeat, ...] = ()  # Restart mode: ranks have no broker connection, so the agent reports them.
     standbys: StandbyStatus = "off"
+    progress: NodeProgress | None = None  # Restart mode, while ranks are running.
 
 
 class ServerHeartbeat(Heartbeat, frozen=True, tag="server"):

@@ -71,7 +71,7 @@ from .user_script import find
 
 LAUNCHER = "launcher"
 _POLL_INTERVAL = 0.25  # Seconds between status checks.
-_QUIET_POLL_INTERVAL = 2.0  # Replaces it in restart mode, which has no progress display, until a stop is requested.
+_QUIET_POLL_INTERVAL = 2.0  # Replaces it in restart mode, which has no progress bar, until a stop is requested.
 _STARTUP_SECONDS = 10.0  # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
 _FINISH_EVENT_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
 _LINGER = 10.0  # Seconds that the broker stays up after the job, for other nodes to exit.

@@ -7,6 +7,7 @@ import dataclasses
 import time
 
 from reknit.bus.bus import Bus, Received
+from reknit.bus.connection import Listener
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import is_offline_checkpoint
@@ -18,6 +19,7 @@ from reknit.events import (
     CheckpointFailed,
     Event,
     JobSubmitted,
+    NodeHeartbeat,
     ReductionSelected,
     StepsCommitted,
     WorkerLeasing,
@@ -43,9 +45,11 @@ from .progress import (
     missing,
     progress_bar,
     progress_key,
+    restart_mode_line,
 )
 
 _LOG_INTERVAL = 30.0  # Seconds between progress lines when there is no progress bar.
+_RESTART_MODE_LOG_INTERVAL = 60.0  # The same in restart mode, where the lines interrupt the output of the script.
 _STARTUP_NOTICE_DELAY = 10.0  # Seconds after which a run that is still starting gets a progress line.
 _STORE_TIMEOUT = 3.0  # Seconds for which requests to an object store are retried.
 _SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribes to all heartbeats.
@@ -74,6 +78,9 @@ class Observer:
         self._next_line_at = time.monotonic() + _STARTUP_NOTICE_DELAY
         self._logged_progress: tuple[object, ...] = ()
         self._logged_throughput = False
+        self._next_sample_at = time.monotonic() + _RESTART_MODE_LOG_INTERVAL
+        self._sampled_line = ""
+        self._sampling: Listener | None = None
         self._awaited = WaitingNotices()
 
     def on_event(self, received: Received) -> None:
@@ -120,7 +127,8 @@ class Observer:
 
     async def subscribe_heartbeats(self, bus: Bus) -> None:
         """Subscribe to heartbeats. In a large job, subscribe only to this node's workers, to limit the message rate."""
-        if self.spec.training_mode != "ring":  # Only the progress display of ring mode needs them.
+        if self.spec.training_mode != "ring":
+            await self._subscribe_while_line_is_due(bus)
             return
         small = self.spec.max_nodes * self.spec.nproc_per_node <= _SMALL_JOB
         own = {worker.worker for worker in self.status.workers.values() if worker.node == self.node}
@@ -130,6 +138,27 @@ class Observer:
 
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
         self.status = apply_heartbeat(self.status, heartbeat, time.monotonic())
+
+    async def _subscribe_while_line_is_due(self, bus: Bus) -> None:
+        """Receive this node's heartbeats only until the next progress line is printed, which saves wakeups."""
+        is_due = time.monotonic() >= self._next_sample_at
+        if is_due and self._sampling is None and bus.connected:
+            self._sampling = await bus.subscribe_heartbeats(self._log_sample, job=self.status.job, member=self.node)
+        elif not is_due and self._sampling is not None:
+            await self._sampling.stop()
+            self._sampling = None
+
+    def _log_sample(self, _job: str, heartbeat: AnyHeartbeat) -> None:
+        """Print a progress line in restart mode, unless this node runs no ranks or nothing has changed."""
+        if (now := time.monotonic()) < self._next_sample_at:
+            return
+        self._next_sample_at = now + _RESTART_MODE_LOG_INTERVAL
+        if not isinstance(heartbeat, NodeHeartbeat) or heartbeat.progress is None:
+            return
+        line = restart_mode_line(apply_heartbeat(self.status, heartbeat, now))
+        if line and line != self._sampled_line:
+            self._sampled_line = line
+            self._screen.note(line)
 
     def show(self) -> None:
         """Update the progress bar, or print a progress line if one is due."""

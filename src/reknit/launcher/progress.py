@@ -19,6 +19,7 @@ from reknit.events import (
 )
 from reknit.leases.progress import progress_of, short_summaries
 from reknit.status.json_report import describe_reduction
+from reknit.status.progress import format_collective_rate, format_metric, format_step_time, metrics_of
 from reknit.status.status import GONE, Status, Worker
 from reknit.status.worker_counts import ADD_WORKERS_HINT, describe_group_size, format_worker_counts
 
@@ -27,6 +28,7 @@ from .output import Color
 _REDUNDANT_ALERTS = frozenset({"job-failed", "worker-failed", "insufficient-workers", "checkpoint-failed"})
 """Alerts that are not printed, because another message, a traceback or the final summary has the same information."""
 
+_MAX_METRICS_IN_LINE = 4
 _MIN_BAR_WIDTH = 10
 _MAX_BAR_WIDTH = 30
 
@@ -87,6 +89,21 @@ def live_line(status: Status, *, started: bool = True, compact: bool = False) ->
     if status.state not in {"running", "starting"}:
         why = f"waiting for {world.awaiting}{_advice(status)}" if status.state == "paused" else status.degraded_reason
         parts.append(f"{status.state}: {why}" if why and status.state in {"paused", "degraded"} else status.state)
+    return "  ".join(parts)
+
+
+def restart_mode_line(status: Status) -> str:
+    """Describe what is known about the progress of a run in restart mode, or return an empty string if nothing is."""
+    reported = status.reported
+    metrics = sorted(metrics_of(status).items(), key=lambda metric: metric[0] != "loss")[:_MAX_METRICS_IN_LINE]
+    parts = [] if reported.step is None else [f"step {reported.step}"]
+    parts += [format_metric(name, value) for name, value in metrics]
+    if reported.step_seconds is not None:
+        parts.append(format_step_time(reported.step_seconds))
+    if reported.step is None and reported.collective_rate is not None:
+        parts.append(format_collective_rate(reported.collective_rate))
+    if reported.snapshot_step is not None:
+        parts.append(f"snapshot of step {reported.snapshot_step}")
     return "  ".join(parts)
 
 

@@ -348,6 +348,11 @@ def collective_counters() -> list[dict[str, Any]]:
     return [counters for dump in _dumps(entries=False) for counters in dump["pg_status"].values()]
 
 
+def count_collectives(counters: Sequence[dict[str, Any]]) -> int:
+    """Return the number of collectives that have been started in all process groups."""
+    return sum(max(0, int(group["last_enqueued_collective"])) for group in counters)
+
+
 def may_have_pending_collective(counters: Sequence[dict[str, Any]]) -> bool:
     """Return whether the latest collective that was started in some process group is not the latest that completed."""
     return any(group["last_enqueued_collective"] != group["last_completed_collective"] for group in counters)

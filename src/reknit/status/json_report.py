@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from typing import Any
 
 from reknit.config.host_list import HostIndex
@@ -10,10 +11,16 @@ from reknit.leases.progress import progress_of
 from reknit.runtime.formatting import format_count
 
 from .alerts import silenced_until
+from .progress import metrics_of
 from .resume_checks import summarize_checks
 from .status import SILENT, Server, Status, Worker, finite_or_none, sort_by_severity
 from .worker_counts import count_spares
 
+_PROGRESS_FIELDS = (
+    *("committed", "steps", "epoch", "epochs", "samples", "rate", "step_seconds", "seconds_left", "loss"),
+    *("loss_finite", "computed_again", "snapshot_step", "collective_rate", "metrics"),
+)
+_RING_WORKER_FIELDS = ("step", "slots", "rate", "step_seconds", "compute_seconds", "loss")
 _SERVER_TOTALS = ("chunks", "received_bytes", "failed_rounds", "rejected")
 
 
@@ -62,7 +69,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             "restarts": world.restarts if world else 0,
         },
         "workers": [
-            _worker(worker, now, status.committed)
+            _worker(worker, now, status)
             | ({"rank": ranks[worker.worker]} if worker.worker in ranks else {})
             | ({"state": "leasing"} if worker.state == "starting" and worker.worker in status.leases.nodes else {})
             for worker in _workers_with_liveness(status, now)
@@ -222,6 +229,22 @@ def _in_ring_order(status: Status) -> list[Worker]:
 
 
 def _progress(status: Status, now: float | None) -> dict[str, Any]:
+    """Describe the progress of training. Both modes have the same fields, and an unknown value is None."""
+    known = _ring_progress(status, now) if status.mode == "ring" else _restart_progress(status, now)
+    return dict.fromkeys(_PROGRESS_FIELDS) | known | {"metrics": metrics_of(status)}
+
+
+def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
+    reported = status.reported
+    progress: dict[str, Any] = {"committed": reported.step}
+    if (loss := reported.metrics.get("loss")) is not None:
+        progress |= {"loss": finite_or_none(loss.value), "loss_finite": math.isfinite(loss.value)}
+    if now is not None and status.finished is None and not status.interrupted:
+        progress |= _fields(reported, "step_seconds snapshot_step collective_rate")
+    return progress
+
+
+def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
     heartbeats = [w.heartbeat for w in status.members if w.heartbeat is not None and now is not None]
     ahead = max(heartbeats, key=lambda p: (p.generation, p.committed), default=None)
     committed = max(status.committed, ahead.committed if ahead else 0, status.finished.step if status.finished else 0)
@@ -229,22 +252,23 @@ def _progress(status: Status, now: float | None) -> dict[str, Any]:
     rate = (
         max((p.rate for p in heartbeats), default=0.0) if status.state in ("running", "degraded", "stopping") else 0.0
     )
-    samples = ahead.samples if ahead and ahead.samples else 0
+    snapshot_step = _in_memory(status)["step"]
     left, per_step = max(status.steps - committed, 0), ahead.step_seconds if ahead else 0.0
     loss = ahead.loss if ahead is not None and ahead.loss is not None else status.loss
     return {
         "committed": committed,
-        "steps": status.steps,
+        "steps": status.steps or None,
         # Derive the epoch from the steps, because a worker reports epoch 0 until it has restored the state.
-        "epoch": committed // status.steps_per_epoch if status.steps_per_epoch else 0,
-        "epochs": terms.epochs if terms and status.steps else 0,
-        "samples": samples,
-        "rate": finite_or_none(rate),
-        "step_seconds": finite_or_none(per_step),
+        "epoch": committed // status.steps_per_epoch if status.steps_per_epoch else None,
+        "epochs": terms.epochs if terms and status.steps else None,
+        "samples": ahead.samples if ahead else None,
+        "rate": finite_or_none(rate or None),
+        "step_seconds": finite_or_none(per_step or None),
         "seconds_left": finite_or_none(left * per_step) if per_step and status.steps else None,
         "loss": finite_or_none(loss),
         "loss_finite": status.not_finite < 0,
         "computed_again": status.computed_again,
+        "snapshot_step": snapshot_step if snapshot_step >= 0 else None,
     }
 
 
@@ -258,11 +282,11 @@ def describe_sync_progress(worker: Worker, committed: int) -> str:
     return f"{format_count(behind, 'step')} behind" if behind > 0 else "up to date"
 
 
-def _worker(worker: Worker, now: float | None, committed: int) -> dict[str, Any]:
+def _worker(worker: Worker, now: float | None, status: Status) -> dict[str, Any]:
     heartbeat = worker.heartbeat
     fields: dict[str, Any] = {
         **_fields(worker, "worker incarnation node pid state stuck"),
-        "note": describe_sync_progress(worker, committed) or worker.note,
+        "note": describe_sync_progress(worker, status.committed) or worker.note,
         "log": worker.exit.log if worker.exit else "",
     }
     if heartbeat is not None:
@@ -276,4 +300,6 @@ def _worker(worker: Worker, now: float | None, committed: int) -> dict[str, Any]
             if now is not None and worker.last_heartbeat is not None
             else None,
         }
+        if status.mode != "ring":
+            fields |= dict.fromkeys(_RING_WORKER_FIELDS)
     return fields

@@ -57,6 +57,7 @@ from reknit.events import (
 from reknit.leases import state
 from reknit.run import lifecycle
 
+from . import progress
 from .alerts import alerts_of, with_alert, with_silence
 from .exit_status import describe_worker_exit, exited_cleanly, last_line
 from .nodes import count_exit, mark_node_found, record_last_seen, with_health, with_node
@@ -99,6 +100,7 @@ def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq
     """
     leases = state.apply_event(status.leases, event)
     status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
+    status = progress.with_event(status, event)
     return status if status.leases is leases else dataclasses.replace(status, leases=leases)
 
 
@@ -179,7 +181,7 @@ def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, fl
         workers[heartbeat.worker] = dataclasses.replace(worker, heartbeat=heartbeat, last_heartbeat=now)
         if (heartbeat.generation, heartbeat.committed) > status.ahead:
             status = _apply_progress(status, heartbeat, now)
-    return dataclasses.replace(status, nodes=nodes, workers=workers, servers=servers)
+    return progress.with_heartbeats(dataclasses.replace(status, nodes=nodes, workers=workers, servers=servers))
 
 
 def _with_ranks(heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Iterator[tuple[AnyHeartbeat, float]]:

@@ -22,6 +22,7 @@ from reknit.events import (
     ListedHost,
     Mode,
     NodeHeartbeat,
+    NodeProgress,
     NodeQuarantined,
     NodeUnhealthy,
     ReductionSelected,
@@ -185,6 +186,8 @@ class Status:
     ahead: tuple[int, int] = (0, 0)  # The highest (generation, committed steps) in any heartbeat.
     moved: float | None = None  # Monotonic time at which a committed step was last observed, or None.
     loss: float | None = None
+    # The progress of the whole job in restart mode. In ring mode, only the metrics are set.
+    reported: NodeProgress = dataclasses.field(default_factory=NodeProgress)
     losses: tuple[tuple[int, float], ...] = ()
     # How the numerics differ, for each worker that was admitted despite a difference.
     inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)

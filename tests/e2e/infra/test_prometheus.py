@@ -94,7 +94,9 @@ def test_prometheus_scrapes_a_run(sandbox: Sandbox) -> None:
         until(lambda: query(http, median), "a median step duration", TIMEOUT, 0.5)
         # All rules evaluate. Queries about failures, checkpoints and reduction servers have no data in this job.
         until(lambda: all(rule["health"] == "ok" for rule in rules(http)), "rules", TIMEOUT, 0.5)
-        queries = [one for one in dashboard_queries() if not re.search("recovery|checkpoint|failures|reduction", one)]
+        # The job also logs no metrics, may have no snapshot yet, and is not in restart mode.
+        absent = "recovery|checkpoint|failures|reduction|script_metric|snapshot|collectives"
+        queries = [one for one in dashboard_queries() if not re.search(absent, one)]
         until(lambda: all(query(http, one) for one in queries), f"a result for each of {queries}", TIMEOUT, 0.5)
     run.signal(signal.SIGINT)
     assert run.wait() == 130, run.shown

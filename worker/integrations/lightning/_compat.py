@@ -80,6 +80,11 @@ def package_of(trainer: object) -> Any:
     )
 
 
+def computed_metrics(trainer: Any) -> dict[str, Any]:
+    """Return the metrics that Lightning has computed. ``trainer.callback_metrics`` may synchronize to compute more."""
+    return dict(trainer._logger_connector._callback_metrics)
+
+
 def probe(trainer: Any) -> None:
     """Check the private names without changing the ``Trainer``.
 

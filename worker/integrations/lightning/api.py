@@ -27,7 +27,8 @@ def attach(trainer: Any, state: State | None = None, *, replay: bool = False) ->
     """Make the next ``trainer.fit()`` survive failures, and resume at the exact batch.
 
     Under ``reknit run``, the model, the optimizers, the callbacks, the logged metrics and the position in the loader
-    are saved to memory between optimizer steps. Under ``python`` or ``torchrun``, the call changes nothing.
+    are saved to memory between optimizer steps. Under ``python`` or ``torchrun``, the call changes nothing. The loss
+    and the values of ``self.log`` are passed to :func:`reknit.log`.
 
     Args:
         trainer: A ``Trainer`` of ``lightning.pytorch`` or ``pytorch_lightning``.

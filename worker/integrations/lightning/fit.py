@@ -24,6 +24,7 @@ from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 from . import _compat, batches
 from .checkpoint_files import CheckpointFiles
+from .metrics import MetricReporter
 from .trainer_state import TrainerState
 from .wrapping import wrapped
 
@@ -49,6 +50,7 @@ class Fit:
         self._trainer, self._handle, self._check, self._replay = trainer, handle, check, replay
         self._files = CheckpointFiles(trainer)
         self._state = TrainerState(trainer, self._files, self._position, self._warn)
+        self._metrics = MetricReporter(trainer)
         self._stack = ExitStack()
         self._started: TrainerLoops | None = None
         self._phase = _Phase.STARTING
@@ -64,6 +66,7 @@ class Fit:
         """Wrap the methods in this context."""
         with self._stack as stack:
             stack.enter_context(wrapped(self._trainer.strategy, "setup", self._setup))
+            stack.enter_context(wrapped(self._trainer.strategy, "training_step", self._metrics.training_step))
             for name, path in _compat.METHODS.items():
                 stack.enter_context(wrapped(*_compat.owner_and_name(self._trainer, path), getattr(self, f"_{name}")))
             yield
@@ -162,6 +165,7 @@ class Fit:
     def _run_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
         # A step is counted only here, when its validation and its saves are complete, and another batch follows.
         trainer = self._trainer
+        self._metrics.report_new()
         started = _compat.started_batches(trainer)
         if self._has_uncounted_batch and started % trainer.accumulate_grad_batches == 0:
             if trainer.optimizers != self._optimizers:
@@ -171,6 +175,7 @@ class Fit:
                 )
             self._loops().step_completed(irregular=not started)
         self._has_uncounted_batch = True
+        self._loops().start_step()
         original(fetcher)
 
     def _end_training(self, original: Callable[[], None]) -> None:
@@ -180,6 +185,7 @@ class Fit:
                 hint="raise the limit, or start a new run with --resume never",
             )
         self._fetcher = None
+        self._metrics.report_new()
         self._loops().finish(step_completed=self._has_uncounted_batch)
         original()
 

@@ -11,6 +11,7 @@ from accelerate import skip_first_batches
 from transformers import Trainer, TrainerCallback
 
 from reknit.runtime.errors import UsageError
+from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.accelerate_items import unwrap_optimizer
 from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.loops.accelerate_loaders import WithIterator
@@ -30,7 +31,8 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
 
     Call it before ``trainer.train()``. Under ``python`` or ``torchrun``, it changes nothing. It saves the model, the
     optimizer, the scheduler, the gradient scaler, the random generators, the position in the data, the Trainer's logs
-    and running losses, and each callback that is an ``ExportableState`` or has ``state_dict()``.
+    and running losses, and each callback that is an ``ExportableState`` or has ``state_dict()``. The numbers
+    that the Trainer logs are passed to :func:`reknit.log`.
 
     Args:
         trainer: A ``transformers.Trainer``, or a subclass that keeps its training loop.
@@ -109,6 +111,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._loops.start(())
         self._loops.start_epoch()
 
+    def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
+        log_scalars(logs)
+
     def on_evaluate(self, *_: Any, **__: Any) -> None:
         self._was_irregular = True  # Unlike a save, an evaluation always involves all ranks.
 
@@ -171,6 +176,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._record_time()
             irregular, self._was_irregular = is_first or self._was_irregular, False
             self._loops.step_completed(irregular=irregular)
+        self._loops.start_step()
         return self._fetch(self._batches, *args, **kwargs)
 
     def _finish(self, start_time: float) -> float:

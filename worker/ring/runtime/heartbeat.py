@@ -12,6 +12,7 @@ import psutil
 
 from reknit.events import WorkerHeartbeat
 from reknit.sampling.sample_order import SampleSchedule
+from reknit.worker.process.metrics import recorder
 
 from .driver import RingDriver
 
@@ -45,6 +46,7 @@ class HeartbeatMeter:
 
     def record_step(self, samples: int, loss: float | None) -> None:
         """Record the sample count and the loss of a committed step for the next heartbeat."""
+        recorder.poll()
         self._samples += samples
         self._steps.append((time.monotonic(), self._samples))
         self._loss = loss

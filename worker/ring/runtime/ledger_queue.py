@@ -18,6 +18,7 @@ from reknit.events import OrderDrawn, StepsCommitted
 from reknit.ledger.committed_steps import coverage_fault
 from reknit.runtime import msgpack_codec
 from reknit.sampling import step_time_histogram
+from reknit.worker.process.metrics import recorder
 from reknit.worker.ring.collective.step_agreement import Committed
 
 from .event_sink import EventSink
@@ -157,7 +158,7 @@ class LedgerQueue:
             times=step_time_histogram.count(times),
             seconds=sum(times),
             age=0.0 if last.at is None else time.monotonic() - last.at,
-            metrics=dict(itertools.islice(last.commit.decision.metrics.items(), _MAX_METRICS)),
+            metrics=recorder.take_new() | dict(itertools.islice(last.commit.decision.metrics.items(), _MAX_METRICS)),
             orders=tuple(orders[r.commit.step] for r in batch if r.commit.step in orders),
         )
 

@@ -13,7 +13,7 @@ import os
 import queue
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 
@@ -61,6 +61,7 @@ class _Pending:
     checkpoint: str
     parts: list[Part]
     after_failure: bool
+    evaluation: Mapping[str, float] | None
     unwritten: int  # The number of this rank's files that are not on a disk yet.
     missing: int  # The number of this rank's files that are not in their final location yet.
     start_time: float = dataclasses.field(default_factory=time.monotonic)
@@ -178,12 +179,19 @@ class Checkpoints:
         self._parent = found[0].checkpoint if found is not None else ""
         return found
 
-    def start(self, written: Sequence[WrittenPart], *, after_failure: bool = False) -> None:
+    def start(
+        self,
+        written: Sequence[WrittenPart],
+        *,
+        after_failure: bool = False,
+        evaluation: Mapping[str, float] | None = None,
+    ) -> None:
         """Start to write a snapshot as a checkpoint in the background. Each part must be passed by exactly one rank.
 
         Args:
             written: The parts that this rank writes. They must not change while they are :attr:`snapshot_in_use`.
             after_failure: Whether the job is failing, so that the checkpoint must not displace older ones.
+            evaluation: The value of the metric of ``--keep-best`` for this state, by name.
         """
         self.finish(wait=True)
         gathered = self._group.all_gather([one.part for one in written], list[Part])
@@ -195,7 +203,7 @@ class Checkpoints:
         generation, number = parts[0].snapshot
         checkpoint = f"{self._context.run}-g{generation}n{number}{'f' if after_failure else ''}"
         count = sum(len(plan.places(one.part.rank)) for one in written) + (self._group.rank == 0)
-        self._pending = _Pending(checkpoint, parts, after_failure, count, count)
+        self._pending = _Pending(checkpoint, parts, after_failure, evaluation, count, count)
         empty = Snapshot(
             parts[0].step, 0, generation, Layout(total=plan.total), memoryview(b""), chunk_starts=plan.starts
         )
@@ -300,6 +308,7 @@ class Checkpoints:
             finite=finite,
             parts=encode_parts(pending.parts, CHUNK_BYTES),
             after_failure=pending.after_failure,
+            measured=pending.evaluation,
         )
         manifest = commit(root, draft)
         if is_address(context.checkpoint_dir):

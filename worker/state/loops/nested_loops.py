@@ -208,8 +208,11 @@ class Loops:
 
     def complete_step(self, *, first: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See :meth:`Coordinator.step_completed`."""
-        resumable = resumable and all(outer.at_iteration is not None for outer in self._open[:-1])
-        self._coordinator.step_completed(self._locate, first=first, resumable=resumable)
+        self._coordinator.step_completed(self._locate, first=first, resumable=resumable and self._can_return())
+
+    def start_step(self) -> None:
+        """Record that the weights are about to change, so that an earlier evaluation no longer describes them."""
+        self._coordinator.keep_best.discard()
 
     def save_end(self, loop: Loop, *, resumable: bool) -> None:
         """Write a checkpoint after an outermost loop has ended. See :meth:`Coordinator.loop_ended`."""
@@ -243,12 +246,17 @@ class Loops:
         target = self._target.frames[-1]
         return not target.started or bool(target.samples_per_step and _samples_per_step(iterable))
 
+    def _can_return(self) -> bool:
+        """Return whether a resume could enter the current iterations of the enclosing loops again."""
+        return all(outer.at_iteration is not None for outer in self._open[:-1])
+
     def _siblings(self, depth: int) -> list[_Moment | None]:
         return self._open[depth - 1].inner_loops if depth else self._outermost_loops
 
     def _iterate(self, loop: Loop, depth: int) -> Iterator[Any]:
         first, steps_in_a_row = True, 0
         while (item := self.advance(loop, encloses_loops=steps_in_a_row < _STEPS_UNTIL_INNERMOST)) is not END:
+            self.start_step()
             yield item
             if loop not in self._open:
                 raise UsageError(
@@ -258,10 +266,12 @@ class Loops:
             del self._open[depth + 1 :]
             if self._saved is not None:
                 break
-            if not loop.inner_loops:
-                # The code after a loop may use the variables of its last iteration, so one iteration must remain.
-                last = loop.total is not None and 1 < loop.total == loop.frame.started
-                self.complete_step(first=first, resumable=not last)
+            # The code after a loop may use the variables of its last iteration, so one iteration must remain.
+            last = loop.total == loop.frame.started
+            if loop.inner_loops:
+                self._coordinator.outer_iteration_completed(self._locate, resumable=not last and self._can_return())
+            else:
+                self.complete_step(first=first, resumable=not last or loop.total == 1)
             steps_in_a_row = 0 if loop.inner_loops else steps_in_a_row + 1
             first = False
         if self._saved is not None:

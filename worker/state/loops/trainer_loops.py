@@ -23,6 +23,7 @@ class TrainerLoops:
             start_epoch()
             batches = open_batches(loader)
             before fetching the batches of a step, if another step has ended: step_completed()
+            before training on them: start_step()
             end_epoch()
         finish()
 
@@ -90,6 +91,10 @@ class TrainerLoops:
         """
         assert self._batches is not None
         self._loops.complete_step(first=irregular, resumable=True)
+
+    def start_step(self) -> None:
+        """Record that the framework is about to train on a batch."""
+        self._loops.start_step()
 
     def end_epoch(self) -> None:
         """End the epoch, without fetching another batch."""

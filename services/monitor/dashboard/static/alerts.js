@@ -33,7 +33,7 @@ function checkpoints() {
 
 function ledger() {
   const { progress: { committed = 0, computed_again: recomputed = 0 } = {}, compared = 0, mode } = job;
-  if (mode !== "ring") return setText($("ledger"), "Restart mode does not track steps or samples, so there is no ledger.");
+  if (mode !== "ring") return setText($("ledger"), "Restart mode does not track samples, so there is no ledger.");
   const verified = compared ? `, ${count(compared, "slot")} verified by redundant computation` : "";
   setText($("ledger"), committed ? `${count(committed, "step")} recorded, ${count(recomputed, "slot")} recomputed after failures${verified}. To check the ledger, run reknit ledger verify.` : "");
 }

@@ -2,9 +2,10 @@
 
 import { fetchJson, job, on } from "./job_state.js";
 
-const MAX_POINTS = 800; // Points requested per series. All series are reloaded when the loss has twice as many.
+const MAX_POINTS = 800; // Points requested per series. All series are reloaded when one has twice as many.
 const POLL_INTERVAL = 900; // Minimum milliseconds between two incremental requests.
-export const curves = { loss: none(), rate: none(), workers: none(), logged: {}, measured: {} };
+const SPEEDS = ["rate", "step_seconds", "collective_rate"]; // A run has one of these series.
+export const curves = { loss: none(), rate: none(), step_seconds: none(), collective_rate: none(), workers: none(), logged: {}, measured: {} };
 const listeners = [];
 let range = null; // The [from, to] that the user zoomed to, or null.
 let last = 0; // Length in seconds of a window that follows the latest event, or 0 for the whole run.
@@ -38,14 +39,14 @@ function requestLoad(scope) {
 }
 
 async function load() {
-  const since = curves.rate.time.at(-1) ?? 0;
-  const first = wanted === "all" || !since || curves.loss.time.length > 2 * MAX_POINTS;
+  const since = Math.max(...SPEEDS.map(name => curves[name].time.at(-1) ?? 0));
+  const first = wanted === "all" || !since || ["loss", ...SPEEDS].some(name => curves[name].time.length > 2 * MAX_POINTS);
   [wanted, busy] = ["", true];
   try {
     const [from, to] = visibleRange();
     const query = { since: (first ? from : since) - .02, most: MAX_POINTS, ...(range ? { until: to } : {}) };
     const data = await fetchJson("charts", query);
-    for (const name of ["loss", "rate", "workers"]) curves[name] = first ? data[name] : more(curves[name], data[name]);
+    for (const name of ["loss", ...SPEEDS, "workers"]) curves[name] = first ? data[name] : more(curves[name], data[name]);
     for (const kind of ["logged", "measured"]) {
       if (first) curves[kind] = {};
       for (const [name, curve] of Object.entries(data[kind])) curves[kind][name] = more(curves[kind][name] ?? none(), curve);
@@ -73,6 +74,7 @@ function more(old, added) {
 
 on(["latest", "run", "job"], () => {
   const key = `${job.job} ${job.run}`, other = key !== run;
-  if (other) [run, range, curves.rate] = [key, null, none()]; // Never append to the series of a different run.
+  if (other) [run, range] = [key, null];
+  if (other) for (const name of SPEEDS) curves[name] = none(); // Never append to the series of a different run.
   if (!range) requestLoad(other ? "all" : "more");
 });

@@ -36,7 +36,7 @@ async function runs() {
     ["outcome", ([, run]) => [run.outcome, { failed: "lost", completed: "good" }[run.outcome]]],
     ["steps", ([, run]) => number(run.steps), "number"],
     ["loss", ([, run]) => short(run.loss), "number"],
-    ["samples/s", ([, run]) => short(run.samples / ((run.ended || job.latest) - run.started), 3), "number"],
+    ["samples/s", ([, run]) => run.samples ? short(run.samples / ((run.ended || job.latest) - run.started), 3) : "", "number"],
     ["workers", ([, run]) => number(run.workers), "number"],
     ["membership changes", ([, run]) => number(run.changes), "number"],
   ], known, ([name]) => name);

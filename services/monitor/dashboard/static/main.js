@@ -27,7 +27,14 @@ function stats() {
   const { progress = {}, world = {}, live, mode, resume } = job, { committed = 0, steps, epochs } = progress;
   const leases = Object.values(job.leases ?? {}), sum = part => leases.reduce((all, lease) => all + lease[part], 0);
   const of = (value, total) => [value, total ? `of ${total}` : ""];
+  const loss = ["loss", progress.loss_finite === false ? "not finite" : short(progress.loss)];
+  const stepTime = ["step time", live ? seconds(progress.step_seconds) : ""];
   const shown = mode !== "ring" ? [
+    ["step", number(progress.committed) || "unknown"],
+    loss,
+    stepTime,
+    ["collectives/s", progress.committed === undefined ? short(progress.collective_rate, 3) : ""],
+    ["snapshot", progress.snapshot_step === undefined ? "" : `step ${number(progress.snapshot_step)}`],
     ["restarts", number(world.restarts)],
     ["resume", ...(resume ? [resume.verdict, `after step ${number(resume.step)}`] : [""])],
   ] : [
@@ -35,9 +42,9 @@ function stats() {
       (lease.failed_shards ? `, ${number(lease.failed_shards)} failed` : "")]),
     ["step", ...(leases.length && !steps ? [""] : of(number(committed), number(steps || undefined)))],
     ["epoch", ...(epochs ? of(number(Math.min((progress.epoch ?? 0) + 1, epochs)), number(epochs)) : [""])],
-    ["loss", progress.loss_finite === false ? "not finite" : short(progress.loss)],
+    loss,
     ["samples/s", live ? number(progress.rate, progress.rate < 10 ? 1 : 0) : ""],
-    ["step time", live ? seconds(progress.step_seconds || undefined) : ""],
+    stepTime,
     ["time left", live ? seconds(progress.seconds_left) : ""],
     ["duration", live ? "" : seconds(job.latest - job.started)],
     ["restarts", world.restarts ? number(world.restarts) : ""],

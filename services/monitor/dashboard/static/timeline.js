@@ -20,6 +20,8 @@ const common = { window: visibleRange, zoom, group: "time", over: drawChangeLine
 const charts = {
   loss: new Chart($("charts"), { ...common, title: "loss", height: 210, axis: false }),
   rate: new Chart($("charts"), { ...common, title: "samples/s", height: 100, axis: false, zero: true, steps: -1, format: v => number(v, v && v < 10 ? 1 : 0) }),
+  step_seconds: new Chart($("charts"), { ...common, title: "step time", height: 100, axis: false, zero: true, format: v => v ? seconds(v) : "0" }),
+  collective_rate: new Chart($("charts"), { ...common, title: "collectives/s", height: 100, axis: false, zero: true, format: v => short(v, 3) }),
   workers: new Chart($("charts"), {
     ...common, title: "workers", height: 96, zero: true, steps: 1, integer: true, format: v => number(v),
     // uPlot updates its scales asynchronously, so the marker positions are valid only once it has drawn.
@@ -44,7 +46,13 @@ function ranges() {
 const columns = curve => [curve.time, curve.mean, ...(curve.low ? [curve.low, curve.high] : [])];
 
 function updateCharts() {
-  charts.loss.set(columns(curves.loss));
+  // In restart mode, the script determines which values are known.
+  const ring = job.mode === "ring";
+  charts.rate.element.hidden = !ring;
+  for (const name of ["loss", "step_seconds", "collective_rate"]) {
+    charts[name].element.hidden = !curves[name].time.length && !(ring && name === "loss");
+    charts[name].set(columns(curves[name]));
+  }
   charts.rate.set([curves.rate.time, curves.rate.mean]);
   // The worker count is a step function, so extend its last value to the latest event.
   const { time, mean } = curves.workers, end = Math.min(job.latest ?? 0, visibleRange()[1]);

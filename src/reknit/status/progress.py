@@ -1,0 +1,92 @@
+"""Derives the step, the step time and the metrics that a script reports. All functions are pure."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import msgspec
+
+from reknit.events import (
+    CheckpointCommitted,
+    Event,
+    LoggedValue,
+    MilestoneReached,
+    NodeProgress,
+    StepsCommitted,
+    WorkerExited,
+    WorldChanged,
+    merge_metrics,
+)
+
+from .status import Status, finite_or_none
+
+
+def with_event(status: Status, event: Event) -> Status:
+    """Update the reported progress with an event, so that the step is also known without heartbeats."""
+    known = status.reported
+    changes: dict[str, Any]
+    match event:
+        case StepsCommitted() if event.metrics and event.run == status.run:
+            logged = {name: LoggedValue(value, event.last) for name, value in event.metrics.items()}
+            changes = {"metrics": merge_metrics([logged, known.metrics])}
+        case _ if status.mode == "ring":
+            return status
+        case MilestoneReached(milestone="restore") if event.run == status.run:
+            changes = {"step": event.step}  # Only a restore can decrease the step.
+        case CheckpointCommitted(step=step) | WorkerExited(last_step=step) if step >= 0:
+            changes = {"step": max(known.step or 0, step)}
+        case WorldChanged() if event is status.world:
+            changes = {"step_seconds": None, "collective_rate": None}
+        case _:
+            return status
+    return dataclasses.replace(status, reported=msgspec.structs.replace(known, **changes))
+
+
+def with_heartbeats(status: Status) -> Status:
+    """Update the reported progress from the latest heartbeats of the nodes. Lower ranks take precedence."""
+    if status.mode == "ring" or not (reports := _current_reports(status)):
+        return status
+    first, known = reports[0], status.reported
+    reported = NodeProgress(
+        step=known.step if first.step is None else max(first.step, known.step or 0),
+        step_seconds=first.step_seconds,
+        snapshot_step=known.snapshot_step if first.step is None else first.snapshot_step,
+        collective_rate=first.collective_rate,
+        metrics=merge_metrics([*(report.metrics for report in reports), known.metrics]),
+    )
+    return dataclasses.replace(status, reported=reported)
+
+
+def _current_reports(status: Status) -> list[NodeProgress]:
+    """Return the progress of each node whose heartbeat belongs to the current attempt, in rank order."""
+    if status.world is None or status.world.status != "running" or status.finished is not None:
+        return []
+    reports = {}
+    for member in status.world.members:
+        heartbeat = node.heartbeat if (node := status.nodes.get(member.node)) is not None else None
+        if member.node in reports or heartbeat is None or heartbeat.progress is None:
+            continue
+        if any((rank.worker, rank.incarnation) == (member.worker, member.incarnation) for rank in heartbeat.ranks):
+            reports[member.node] = heartbeat.progress
+    return list(reports.values())
+
+
+def metrics_of(status: Status) -> dict[str, float | None]:
+    """Return the latest value of each metric, sorted by name. A value that is NaN or infinite is None."""
+    return {name: finite_or_none(logged.value) for name, logged in sorted(status.reported.metrics.items())}
+
+
+def format_metric(name: str, value: float | None) -> str:
+    """Format an entry of :func:`metrics_of`."""
+    return f"{name} not finite" if value is None else f"{name} {value:.4g}"
+
+
+def format_step_time(seconds: float) -> str:
+    """Format the duration of a step."""
+    return f"{seconds * 1000:.3g} ms per step" if seconds < 0.9995 else f"{seconds:.2f} s per step"
+
+
+def format_collective_rate(per_second: float) -> str:
+    """Format the number of collectives per second."""
+    return f"{per_second:,.{0 if per_second >= 100 else 1}f} collectives/s"

@@ -1,0 +1,137 @@
+"""The step and the metrics of running jobs, in the status, in Prometheus and in the dashboard's charts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+import httpx
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from support.agents import until
+from support.launchers import WITH_TORCH, Command, Sandbox
+from support.timeouts import TIMEOUT
+
+SCRIPT = """
+import itertools, sys, time
+import torch
+import torch.distributed as dist
+import reknit
+
+dist.init_process_group("gloo")
+steps = itertools.count()
+if sys.argv[1] == "state":
+    steps = reknit.State(weights=torch.zeros(4)).loop(range(10**9))
+for step in steps:
+    time.sleep(0.01)
+    dist.all_reduce(torch.zeros(1))
+    if sys.argv[1] == "state":
+        reknit.log(loss=torch.tensor(0.5 + dist.get_rank()), position=step)
+        if dist.get_rank() == 1:
+            reknit.log(last_stage=7)
+"""
+RING_SCRIPT = """
+import time
+import torch
+import reknit
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
+    for step in ring.steps(torch.ones(8, 1), micro_batch=2, slots=2, epochs=10**6):
+        for x in step:
+            step.log(inside=2.0)
+            step.backward(model(x).square().mean())
+        optimizer.step()
+        reknit.log(outside=3.0)
+        time.sleep(0.01)
+"""
+
+
+def start(sandbox: Sandbox, script: str, *arguments: str, ring: bool = False) -> tuple[Command, str]:
+    """Start a job, and return its launcher and the URL of its monitor."""
+    flags = ["--job=t", "--nproc-per-node=2", *["--ring"] * ring]
+    run = sandbox.start(
+        "run", *flags, str(sandbox.script("train.py", script)), *arguments, env=sandbox.env | WITH_TORCH
+    )
+    return run, until(lambda: re.search(r"http://[^/\s]+/", run.shown), "the dashboard's address", TIMEOUT, 0.1)[0]
+
+
+def progress_when(sandbox: Sandbox, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+    def read() -> dict[str, Any] | None:
+        progress = sandbox.json("status", "--job=t")["progress"]
+        return progress if condition(progress) else None
+
+    return until(read, "progress", TIMEOUT, 0.1)
+
+
+def scrape(url: str, until_present: str) -> dict[str, float]:
+    """Return the Prometheus samples by name, followed by the name of the script's metric if there is one."""
+
+    def read() -> dict[str, float] | None:
+        families = text_string_to_metric_families(httpx.get(f"{url}metrics").text)
+        samples = {f"{s.name} {s.labels.get('metric', '')}".strip(): s.value for f in families for s in f.samples}
+        return samples if until_present in samples else None
+
+    return until(read, until_present, TIMEOUT, 0.2)
+
+
+def stop(sandbox: Sandbox, run: Command) -> None:
+    sandbox.call("stop", "--job=t")
+    run.wait()
+
+
+def test_job_with_state_shows_its_progress_without_storing_events(sandbox: Sandbox) -> None:
+    run, url = start(sandbox, SCRIPT, "state")
+    first = progress_when(sandbox, lambda p: p["step_seconds"] and len(p["metrics"]) == 3)
+    assert (first["loss"], first["metrics"]["last_stage"]) == (0.5, 7)
+    assert first["step_seconds"] >= 0.01
+    assert 0 < first["snapshot_step"] <= first["committed"]
+    assert [first[name] for name in ("steps", "epoch", "samples", "rate")] == [None] * 4
+    text = sandbox.call("status", "--job=t").shown
+    assert re.search(r"steps +\d+  loss 0.5  [\d.]+ m?s per step\nmetrics +last_stage 7  position \d+", text), text
+    assert re.search(r"snapshot step \d+: in memory", text), text
+
+    samples = scrape(url, "reknit_step_time_seconds")
+    assert (samples["reknit_loss"], samples["reknit_script_metric last_stage"]) == (0.5, 7)
+    assert samples["reknit_step"] >= samples["reknit_snapshot_step"] > 0
+    assert not samples.keys() & {"reknit_planned_steps", "reknit_samples_total", "reknit_worker_slots"}
+
+    def stored_events() -> list[str]:
+        lines = sandbox.call("events", "--job=t", "--json").out
+        return [line for line in lines if "monitor.alert" not in line]  # A busy machine can cause alerts.
+
+    before = stored_events()
+    step = progress_when(sandbox, bool)["committed"]
+    later = progress_when(sandbox, lambda p: p["metrics"]["position"] > step + 300)
+    assert len(stored_events()) == len(before) > 0
+
+    charts = httpx.get(f"{url}charts", params={"job": "t"}).json()
+    assert set(charts["loss"]["mean"]) == {0.5}
+    assert charts["logged"]["position"]["mean"] == charts["logged"]["position"]["step"]
+    assert len(charts["step_seconds"]["mean"]) > 1
+    stop(sandbox, run)
+    ended = progress_when(sandbox, bool)
+    assert ended["committed"] == sandbox.json("checkpoints", "ls", "--job=t")[0]["step"] >= later["committed"]
+    assert (ended["step_seconds"], ended["snapshot_step"]) == (None, None)
+
+
+@pytest.mark.slow  # The launcher prints its first progress line after a minute.
+def test_unchanged_script_shows_the_rate_of_collectives(sandbox: Sandbox) -> None:
+    run, url = start(sandbox, SCRIPT, "unchanged")
+    progress = progress_when(sandbox, lambda p: p["collective_rate"])
+    assert {name for name, value in progress.items() if value is not None} == {"collective_rate", "metrics"}
+    assert re.search(r"steps +unknown  [\d.]+ collectives/s", sandbox.call("status", "--job=t").shown)
+    assert not scrape(url, "reknit_collectives_per_second").keys() & {"reknit_step", "reknit_loss"}
+    run.until(" collectives/s", 60 + TIMEOUT)
+    assert progress_when(sandbox, bool)["collective_rate"] < 110, "each step sleeps for 10 ms"
+    stop(sandbox, run)
+
+
+def test_ring_mode_shows_the_metrics_of_both_calls(sandbox: Sandbox) -> None:
+    run, url = start(sandbox, RING_SCRIPT, ring=True)
+    assert scrape(url, "reknit_script_metric outside")["reknit_script_metric inside"] == 2.0
+    assert progress_when(sandbox, bool)["metrics"] == {"inside": 2.0, "outside": 3.0}
+    stop(sandbox, run)

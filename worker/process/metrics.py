@@ -1,0 +1,144 @@
+"""The public function ``reknit.log``, and the latest value of each metric. This module does not import torch."""
+
+from __future__ import annotations
+
+import numbers
+import os
+import sys
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, SupportsFloat
+
+from reknit.config.child_process_env import WORKER
+from reknit.events import MAX_METRICS, LoggedValue
+from reknit.runtime.errors import UsageError
+
+from .script_misuse import warn_once
+
+if TYPE_CHECKING:
+    import torch
+
+_COPY_INTERVAL = 1.0  # Minimum seconds between two copies of a metric from an accelerator.
+_MAX_NAME_LENGTH = 200
+
+
+def log(**metrics: SupportsFloat) -> None:
+    """Report metrics to ``reknit status``, the dashboard and Prometheus. The name ``loss`` selects the loss curve.
+
+    The call is cheap enough for every step. It does not communicate, and does not wait for the device: a tensor on an
+    accelerator is copied in the background, about once per second. Under ``python`` or ``torchrun``, the values are not
+    reported. Call it outside compiled functions and captured CUDA graphs.
+
+    Values are not averaged over ranks. Each metric is shown from the lowest rank that logs it or, in ring mode, from
+    one worker; :meth:`Step.log` computes means over the global batch. A process can report 64 metrics.
+
+    In restart mode, logging the metric of ``--keep-best`` reads its value at once, and writes a checkpoint at the end
+    of the current iteration of :meth:`State.loop`. If that iteration is a training step, all ranks must log it.
+
+    Args:
+        **metrics: Real numbers, or tensors with one element. A ``DTensor`` must be replicated.
+
+    Raises:
+        UsageError: If a value is neither.
+
+    Example::
+
+        reknit.log(loss=loss, learning_rate=scheduler.get_last_lr()[0])
+    """
+    recorder.poll()
+    for name, value in metrics.items():
+        if (scalar := _as_scalar(value)) is None:
+            shape = f" of shape {tuple(value.shape)}" if hasattr(value, "shape") else ""
+            raise UsageError(
+                f"the metric {name!r} must be a real number or a tensor with one element, not a "
+                f"{type(value).__name__}{shape}",
+                hint="reduce it first, for example with mean(), or with full_tensor() if it is a DTensor",
+            )
+        recorder.record(name, scalar)
+
+
+def log_scalars(values: Mapping[str, Any]) -> None:
+    """Report the numbers and scalar tensors among the values that a framework has logged, and ignore the others."""
+    log(**{str(name): value for name, value in values.items() if _as_scalar(value) is not None})
+
+
+def _as_scalar(value: Any) -> float | torch.Tensor | None:
+    """Return a value as a float or, if it is on an accelerator, as a local tensor. Return None if it is no scalar."""
+    if isinstance(value, float | int):
+        return float(value)
+    if not isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):
+        return float(value) if isinstance(value, numbers.Real) else None
+    if isinstance(value, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())):
+        if not all(placement.is_replicate() for placement in value.placements):
+            return None  # Reading it would need a collective.
+        value = value.detach().to_local()
+    if value.numel() != 1 or value.is_complex() or value.is_meta:
+        return None
+    return float(value.item()) if value.is_cpu else value
+
+
+class Recorder:
+    """The metrics of this process. Other threads may call only :meth:`latest` and :meth:`take_new`.
+
+    Attributes:
+        step: The number of steps that ``State`` has completed, or None without it.
+        goal: The name of the metric of ``--keep-best``, or an empty string.
+        evaluation: The value of that metric, until ``State`` has saved or discarded it.
+    """
+
+    def __init__(self) -> None:
+        self.step: int | None = None
+        self.goal = ""
+        self.evaluation: float | None = None
+        self._values: dict[str, LoggedValue] = {}
+        self._taken: dict[str, LoggedValue] = {}
+        self._next_copy_at: dict[str, float] = {}  # It has an entry for each accepted name.
+        self._copies: dict[str, tuple[torch.Tensor, torch.Event, int | None]] = {}
+
+    def record(self, name: str, value: float | torch.Tensor) -> None:
+        """Record a number, or start to copy a tensor from an accelerator if a copy is due."""
+        if name == self.goal:
+            value = self.evaluation = value if isinstance(value, float) else float(value.item())
+        if name not in self._next_copy_at and not self._accept(name):
+            return
+        if isinstance(value, float):
+            self._copies.pop(name, None)
+            self._values[name] = LoggedValue(value, self.step)
+        elif (now := time.monotonic()) >= self._next_copy_at[name] and name not in self._copies:
+            self._next_copy_at[name] = now + _COPY_INTERVAL
+            if WORKER in os.environ:
+                copy = value.detach().to("cpu", non_blocking=True)
+                stream = sys.modules["torch"].accelerator.current_stream(value.device)
+                self._copies[name] = copy, stream.record_event(), self.step
+
+    def poll(self) -> None:
+        """Record the values whose copies from an accelerator are complete, without waiting for the others."""
+        if not self._copies:
+            return
+        for name, (copy, event, step) in list(self._copies.items()):
+            if event.query():
+                self._copies.pop(name, None)
+                self._values[name] = LoggedValue(float(copy.item()), step)
+
+    def latest(self) -> dict[str, LoggedValue]:
+        """Return the latest value of each metric."""
+        return self._values.copy()
+
+    def take_new(self) -> dict[str, float]:
+        """Return the metrics that have been recorded since the previous call."""
+        before, self._taken = self._taken, self.latest()
+        return {name: logged.value for name, logged in self._taken.items() if logged is not before.get(name)}
+
+    def _accept(self, name: str) -> bool:
+        if len(self._next_copy_at) >= MAX_METRICS or len(name) > _MAX_NAME_LENGTH or not name.isprintable():
+            warn_once(
+                "metrics",
+                f"warning: reknit.log ignores the metric {name!r}, because it reports at most {MAX_METRICS} metrics, "
+                f"with names of at most {_MAX_NAME_LENGTH} printable characters",
+            )
+            return False
+        self._next_copy_at[name] = 0.0
+        return True
+
+
+recorder = Recorder()

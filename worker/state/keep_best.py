@@ -1,0 +1,78 @@
+"""Decides which saved state a value of the ``--keep-best`` metric belongs to. See docs/design/progress.md."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+from collections.abc import Iterator
+
+from reknit.checkpoint.policy import metric_of
+from reknit.runtime.errors import UsageError
+from reknit.worker.process.metrics import recorder
+
+from .group import Group, report
+
+_PATIENCE = 60.0  # Seconds for which a rank waits for the others before it explains why it waits.
+_HINT = "log it on all ranks, or after the inner state.loop() has ended, where one rank is enough"
+
+
+class KeepBest:
+    """Follows the metric of ``--keep-best`` from ``reknit.log`` to the checkpoint of the evaluated state.
+
+    Args:
+        goal: The value of ``--keep-best``, which may be empty.
+        group: The ranks.
+    """
+
+    def __init__(self, goal: str, group: Group) -> None:
+        self.metric = recorder.goal = metric_of(goal)
+        self._group = group
+        self._was_logged = self._has_warned = self._has_warned_unused = False
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether this rank has logged a value for the current state."""
+        return recorder.evaluation is not None
+
+    def take(self) -> dict[str, float]:
+        """Return the value of the lowest rank that has one, by name, unless it is not finite. This is collective."""
+        values = self._group.all_gather(recorder.evaluation, float | None)
+        recorder.evaluation, self._was_logged = None, True
+        value = next(value for value in values if value is not None)
+        return {self.metric: value} if math.isfinite(value) else {}
+
+    def discard(self) -> None:
+        """Discard a pending value, because the weights are about to change."""
+        if self.is_pending and not self._has_warned:
+            self._has_warned = self._was_logged = True
+            self._group.report(
+                f"warning: --keep-best ignores a value of {self.metric}, because training continued before the state "
+                "could be saved; log it at the end of a step or an epoch"
+            )
+        recorder.evaluation = None
+
+    def warn_if_unused(self) -> None:
+        """Warn once if the script has not logged the metric."""
+        if self.metric and not self._was_logged and not self._has_warned_unused:
+            self._has_warned_unused = True
+            self._group.report(
+                f"warning: --keep-best has found no value of {self.metric} since the ranks started; pass it to "
+                "reknit.log inside state.loop()"
+            )
+
+    def missing_on_some_ranks(self) -> UsageError:
+        """Return the error for a step in which only some ranks have logged the metric."""
+        return UsageError(f"only some ranks logged {self.metric}, the metric of --keep-best, in a step", hint=_HINT)
+
+    @contextlib.contextmanager
+    def explaining_delay(self) -> Iterator[None]:
+        """Print the likely cause if a collective blocks for long. The other ranks cannot know that this one waits."""
+        message = f"warning: rank {self._group.rank} waits for the other ranks to log {self.metric}; {_HINT}"
+        timer = threading.Timer(_PATIENCE, report, [message])
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
