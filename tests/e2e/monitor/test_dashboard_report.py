@@ -49,6 +49,7 @@ for step in state.loop(range(100_000)):
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
+    reknit.log(loss=loss)
     if step % 50 == 0:
         print(f"step {step} done", flush=True)
 """
@@ -85,7 +86,8 @@ def test_report_follows_a_job_with_state_and_is_served_again_afterwards(sandbox:
         until(lambda: page.text("#incidents td").count("verified") == 2, "the second resume", TIMEOUT, 0.2)
         run.until("step 800 done")
         page.shows("#failing-nodes td", "node-1 2 ")
-        assert "unknown" not in page.text("#report")
+        assert "unknown" not in page.text("#stats, #report")
+        page.shows("#charts", "loss")
         capture(driver, 1280, "report", last="#timeline")
         capture(driver, 1280, "report-1280")
         capture(driver, 390, "report-390")
