@@ -107,7 +107,7 @@ class _CountingStream(torch.Stream):
     def synchronize(self) -> None:
         counters["syncs"] += 1
 
-    def record_event(self, event: Any = None) -> Any:
+    def record_event(self, _event: Any = None) -> Any:
         return _Event()
 
 

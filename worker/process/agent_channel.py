@@ -45,7 +45,7 @@ class Connecting(msgspec.Struct, frozen=True, tag=True):
 
 
 class Progress(msgspec.Struct, frozen=True, tag=True):
-    """Periodic message that gives the agent a rank's Python stack and metrics, and tells it whether the rank is stalled."""
+    """Periodic message that gives the agent a rank's Python stack and metrics, and whether the rank is stalled."""
 
     stack: str  # Python stack of the main thread.
     stall: Stall | None = None

@@ -1,0 +1,86 @@
+"""The integrations report the metrics of a Trainer, and `--keep-best` keeps the weights that were evaluated."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+import reknit
+from support.framework_jobs import require
+from support.launchers import Sandbox
+
+COMMON = """
+import json, pathlib
+import torch
+from reknit.worker.process.metrics import recorder
+
+torch.manual_seed(0)
+data = [{"x": x} for x in torch.randn(80, 4)]
+
+def score(step, layer):
+    pathlib.Path(f"weights-{step}.json").write_text(json.dumps(layer.weight.tolist()))
+    return abs(step - 20.0)
+"""
+SCRIPTS = {
+    "lightning": """
+import lightning
+import reknit.lightning
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+    def training_step(self, batch):
+        return self.layer(batch["x"]).square().mean()
+    def validation_step(self, batch):
+        self.log("eval_score", score(self.global_step, self.layer), batch_size=1, sync_dist=True)
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.01)
+
+trainer = lightning.Trainer(
+    accelerator="cpu", devices=2, strategy="ddp", max_epochs=3, val_check_interval=5, limit_val_batches=1,
+    logger=False, enable_checkpointing=False, enable_progress_bar=False,
+)
+reknit.lightning.attach(trainer)
+loader = torch.utils.data.DataLoader(data, batch_size=4)
+trainer.fit(Model(), loader, loader)
+""",
+    "transformers": """
+import transformers
+import reknit.transformers
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+    def forward(self, x, labels=None):
+        return {"loss": self.layer(x).square().mean(), "logits": x}
+
+data = [sample | {"labels": 0} for sample in data]
+arguments = transformers.TrainingArguments(
+    "out", use_cpu=True, num_train_epochs=3, per_device_train_batch_size=4, eval_strategy="steps", eval_steps=5,
+    logging_steps=1, save_strategy="no", disable_tqdm=True, report_to=[],
+)
+trainer = transformers.Trainer(
+    Model(), arguments, train_dataset=data, eval_dataset=data,
+    compute_metrics=lambda _: {"score": score(trainer.state.global_step, trainer.model.layer)},
+)
+reknit.transformers.attach(trainer)
+trainer.train()
+""",
+}
+CHECK = 'assert recorder.latest()["loss"].step == 29, recorder.latest()'
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", SCRIPTS)
+def test_trainer_reports_its_loss_and_keeps_the_best_evaluation(sandbox: Sandbox, framework: str) -> None:
+    require(framework)
+    script = sandbox.script("train.py", COMMON + SCRIPTS[framework] + CHECK)
+    flags = ("--job=t", "--nproc-per-node=2", "--max-restarts=0", "--keep=1", "--keep-best=min:eval_score")
+    assert "warning: --keep-best" not in sandbox.call("run", *flags, str(script)).shown
+    rows = sandbox.json("checkpoints", "ls", "--job=t")
+    assert [(row["step"], row["measured"]) for row in rows] == [(30, {"eval_score": 10.0}), (20, {"eval_score": 0.0})]
+    weights = reknit.load(rows[1]["path"])["model"]["layer.weight"]
+    assert weights.tolist() == json.loads((sandbox.directory / "weights-20.json").read_text())
