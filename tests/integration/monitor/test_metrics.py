@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shutil
 import subprocess
 
@@ -13,6 +14,8 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRestored,
+    LoggedValue,
+    NodeProgress,
     ReductionSelected,
     ReductionServerJoined,
     RingRecovered,
@@ -123,7 +126,11 @@ def test_process_stats_are_summed_and_foreign_services_ignored() -> None:
 
 
 def test_documented_metrics_match_scraped_metrics() -> None:
-    found = text_string_to_metric_families(scrape(job_with_all_metrics()))
+    ring, restart = job_with_all_metrics(), job_with_all_metrics()
+    progress = NodeProgress(5, 0.1, 4, 20.0, {"accuracy": LoggedValue(0.5)})
+    status = dataclasses.replace(restart.state.status, mode="restart", reported=progress)
+    restart.state = dataclasses.replace(restart.state, status=status)
+    found = [family for job in (ring, restart) for family in text_string_to_metric_families(scrape(job))]
     families = {f.name + ("_total" if f.type == "counter" else "") for f in found}
     assert documented_metrics() == families
 

@@ -49,7 +49,7 @@ def test_status_shows_ranks() -> None:
 def test_status_shows_failure_only_as_history_when_job_has_completed() -> None:
     status_report = after_restart(JobFinished(run="r", outcome="completed", reason=""))
     lines = dict(status_lines.summary_lines(status_report))
-    assert list(lines) == ["job", "state", "mode", "restarts", "members"]
+    assert list(lines) == ["job", "state", "mode", "restarts", "steps", "members"]
     assert lines["restarts"].startswith("1 ")
     assert ERROR in lines["restarts"]
     assert status_lines.alerts(status_report) == []
