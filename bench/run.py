@@ -32,6 +32,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "frameworks": ("frameworks.py", "--scripts", "trainer_ddp", "lightning_automatic", "accelerate_loop"),
     "join": ("join.py", "--joins", "3"),
     "monitor": ("monitor.py", "--calm", "30", "--only", "worker-lost,worker-stuck,straggler,memory-low:growth"),
+    "stragglers": ("stragglers.py", "--healthy-seconds", "120"),
     "membership_sim": ("membership_sim.py", "--quick"),
     "heartbeats": ("heartbeats.py", "--workers", "1000", "--events", "10", "--seconds", "10"),
     "balance": ("balance.py", "--rounds", "1"),

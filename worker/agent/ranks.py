@@ -25,6 +25,7 @@ from reknit.events import (
     RankError,
     ReductionServerJoined,
     ReductionServerLeft,
+    Waits,
     WorkerExited,
     WorkerHeartbeat,
     WorldChanged,
@@ -41,6 +42,7 @@ from .standbys import Role
 from .worker_process import WorkerProcess
 
 _LISTEN_BACKLOG = 4096
+_STACKS_PER_HEARTBEAT = 2  # The rank that waits least may be rank 0 during an evaluation.
 
 
 @dataclasses.dataclass(slots=True)
@@ -307,6 +309,7 @@ class Ranks:
     def heartbeats(self) -> tuple[WorkerHeartbeat, ...]:
         """Return a heartbeat for each rank that is running."""
         heartbeats = []
+        waits = self._waits()
         for worker, process in self._processes.items():
             if process.started_at is None:
                 continue
@@ -324,6 +327,7 @@ class Ranks:
                     in_phase=time.monotonic() - process.started_at,
                     rss=procfs.resident_bytes(self._running[worker].handle.pid),
                     stall=stall,
+                    waits=waits.get(worker),
                     saving_seconds=step_counter.read(process.step_counter).saving_before,
                 )
             )
@@ -333,6 +337,12 @@ class Ranks:
         """Stop serving state snapshots to other nodes, and wait until all output of the ranks has been written."""
         await asyncio.to_thread(self._snapshots.close)
         await asyncio.to_thread(self._writer.flush)
+
+    def _waits(self) -> dict[str, Waits]:
+        """Return each worker's time in collectives. Stacks are large, so only the likeliest stragglers keep theirs."""
+        waits = {w: p.progress.waits for w, p in self._processes.items() if p.progress and p.progress.waits}
+        ordered = sorted(waits, key=lambda worker: sum(window.waiting for window in waits[worker].windows))
+        return waits | {worker: Waits(waits[worker].windows) for worker in ordered[_STACKS_PER_HEARTBEAT:]}
 
     def _warn_once(self, warning: str) -> None:
         if warning not in self._warnings:

@@ -21,6 +21,7 @@ from reknit.events import (
     ReductionServerLeft,
     ResumeChecked,
     Stall,
+    Waits,
 )
 from reknit.runtime import msgpack_codec
 
@@ -50,6 +51,7 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
     stall: Stall | None = None
     blocked: bool = False
     """The rank is being stopped, a collective is incomplete, and nothing has changed since the last report."""
+    waits: Waits | None = None
 
 
 class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):

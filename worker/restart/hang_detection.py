@@ -42,6 +42,10 @@ class FlightRecorder:
         """Return whether :meth:`oldest_pending`, which is much slower, may find a collective."""
         return bool(self._read(lambda: _torch_compat.may_have_pending_collective(counters)))
 
+    def running(self, counters: list[dict[str, Any]]) -> list[tuple[int, int, int]]:
+        """Return a value that identifies the incomplete collectives of each process group that has any."""
+        return self._read(lambda: _torch_compat.running_collectives(counters)) or []
+
     def _checked_counters(self) -> list[dict[str, Any]]:
         counters = _torch_compat.collective_counters()
         if not self._checked:

@@ -7,6 +7,7 @@ or call into the script.
 from __future__ import annotations
 
 import _thread
+import random
 import signal
 import socket
 import sys
@@ -22,6 +23,7 @@ from reknit.worker.process import agent_channel
 from reknit.worker.process.script_runner import is_launcher_frame
 
 from .hang_detection import FlightRecorder
+from .wait_sampler import SAMPLE_INTERVAL, WaitSampler
 
 _INTERVAL = 0.25  # Seconds between two observations.
 _QUIET_REPORT_SECONDS = 1.0  # Seconds between two reports while the rank is neither stalled nor blocked.
@@ -75,6 +77,8 @@ class ProgressReporter:
         self._module_count = 0
         self._imported_at = time.monotonic()
         self._active_reports = 0
+        self._sampler = WaitSampler()
+        self._has_collectives = False
 
     def start(self) -> None:
         """Start the progress reporting thread. It receives no signals and is not in ``threading.enumerate()``."""
@@ -89,17 +93,37 @@ class ProgressReporter:
 
     def _run(self) -> None:
         sleep, monotonic = time.sleep, time.monotonic  # The script may patch the module.
+        uniform = random.Random().uniform  # The global generator belongs to the script.
+        sample_at = 0.0
         while True:
             # The ranks of a node report at the same times, so the agent wakes up once. After a late report, the next
             # one is at least half an interval away.
-            sleep(1.5 * _INTERVAL - (monotonic() + _INTERVAL / 2) % _INTERVAL)
-            with self._reporting:
-                if self._stopped:
+            now = monotonic()
+            report_at = now + 1.5 * _INTERVAL - (now + _INTERVAL / 2) % _INTERVAL
+            while self._has_collectives and sample_at < report_at:
+                sleep(max(sample_at - monotonic(), 0.0))
+                if not self._observe(self._sample, monotonic()):
                     return
-                try:
-                    self._report(time.monotonic())
-                except OSError:
-                    return  # The script has closed the channel's descriptor.
+                # Samples at fixed intervals could always fall into the same part of a step.
+                sample_at = monotonic() + SAMPLE_INTERVAL * uniform(0.5, 1.5)
+            sleep(max(report_at - monotonic(), 0.0))
+            if not self._observe(self._report, monotonic()):
+                return
+
+    def _observe(self, function: Callable[[float], None], now: float) -> bool:
+        """Call a function with the time unless reporting has stopped. Returns whether the thread should continue."""
+        with self._reporting:
+            if self._stopped:
+                return False
+            try:
+                function(now)
+            except OSError:
+                return False  # The script has closed the channel's descriptor.
+        return True
+
+    def _sample(self, now: float) -> None:
+        counters = self._recorder.counters() if process_group_exists() else []
+        self._sampler.add(now, counters, self._recorder.running(counters))
 
     def _report(self, now: float) -> None:
         frames = _script_frames(_stdlib_compat.thread_stack(self._main_thread))
@@ -115,11 +139,16 @@ class ProgressReporter:
             self._activity, self._active_at, self._pending = activity, now, None
         stall = self._stall(now - self._active_at, initializing=initializing, initialized=initialized)
         before, self._stack = self._stack, _format(frames)
+        self._has_collectives = bool(counters)
+        if counters:
+            self._sampler.add_stack(now, self._stack, self._recorder.running(counters))
         # The lookup is too slow for a healthy job. The agent sends a message before a stop signal.
         is_still = not active and self._stack == before and agent_channel.has_message(self._agent)
         blocked = is_still and (initializing or (self._recorder.may_be_pending(counters) and any(self._oldest())))
         if stall or blocked or self._reported.stall or now >= self._next_report_at:
-            self._reported = agent_channel.Progress(self._stack, stall, blocked)
+            self._reported = agent_channel.Progress(
+                self._stack, stall, blocked, self._sampler.waits if counters else None
+            )
             self._next_report_at = now - now % _QUIET_REPORT_SECONDS + _QUIET_REPORT_SECONDS
             agent_channel.send(self._agent, self._reported)
         self._check_started_up(now, active=active and initialized)

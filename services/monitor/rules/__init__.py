@@ -4,7 +4,7 @@ A rule is a pure function that returns the conditions that hold now. To add one,
 (`reknit/status/alerts.py`). Then write the function in one of these modules and add it to that module's `RULES`.
 """
 
-from . import checkpoints, connectivity, failures, membership, numerics, progress, resources, stragglers
+from . import checkpoints, connectivity, failures, membership, numerics, progress, resources, slow_ranks, stragglers
 from .rule import Rule
 
 RULES: tuple[Rule, ...] = (
@@ -13,6 +13,7 @@ RULES: tuple[Rule, ...] = (
     *membership.RULES,
     *progress.RULES,
     *stragglers.RULES,
+    *slow_ranks.RULES,
     *checkpoints.RULES,
     *connectivity.RULES,
     *resources.RULES,

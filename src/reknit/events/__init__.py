@@ -46,7 +46,7 @@ from .common import (
     Terms,
 )
 from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
-from .heartbeats import NodeHeartbeat, ServerHeartbeat, Stall, StandbyStatus, WorkerHeartbeat
+from .heartbeats import NodeHeartbeat, ServerHeartbeat, Stall, StandbyStatus, Waits, WaitWindow, WorkerHeartbeat
 from .job import (
     ChaosRequested,
     DrainRequested,

@@ -37,6 +37,25 @@ class Stall(Part, frozen=True):
     stack: str = ""  # Python stack of the main thread.
 
 
+WAIT_WINDOW_SECONDS = 10.0
+WAIT_WINDOWS = 4
+
+
+class WaitWindow(Part, frozen=True):
+    """How a rank spent about `WAIT_WINDOW_SECONDS` of its time (restart mode)."""
+
+    waiting: float  # The fraction of the time in which the rank was in a collective.
+    paused: float = 0.0  # The fraction in unusually long gaps between two collectives.
+    active: bool = True  # Whether any collective started or completed.
+
+
+class Waits(Part, frozen=True):
+    """A rank's recent time in collectives, from which the monitor detects stragglers (restart mode)."""
+
+    windows: tuple[WaitWindow, ...]  # The latest `WAIT_WINDOWS` windows, oldest first.
+    stack: str = ""  # The most frequent Python stack outside collectives. Agents omit it for most ranks.
+
+
 class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     """A worker's heartbeat, sent by its NATS client thread at 4 Hz, or less often in large jobs."""
 
@@ -73,6 +92,7 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     current: bool = False  # Whether the worker's state is up to date. False while it is syncing.
     cpu_seconds: float = 0.0  # CPU time that the process has used since it started.
     stall: Stall | None = None
+    waits: Waits | None = None
     saving_seconds: float = 0.0  # Restart mode: the total time for which saving has blocked this process.
     store_error: str = ""  # Ring mode: the latest error of the object store while the worker waits for a checkpoint.
 

@@ -353,6 +353,21 @@ def may_have_pending_collective(counters: Sequence[dict[str, Any]]) -> bool:
     return any(group["last_enqueued_collective"] != group["last_completed_collective"] for group in counters)
 
 
+def running_collectives(counters: Sequence[dict[str, Any]]) -> list[tuple[int, int, int]]:
+    """Return the index, latest collective and latest completed collective of each process group in which they differ.
+
+    With ``TORCH_NCCL_ENABLE_TIMING=1``, NCCL also records which collective the GPU has started. A collective that is
+    still queued behind other kernels then does not count. Otherwise, that counter remains -1.
+    """
+    running = []
+    for index, group in enumerate(counters):
+        started, completed = int(group["last_started_collective"]), int(group["last_completed_collective"])
+        latest = started if started >= 0 else int(group["last_enqueued_collective"])
+        if latest != completed:
+            running.append((index, latest, completed))
+    return running
+
+
 def oldest_pending_collective() -> tuple[str, str] | None:
     """Return the description and input shapes of the oldest incomplete collective, or None if there is none.
 

@@ -274,6 +274,14 @@ class AlertType(enum.Enum):
         "others.",
         action="Replace the worker. If its replacement also slows down, drain the node.",
     )
+    SLOW_RANK = AlertDefinition(
+        name="straggler",
+        variant="rank",
+        severity="warning",
+        description="In restart mode, the other ranks have spent at least 15% of the last 40 seconds waiting for a "
+        "rank on this node.",
+        action="Read the rank's stack in the alert, and check its data loading and its device, or drain the node.",
+    )
     LOAD_IMBALANCE = AlertDefinition(
         name="load-imbalance",
         severity="info",

@@ -1,0 +1,90 @@
+"""Estimates from samples of a rank's collective counters how much of its time the rank spends in collectives.
+
+The monitor compares these estimates to find stragglers. All durations come from the rank's own monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Hashable, Sequence
+
+from reknit.events import Waits, WaitWindow
+from reknit.events.heartbeats import WAIT_WINDOW_SECONDS, WAIT_WINDOWS
+
+SAMPLE_INTERVAL = 1 / 16  # Mean seconds between two samples.
+PAUSE_FACTOR = 1.5  # A gap between two collectives is a pause if it exceeds this multiple of the median gap.
+MIN_PAUSE_SECONDS = 0.25  # The samples are too far apart to measure shorter gaps.
+_GAPS = 32  # The number of recent gaps from which the median is computed.
+
+
+class WaitSampler:
+    """Divides a rank's time into windows, and adds up the time in collectives and in pauses for each window.
+
+    Attributes:
+        waits: The latest windows, or ``None`` until there are enough of them.
+    """
+
+    def __init__(self) -> None:
+        self.waits: Waits | None = None
+        self._windows: deque[WaitWindow] = deque(maxlen=WAIT_WINDOWS)
+        self._stacks: deque[Counter[str]] = deque([Counter()], maxlen=WAIT_WINDOWS)  # One counter for each window.
+        self._gaps: deque[float] = deque(maxlen=_GAPS)
+        self._sampled_at: float | None = None
+        self._counters: object = None
+        self._running_since: dict[Hashable, float] = {}
+        self._is_waiting = False
+        self._gap = 0.0  # Seconds since the rank's latest collective completed.
+        self._counted_gap = 0.0  # The part of `_gap` that has been added to `_paused`.
+        self._seconds = self._waiting = self._paused = 0.0
+        self._active = False
+
+    def add(self, now: float, counters: object, running: Sequence[Hashable]) -> None:
+        """Record a sample. The sample stands for the time until the next sample.
+
+        Args:
+            now: The monotonic time, in seconds.
+            counters: A value that changes whenever a collective starts or completes.
+            running: The collectives that the counters show as incomplete.
+        """
+        self._running_since = {key: self._running_since.get(key, now) for key in running}
+        waiting = self._waits_for(running, now)
+        if self._sampled_at is not None:
+            self._advance(now - self._sampled_at)
+            self._active |= counters != self._counters
+        if self._gap and (waiting or counters != self._counters):
+            self._gaps.append(self._gap)
+            self._gap = self._counted_gap = 0.0
+        self._sampled_at, self._counters, self._is_waiting = now, counters, waiting
+        if self._seconds >= WAIT_WINDOW_SECONDS:
+            self._close_window()
+
+    def add_stack(self, now: float, stack: str, running: Sequence[Hashable]) -> None:
+        """Record a sample of the Python stack, unless the rank is in one of the `running` collectives."""
+        if not self._waits_for(running, now):
+            self._stacks[-1][stack] += 1
+
+    def _waits_for(self, running: Sequence[Hashable], now: float) -> bool:
+        # If gloo completes two collectives out of order, one looks incomplete until the process group is used again.
+        return any(now - self._running_since.get(key, now) < WAIT_WINDOW_SECONDS for key in running)
+
+    def _advance(self, seconds: float) -> None:
+        self._seconds += seconds
+        if self._is_waiting:
+            self._waiting += seconds
+            return
+        self._gap += seconds
+        if self._gaps and self._gap > MIN_PAUSE_SECONDS and self._gap > PAUSE_FACTOR * self._median_gap():
+            self._paused += self._gap - self._counted_gap
+            self._counted_gap = self._gap
+
+    def _median_gap(self) -> float:
+        return sorted(self._gaps)[(len(self._gaps) - 1) // 2]
+
+    def _close_window(self) -> None:
+        self._windows.append(WaitWindow(self._waiting / self._seconds, self._paused / self._seconds, self._active))
+        if len(self._windows) == WAIT_WINDOWS:
+            stacks = sum(self._stacks, Counter[str]())
+            self.waits = Waits(tuple(self._windows), max(stacks, key=stacks.__getitem__, default=""))
+        self._stacks.append(Counter())
+        self._seconds = self._waiting = self._paused = 0.0
+        self._active = False
