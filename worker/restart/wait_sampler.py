@@ -78,7 +78,7 @@ class WaitSampler:
             self._counted_gap = self._gap
 
     def _median_gap(self) -> float:
-        return sorted(self._gaps)[(len(self._gaps) - 1) // 2]
+        return sorted(self._gaps)[len(self._gaps) // 2]
 
     def _close_window(self) -> None:
         self._windows.append(WaitWindow(self._waiting / self._seconds, self._paused / self._seconds, self._active))

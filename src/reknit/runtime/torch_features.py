@@ -134,6 +134,8 @@ def _probe_hang_detection() -> None:
         _expect("a change of the flight recorder's counters", _torch_compat.collective_counters() != before, True)
         is_pending = _torch_compat.may_have_pending_collective(_torch_compat.collective_counters())
         _expect("the flight recorder's counters during a collective", is_pending, True)
+        running = _torch_compat.running_collectives(_torch_compat.collective_counters())
+        _expect("the flight recorder's running collectives", bool(running), True)
         description, shapes = _torch_compat.oldest_pending_collective() or ("", "")
         _expect("the flight recorder", (description.partition(" ")[0], shapes), ("all_reduce", "with shapes [[1]]"))
     finally:
@@ -204,7 +206,8 @@ def _probe_dcp_metadata() -> None:
 
 HANG_DETECTION = Feature(
     "hang detection in restart mode",
-    "only torch's own timeout ends a hang, and --stuck-after and --hang-alert-after are errors",
+    "only torch's own timeout ends a hang, stragglers are not detected, "
+    "and --stuck-after and --hang-alert-after are errors",
     _probe_hang_detection,
 )
 GROUP_TIMEOUT = Feature(
