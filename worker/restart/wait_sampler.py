@@ -11,7 +11,7 @@ from collections.abc import Hashable, Sequence
 from reknit.events import Waits, WaitWindow
 from reknit.events.heartbeats import WAIT_WINDOW_SECONDS, WAIT_WINDOWS
 
-SAMPLE_INTERVAL = 1 / 16  # Mean seconds between two samples.
+SAMPLE_INTERVAL = 0.1  # Mean seconds between two samples. torch updates the counters of NCCL no more often.
 PAUSE_FACTOR = 1.5  # A gap between two collectives is a pause if it exceeds this multiple of the median gap.
 MIN_PAUSE_SECONDS = 0.25  # The samples are too far apart to measure shorter gaps.
 _GAPS = 32  # The number of recent gaps from which the median is computed.

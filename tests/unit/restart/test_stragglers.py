@@ -72,8 +72,8 @@ def test_all_ranks_of_a_slow_node_are_named_among_512() -> None:
 
 
 def test_no_rank_is_named_when_all_ranks_spend_half_of_their_time_in_collectives() -> None:
-    """The sampling error is largest in this case, and the step time is a multiple of the sampling interval."""
-    assert simulate(lambda *_: 0.125, 300, ranks=32, all_reduce=0.125) == {}
+    """The sampling error is largest in this case, and the step time equals the mean sampling interval."""
+    assert simulate(lambda *_: 0.05, 300, ranks=32, all_reduce=0.05) == {}
 
 
 @pytest.mark.parametrize(("every", "seconds"), [(5, 0.4), (20, 2.0), (10, 8.0), (10, 18.0), (100, 25.0), (100, 300.0)])
