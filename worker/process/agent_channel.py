@@ -22,6 +22,7 @@ from reknit.events import (
     ReductionServerLeft,
     ResumeChecked,
     Stall,
+    Waits,
 )
 from reknit.runtime import msgpack_codec
 
@@ -53,6 +54,7 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
     """The rank is being stopped, a collective is incomplete, and nothing has changed since the last report."""
     collective_count: int | None = None  # The number of collectives that the rank has started, if it is known.
     metrics: dict[str, LoggedValue] = {}
+    waits: Waits | None = None
 
 
 class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):

@@ -54,6 +54,8 @@ from .heartbeats import (
     ServerHeartbeat,
     Stall,
     StandbyStatus,
+    Waits,
+    WaitWindow,
     WorkerHeartbeat,
     merge_metrics,
 )
