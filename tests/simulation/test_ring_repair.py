@@ -22,8 +22,10 @@ from reknit.events import Member, WorldChanged
 from reknit.run.ring_repair_without_broker import ConfirmedExit, bypassed_members, name_in_ring
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol import state_machine as protocol
-from reknit.worker.ring.protocol.state_machine import Config, RingProtocol, Stage
+from reknit.worker.ring.protocol import membership
+from reknit.worker.ring.protocol.config import Config
+from reknit.worker.ring.protocol.stages import Stage
+from reknit.worker.ring.protocol.state_machine import RingProtocol
 from reknit.worker.ring.protocol.verification import DataQueries
 
 HISTORIES = int(os.environ.get("REKNIT_HISTORIES", "300"))
@@ -76,7 +78,7 @@ class History:
 
     def kill(self) -> None:
         member = self.random_subset()[0]
-        self.deaths.append(ConfirmedExit(member.worker, member.pid, self.living.pop(member).generation))
+        self.deaths.append(ConfirmedExit(member.worker, member.pid, self.living.pop(member).membership.generation))
         self.serves.pop(member, None)
         self.start(member.worker)
 
@@ -91,24 +93,30 @@ class History:
     def link(self, members: list[Member] | None = None) -> None:
         for member in members or self.random_subset():
             state = self.living[member]
-            state._activate_pending_world()
-            if state.outdated and state.world is not None:
+            state.membership.activate_pending_world()
+            if state.membership.outdated and state.membership.world is not None:
                 self.serves.pop(member, None)
-                if member in state.world.members:
-                    state.generation, state.bypassed, state.stage = state.world.generation, state.dead, Stage.REDUCING
-                    self.serves[member] = state.world
+                if member in state.membership.world.members:
+                    state.membership.generation, state.membership.bypassed, state.stages.current = (
+                        state.membership.world.generation,
+                        state.membership.dead,
+                        Stage.REDUCING,
+                    )
+                    self.serves[member] = state.membership.world
 
     def ring_of(self, member: Member) -> tuple[Member, ...]:
-        return tuple(m for m in self.serves[member].members if m.worker not in self.living[member].bypassed)
+        return tuple(m for m in self.serves[member].members if m.worker not in self.living[member].membership.bypassed)
 
     def links(self) -> Iterator[tuple[Member, Member]]:
         """Yield each pair of workers whose ring connection was accepted by the receiving worker."""
         for member in self.serves:
             ring, mine = self.ring_of(member), self.living[member]
             to = ring[(ring.index(member) + 1) % len(ring)]
-            if to in self.serves and (theirs := self.living[to]).generation == mine.generation:
+            if to in self.serves and (theirs := self.living[to]).membership.generation == mine.membership.generation:
                 expected = self.ring_of(to)[self.ring_of(to).index(to) - 1]
-                if self.name(expected.worker, theirs.bypassed) == self.name(member.worker, mine.bypassed):
+                if self.name(expected.worker, theirs.membership.bypassed) == self.name(
+                    member.worker, mine.membership.bypassed
+                ):
                     yield member, to
 
     def check(self) -> dict[tuple[Member, ...], WorldChanged]:
@@ -172,7 +180,7 @@ def test_deaths_not_fenced_by_generation_would_cause_split_brain(monkeypatch: py
         moved = [dataclasses.replace(d, generation=world.generation) for d in deaths if d.worker in ended]
         return bypassed_members(world, moved, least)
 
-    monkeypatch.setattr(protocol, "bypassed_members", unfenced)
+    monkeypatch.setattr(membership, "bypassed_members", unfenced)
     with pytest.raises(AssertionError, match="two rings"):  # noqa: PT012
         for seed in range(5000):
             history = History(seed)

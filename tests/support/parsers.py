@@ -54,7 +54,7 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.worker.leases import value_bytes
     from reknit.worker.reduction import flat_layout
     from reknit.worker.ring.collective import recovery_collectives, step_agreement
-    from reknit.worker.ring.protocol import recovery
+    from reknit.worker.ring.protocol import recovery_plan
     from reknit.worker.ring.training import serialization
     from reknit.worker.ring.training.tracked import Tracked
     from support.samples import SAMPLES
@@ -200,7 +200,7 @@ add(
     step_agreement.decode,
     *(head + codec.pack(example(kind)) for kind, head in step_agreement._HEADS.items()),
 )
-add("roll call", lambda data: codec.decode(data, recovery.Report), codec.pack(example(recovery.Report)))
+add("roll call", lambda data: codec.decode(data, recovery_plan.Report), codec.pack(example(recovery_plan.Report)))
 add(
     "result",
     lambda data: recovery_collectives._decode_result_header(1, data),

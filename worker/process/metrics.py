@@ -68,7 +68,8 @@ def _as_scalar(value: Any) -> float | torch.Tensor | None:
         return float(value)
     if not isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):
         return float(value) if isinstance(value, numbers.Real) else None
-    if isinstance(value, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())):
+    distributed_type: Any = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())
+    if isinstance(value, distributed_type):
         if not all(placement.is_replicate() for placement in value.placements):
             return None  # Reading it would need a collective.
         value = value.detach().to_local()

@@ -6,7 +6,7 @@ import dataclasses
 
 from reknit.events import Range
 from reknit.worker.ring.protocol.checkpoint_timing import CheckpointPolicy, LeaveCheckpoint
-from reknit.worker.ring.protocol.recovery import Report
+from reknit.worker.ring.protocol.recovery_plan import Report
 
 GRACE = 30.0
 """Seconds from SIGTERM to SIGKILL."""

@@ -29,8 +29,8 @@ from reknit.events import (
 )
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.ring.collective.step_agreement import Plan, StepDecision, StepRequests, can_exit, merge
-from reknit.worker.ring.protocol import recovery
-from reknit.worker.ring.protocol.state_machine import LAST_CHECKPOINT_TIMEOUT
+from reknit.worker.ring.protocol import recovery_plan
+from reknit.worker.ring.protocol.leaving import LAST_CHECKPOINT_TIMEOUT
 from reknit.worker.ring.training.checkpointing import STANDBY_WRITERS
 from support.membership.fake_cluster import FakeCluster
 from support.membership.process_model import Copy, Process
@@ -272,7 +272,7 @@ class Workers(FakeCluster):
         self._linked = world.generation
         restorable = self._restorable()
         while True:
-            decision = recovery.plan_recovery([p.entry(restorable) for p in ring], SLOTS, world.generation)
+            decision = recovery_plan.plan_recovery([p.entry(restorable) for p in ring], SLOTS, world.generation)
             if not decision.leader:
                 break
             leader = next(p for p in ring if p.name == decision.leader)
@@ -331,7 +331,7 @@ class Workers(FakeCluster):
             requests = mine if requests is None else merge(requests, mine)
         assert requests is not None
         current = [p.name for p in ring if p.has_state]
-        settled = recovery.decide_step(
+        settled = recovery_plan.decide_step(
             requests,
             owners,
             SLOTS,

@@ -23,7 +23,10 @@ from reknit.worker.ring.collective.step_agreement import Plan, merge
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
-from reknit.worker.ring.protocol.state_machine import Config, Observations, RingProtocol
+from reknit.worker.ring.protocol.config import Config
+from reknit.worker.ring.protocol.events import Observations
+from reknit.worker.ring.protocol.state_machine import RingProtocol
+from reknit.worker.ring.protocol.status import Status
 from reknit.worker.ring.protocol.verification import DataQueries
 
 SLOTS, STEPS = 8, 10
@@ -102,7 +105,9 @@ class Worker:
 
     @property
     def member(self) -> Member:
-        return Member(worker=self.name, incarnation=self.state.incarnation, node=self.name, pid=0, address="")
+        return Member(
+            worker=self.name, incarnation=self.state.membership.incarnation, node=self.name, pid=0, address=""
+        )
 
     def exit(self, outcome: str) -> None:
         self.outcome, self.links.closed = outcome, True
@@ -129,8 +134,10 @@ class Worker:
                 case op.RewindLedger():
                     self.last_commit = None
                 case op.Commit(result):
-                    in_ring = not self.state.catching_up
-                    self.last_commit = (result.commit.step, self.state.incarnation, self.links) if in_ring else None
+                    in_ring = not self.state.joining.catching_up
+                    self.last_commit = (
+                        (result.commit.step, self.state.membership.incarnation, self.links) if in_ring else None
+                    )
                     self.cluster.check_commit(self, result)
                     for stream in self.streams.values():
                         if not stream.end:
@@ -139,12 +146,12 @@ class Worker:
     def _wait(self, poll: Callable[[], Any], *, in_ring: bool = False) -> Thread:
         """Wait for a value as the driver does: poll again only after a wakeup."""
         while True:
-            if in_ring and self.state.interrupted:
+            if in_ring and self.state.membership.interrupted:
                 raise _Reply(ev.OperationCancelled())
             value = poll()
             self._perform_effects()
-            if self.state.error is not None:
-                raise self.state.error
+            if self.state.output.error is not None:
+                raise self.state.output.error
             if value is not None:
                 return value
             yield lambda seen=self.wakes: self.wakes > seen
@@ -177,7 +184,7 @@ class Worker:
             case tasks.Verify(step):
                 self.send(ev.DigestComputed(step, self.weights))
             case tasks.Apply(step, result):
-                assert not result.released or self.state.syncing, "a result was released before it was applied"
+                assert not result.released or self.state.joining.syncing, "a result was released before it was applied"
                 assert self.weights == WEIGHTS[step], "a result was applied to the wrong weights"
                 self.weights, self.chain = _digest(result.buffer), result.commit.chain
                 self.send(ev.StepStarted(step + 1))
@@ -223,7 +230,7 @@ class Worker:
                 self._start("stream", self._catch_up(needs_copy=last_step is None))
             case op.FinishCatchUp(_, generation, wait):
                 if wait:
-                    yield lambda: "stream" not in self.threads or self.state.interrupted
+                    yield lambda: "stream" not in self.threads or self.state.membership.interrupted
                 self.threads.pop("stream", None)
                 self.threads.pop("fetch", None)
                 return ev.CatchUpFinished(wait and self._stream_end >= generation)
@@ -268,8 +275,8 @@ class Worker:
         self.links = endpoints[key, self.name] = _Endpoint(world.generation)
         if self.cluster.workers[self._ring[(rank + 1) % len(self._ring)]].outcome:
             raise _Reply(ev.LinkFailed("next", "connection refused", unmade=True))
-        yield lambda: (key, self._ring[rank - 1]) in endpoints or self.state.interrupted
-        if self.state.interrupted:
+        yield lambda: (key, self._ring[rank - 1]) in endpoints or self.state.membership.interrupted
+        if self.state.membership.interrupted:
             raise _Reply(ev.OperationCancelled())
         self._previous = endpoints[key, self._ring[rank - 1]]
         return ev.Connected()
@@ -303,24 +310,23 @@ class Worker:
         self.cluster.check_all_reduce(self, operation)
         if where.place <= where.last:
             total, earlier = (yield from self._receive()) if where.place else ((), None)
-            sums = yield from self._wait(state.computed_slots, in_ring=True)
+            sums = yield from self._wait(state.stepping.computed_slots, in_ring=True)
             total += tuple(item.buffer for item in sums)
-            yield from self._wait(lambda: state.requests_ready() or None, in_ring=True)
-            requests = state.step_requests(Observations(), 0)
+            requests = yield from self._wait(lambda: state.step_requests(Observations(), 0), in_ring=True)
             if earlier is not None:
                 assert earlier.chain == requests.chain, "the members have different histories"
                 requests = merge(earlier, requests)
             if where.place < where.last:
                 self._transmit((total, requests))
         if where.place == where.last:
-            decision = state.decide(requests)
+            decision = state.stepping.decide(requests)
             self._transmit((total, decision))
             if where.last == 0 and where.size > 1:
                 yield from self._receive()
         else:
             total, decision = yield from self._receive()
-            if where.last == 0 and state.up_to_date:
-                yield from self._wait(state.weights_digest, in_ring=True)
+            if where.last == 0 and state.joining.up_to_date:
+                yield from self._wait(state.joining.weights_digest, in_ring=True)
             if where.forwards_result or where.last == 0:
                 self._transmit((total, decision))
         return ev.AllReduceFinished(decision, _digest((operation.chain, total)), total, SHAPE)
@@ -328,19 +334,19 @@ class Worker:
     # ---------------------------------------------------------------------------------------------- State transfer
 
     def _sources(self) -> list[Worker]:
-        assert self.state.world is not None
-        members = (self.cluster.workers[member.worker] for member in self.state.world.members)
-        return [w for w in members if w is not self and not w.outcome and w.state.can_serve_catch_up]
+        assert self.state.membership.world is not None
+        members = (self.cluster.workers[member.worker] for member in self.state.membership.world.members)
+        return [w for w in members if w is not self and not w.outcome and Status(w.state).can_serve_catch_up]
 
     def _fetch(self, min_step: int) -> Thread:
-        while self.state.syncing and self.state.pending_load is None:
+        while self.state.joining.syncing and self.state.joining.pending_load is None:
             yield self._sources
             source, request = self.cluster.rng.choice(self._sources()), tasks.CopyRequest(min_step)
             source.send(ev.CopyRequested(request))
             yield lambda r=request, s=source: r.copy or s not in self._sources()
             source.send(ev.CopyRequestWithdrawn(request))
             if (copy := request.copy) is not None:
-                yield lambda step=copy.step: not self.state.catching_up or self.state.step >= step
+                yield lambda step=copy.step: not self.state.joining.catching_up or self.state.log.step >= step
                 self.send(ev.StateReceived(copy))
 
     def _catch_up(self, *, needs_copy: bool) -> Thread:
@@ -355,14 +361,17 @@ class Worker:
             stream = source.streams[self.name] = _Stream()
             if source.served is not None and self.member in source.served.members:
                 stream.end = source.served.generation
-            if needs_copy or (source.state.step, source.state.chain) != (self.state.step, self.state.chain):
+            if needs_copy or (source.state.log.step, source.state.log.chain) != (
+                self.state.log.step,
+                self.state.log.chain,
+            ):
                 if admitted():
                     return
                 needs_copy = False
-                self.send(ev.CatchUpRestarted(source.state.step, source.state.chain))
-                self._start("fetch", self._fetch(source.state.step))
+                self.send(ev.CatchUpRestarted(source.state.log.step, source.state.log.chain))
+                self._start("fetch", self._fetch(source.state.log.step))
             while source in self._sources():
-                if stream.results and stream.results[0].commit.step != self.state.step:
+                if stream.results and stream.results[0].commit.step != self.state.log.step:
                     break
                 if stream.results:
                     self.send(ev.CatchUpResultReceived(stream.results.popleft()))
@@ -455,9 +464,9 @@ class Cluster:
 
     def is_dispensable(self, worker: Worker) -> bool:
         """Return whether another member will keep the run's state. Without one, losing steps is expected."""
-        furthest = max(member.state.step for member in self.members)
+        furthest = max(member.state.log.step for member in self.members)
         others = (other.state for other in self.members if other is not worker and other.name not in self._draining)
-        return any(s.up_to_date and s.can_serve_catch_up and s.step >= furthest - 1 for s in others)
+        return any(s.joining.up_to_date and Status(s).can_serve_catch_up and s.log.step >= furthest - 1 for s in others)
 
     # ------------------------------------------------------------------------------------------ Membership service
 
@@ -490,8 +499,8 @@ class Cluster:
             yield lambda: self._publish(staying, planned=True)
         for name in self.joining:
             state = self[name].state
-            ready = self._admits_early or (state.up_to_date and not state.syncing)
-            if ready and state.catching_up and not self[name].outcome:
+            ready = self._admits_early or (state.joining.up_to_date and not state.joining.syncing)
+            if ready and state.joining.catching_up and not self[name].outcome:
                 yield lambda name=name: self._admit(name, members)
 
     def _admit(self, name: str, members: list[Member]) -> None:
@@ -500,7 +509,11 @@ class Cluster:
 
     def rebalance(self) -> None:
         """Publish an even slot assignment, as the shards service does once the members have caught up."""
-        ready = [w.name for w in self.members if w.state.up_to_date and not (w.state.syncing or w.state.leave_reason)]
+        ready = [
+            w.name
+            for w in self.members
+            if w.state.joining.up_to_date and not (w.state.joining.syncing or w.state.leaving.reason)
+        ]
         if ready:
             self._plans += 1
             for worker in self.members:
@@ -550,11 +563,12 @@ class Cluster:
     def __str__(self) -> str:
         lines = [f"generations: {[''.join(m.worker for m in world.members) for world in self.worlds]}"]
         for w in self.workers.values():
-            s = w.state
+            s = Status(w.state)
             lines.append(
-                f"{w.name} {w.outcome} {s.stage.name} generation={s.generation} step={s.step}/{s.training_step} "
-                f"up_to_date={s.up_to_date} syncing={s.syncing} leaving={bool(s.leave_reason)} "
-                f"slots={s.own_slots()} computed={list(s.computed)} {type(w.operation).__name__} {list(w.threads)}"
+                f"{w.name} {w.outcome} {w.state.stages.current.name} generation={s.generation} "
+                f"step={s.step}/{s.training_step} up_to_date={s.up_to_date} syncing={s.syncing} "
+                f"leaving={bool(s.leave_reason)} slots={s.slots_of(s.step)} computed={list(s.computed)} "
+                f"{type(w.operation).__name__} {list(w.threads)}"
             )
         return "\n".join(lines)
 
@@ -578,7 +592,7 @@ class Cluster:
         for owned in result.commit.decision.owners:
             if owned.worker == worker.name:
                 for slot in range(owned.first, owned.end):
-                    self._agreed_owners[step + 1, slot] = worker, worker.state.incarnation
+                    self._agreed_owners[step + 1, slot] = worker, worker.state.membership.incarnation
 
     def _reordered(self, step: int) -> bool:
         """Return whether an owner of a step has since returned at another position, which moves all slots."""
@@ -588,11 +602,15 @@ class Cluster:
 
     def check_compute(self, worker: Worker, step: int, slot: int) -> None:
         self.computations[step, slot] += 1
-        if worker.member in self._removed or worker.state.syncing:
+        if worker.member in self._removed or worker.state.joining.syncing:
             return  # A worker does not know yet that its work is obsolete.
         if (earlier := self._computed_by_owner.get((step, slot))) is not None and not self._reordered(step):
             owner, incarnation, loads = earlier
-            unchanged = (owner.state.incarnation, owner.loads, owner.state.syncing) == (incarnation, loads, False)
+            unchanged = (owner.state.membership.incarnation, owner.loads, owner.state.joining.syncing) == (
+                incarnation,
+                loads,
+                False,
+            )
             assert not (unchanged and owner in self.members), "a survivor's slot was recomputed"
-        if self._agreed_owners.get((step, slot)) == (worker, worker.state.incarnation):
-            self._computed_by_owner[step, slot] = worker, worker.state.incarnation, worker.loads
+        if self._agreed_owners.get((step, slot)) == (worker, worker.state.membership.incarnation):
+            self._computed_by_owner[step, slot] = worker, worker.state.membership.incarnation, worker.loads

@@ -288,14 +288,15 @@ class FakeWorker:
 
     def diagnostics(self) -> str:
         """Return a one-line summary of the worker's state for debugging hangs."""
-        x = self.driver.state
+        x, protocol = self.driver.state, self.driver.protocol
+        load = protocol.joining.pending_load
         return (
-            f"{self.name}.{x.incarnation} outcome={self.outcome!r} error={self.error} {x.stage} phase={x.phase} "
-            f"generation={x.generation}/{x.world and x.world.generation} step={x.step} "
-            f"main={x.training_step} total={x.total} "
-            f"current={x.up_to_date} whole={x.has_state} owners={[(r.worker, r.first, r.end) for r in x.owners]} "
-            f"computed={sorted(x.computed)} results={sorted(x.results)} load={x.pending_load and x.pending_load.step} "
-            f"copies={[(c.min_step, c.started) for c in x.copy_requests]} "
+            f"{self.name}.{x.incarnation} outcome={self.outcome!r} error={self.error} {protocol.stages.current} "
+            f"phase={x.phase} generation={x.generation}/{x.world and x.world.generation} step={x.step} "
+            f"main={x.training_step} total={x.total} current={x.up_to_date} whole={protocol.joining.has_state} "
+            f"owners={[(r.worker, r.first, r.end) for r in x.owners]} "
+            f"computed={sorted(x.computed)} results={sorted(x.results)} load={load and load.step} "
+            f"copies={[(c.min_step, c.started) for c in protocol.source.requests]} "
             f"failures={self.ring_thread._state_fetcher.failures[-3:]} "
             f"refused={self.listener.refusals[-3:]} events={[type(e).__name__ for e in self.sink.events[-3:]]} "
             f"members={[m.worker for m in x.world.members] if x.world else None}"

@@ -51,8 +51,11 @@ class OverlapHarness:
         """Start the next step and its all-reduce."""
         self.step += 1
         with self.shared.lock:
-            self.shared.state._release_slots()
-            self.shared.state.step, self.shared.state.owners = self.step, (Range(worker="a", first=0, end=self.slots),)
+            self.shared.protocol.log.release_slots()
+            self.shared.protocol.log.step, self.shared.protocol.log.owners = (
+                self.step,
+                (Range(worker="a", first=0, end=self.slots),),
+            )
         self.shared.send(ev.StepStarted(self.step))
         self.shared.partial_slot.start_all_reduce(7)
 

@@ -218,6 +218,10 @@ class Reduction:
         if own:
             self._check_shape()
 
+    def complete_sums(self) -> Sequence[SlotSum]:
+        """Wait until all of this worker's slots are computed, and return their sums."""
+        return self.local_sums(_ALL)
+
     def local_sums(self, end: int) -> Sequence[SlotSum]:
         """Wait until the first `end` bytes of this worker's gradients are complete, and return their sums."""
         own = self._local_buffers(end, blocking=True)

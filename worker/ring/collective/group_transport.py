@@ -279,6 +279,8 @@ class GroupTransport:
         interrupted: Returns whether the membership has changed.
     """
 
+    needs_complete_slots = False
+
     def __init__(self, device: torch.device, make: GroupFactory, interrupted: Callable[[], bool]) -> None:
         self._device = device
         self._make = make

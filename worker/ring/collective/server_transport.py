@@ -3,7 +3,7 @@
 The trailer, the control message and the agreement on the servers use the ring's own links. A failed server therefore
 never breaks the ring: the workers add its chunks again in the same all-reduce.
 
-Without servers, this transport sends exactly what the TCP transport sends. A worker whose connections to servers have
+Without servers, this transport adds no messages to those of the ring. A worker whose connections to servers have
 changed sets a flag in the control message, and all workers then agree on a new plan in the next step.
 """
 
@@ -32,6 +32,7 @@ from reknit.worker.reduction.plan import Workload
 from .all_reduce import Reduction
 from .recovery_collectives import all_gather
 from .step_agreement import StepDecision
+from .transport import TcpTransport, Transport
 
 
 @dataclasses.dataclass(slots=True)
@@ -66,15 +67,24 @@ class ServerTransport:
     Args:
         exchange: The connections to the servers and the agreement on them.
         interrupted: Returns whether the membership has changed.
+        ring: Runs the all-reduce while no servers are selected.
     """
 
-    def __init__(self, exchange: ServerExchange, interrupted: Callable[[], bool]) -> None:
+    def __init__(
+        self, exchange: ServerExchange, interrupted: Callable[[], bool], ring: Transport | None = None
+    ) -> None:
+        self._ring = ring or TcpTransport()
         self._exchange = exchange
         self._interrupted = interrupted
         self._peers: _RingPeers | None = None
         # Both follow from the control messages on the current links, so they are the same on all workers.
         self._owners: tuple[Range, ...] = ()
         self._must_agree = False
+
+    @property
+    def needs_complete_slots(self) -> bool:
+        """Whether the next all-reduce of the same ring cannot start before all of this worker's slots are computed."""
+        return self._ring.needs_complete_slots and not (self._must_agree or self._exchange.shares)
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
@@ -95,7 +105,7 @@ class ServerTransport:
             digest.update(work.result[: work.shape.gradient_bytes].data)
             decision, chain = work.conclude(digest, sent=b"", received=b"")
         else:
-            decision, chain = work.run()
+            decision, chain = self._ring.reduce(work)
         # A step that is not committed may be repeated with other owners than those in the control message.
         keeps_owners = decision.commits and decision.owners == self._owners
         self._must_agree = decision.servers or (exchange.has_servers and not keeps_owners)
@@ -105,6 +115,7 @@ class ServerTransport:
     def close(self) -> None:
         """Close the connections to the servers."""
         self._exchange.close()
+        self._ring.close()
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce_gradients(self, work: Reduction) -> bool:

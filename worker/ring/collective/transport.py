@@ -31,7 +31,14 @@ from .step_agreement import StepDecision
 
 
 class Transport(Protocol):
-    """An implementation of the ordered all-reduce. Only the ring thread calls it."""
+    """An implementation of the ordered all-reduce. Only one thread at a time calls it."""
+
+    @property
+    def needs_complete_slots(self) -> bool:
+        """Whether the next all-reduce of the same ring cannot start before all of this worker's slots are computed.
+
+        The training thread then runs it, because a second thread would gain nothing.
+        """
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
@@ -42,6 +49,8 @@ class Transport(Protocol):
 
 class TcpTransport:
     """Runs the all-reduce over the connections between ring neighbors, without a process group."""
+
+    needs_complete_slots = False
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
@@ -118,6 +127,11 @@ class TransportChoice:
     def buffer_shape(self, shape: Shape) -> Shape:
         """Return the layout to allocate gradient buffers with. They are pinned if gradients are downloaded."""
         return shape if self.on_device or self._device == HOST else PinnedShape(shape.sections, shape.schema)
+
+    @property
+    def reduces_in_place(self) -> bool:
+        """Whether the gradients are added in the same host buffers that the all-reduce reads."""
+        return not self.on_device and self._device == HOST
 
     def create(self, interrupted: Callable[[], bool]) -> Transport:
         """Create the transport. It must stop waiting for other workers once `interrupted` returns True."""

@@ -16,7 +16,7 @@ from reknit.runtime.large_buffers import Buffer
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import Plan, SlotNote, StepDecision
 
-from .recovery import Report
+from .recovery_plan import Report
 from .tasks import CopyRequest, Result, Sender, StateCopy
 
 if TYPE_CHECKING:
@@ -24,6 +24,15 @@ if TYPE_CHECKING:
 
 Phase = Literal["starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"]
 """The activity that a worker reports in its heartbeats."""
+
+
+class Observations(msgspec.Struct, frozen=True):
+    """The state of the broker connection and of joining workers, which a worker reports in each step."""
+
+    ledger_stored: int = -1  # The latest step whose ledger record is known to be stored.
+    offline: bool = False  # The broker is unreachable.
+    open_streams: int = 0  # The number of catch-up streams that this worker serves.
+    interrupted_streams: int = 0  # The number of its catch-up streams that have ever ended prematurely.
 
 
 class Event(msgspec.Struct, frozen=True):

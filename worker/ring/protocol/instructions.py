@@ -14,7 +14,7 @@ from reknit.events import Event, Member, Range, WorldChanged
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.reduction.flat_layout import Shape
 
-from .recovery import Report
+from .recovery_plan import Report
 from .tasks import Result
 
 # ------------------------------------------------------------------------------------------------------ Operations

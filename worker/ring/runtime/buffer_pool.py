@@ -8,6 +8,7 @@ import torch
 
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.protocol.tasks import Result
 
 _RESERVE = 2
@@ -15,9 +16,14 @@ _RESERVE = 2
 
 
 class BufferPool:
-    """A pool of reusable gradient buffers, all of which have the size of the most recently requested layout."""
+    """A pool of reusable gradient buffers, all of which have the size of the most recently requested layout.
 
-    def __init__(self, shape: Shape, lock: threading.Condition) -> None:
+    Args:
+        shared: Allocates the buffers in shared memory. Without it, the layout allocates them.
+    """
+
+    def __init__(self, shape: Shape, lock: threading.Condition, shared: SharedBuffers | None = None) -> None:
+        self._shared = shared
         self._shape = shape
         self._lock = lock
         self._free: list[Buffer] = []
@@ -28,7 +34,7 @@ class BufferPool:
             if shape is not None and shape is not self._shape:
                 self._shape = shape
                 self._free = [buffer for buffer in self._free if buffer.nbytes == shape.nbytes]
-            return self._free.pop() if self._free else self._shape.empty()
+            return self._free.pop() if self._free else self._allocate()
 
     def give(self, *buffers: Buffer) -> None:
         """Return buffers to the pool."""
@@ -41,7 +47,7 @@ class BufferPool:
             with self._lock:
                 if len(self._free) >= _RESERVE:
                     return
-            buffer = self._shape.empty()
+            buffer = self._allocate()
             torch.from_numpy(buffer).zero_()  # This releases the GIL.
             self.give(buffer)
 
@@ -62,6 +68,9 @@ class BufferPool:
                 result.released = False
                 if len(self._free) < _RESERVE:
                     self.give(result.buffer)
+
+    def _allocate(self) -> Buffer:
+        return self._shape.empty() if self._shared is None else self._shared.allocate(self._shape.nbytes)
 
 
 def host_buffer(result: Result) -> Buffer:

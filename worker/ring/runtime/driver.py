@@ -5,6 +5,9 @@
     driver.state.step                                       # Read-only. Hold `driver.lock` to read several values.
 
 The driver makes no decisions. It adds the lock and the clock, and it performs the protocol's effects.
+
+If an all-reduce has to wait for this worker's slots anyway, the ring thread *lends* it to the training thread, which
+runs it inside `next_task`. The ring thread then sleeps until a step needs it, so a step involves no second thread.
 """
 
 from __future__ import annotations
@@ -25,10 +28,13 @@ from reknit.sampling.sample_order import SampleSchedule
 from reknit.worker.process.liveness_lock import note_generation
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol.checkpoint_timing import CheckpointPolicy
-from reknit.worker.ring.protocol.state_machine import Config, RingProtocol
+from reknit.worker.ring.protocol.config import Config
+from reknit.worker.ring.protocol.state_machine import RingProtocol
+from reknit.worker.ring.protocol.status import Status
 from reknit.worker.ring.protocol.tasks import Result, StateCopy, Task
 from reknit.worker.ring.protocol.verification import DataQueries
 
@@ -41,7 +47,7 @@ _T = TypeVar("_T")
 
 
 class Network:
-    """The interface through which the ring protocol controls connections. Its methods must not block."""
+    """The interface through which the ring protocol controls connections. Only `all_reduce` may block."""
 
     def abort_links(self, before: int | None) -> None:
         """Abort the ring connections of the generations earlier than `before`, or all of them if it is None."""
@@ -51,6 +57,14 @@ class Network:
 
     def stream_result(self, result: Result) -> None:
         """Queue a committed all-reduce result for the joining workers that catch up from this worker."""
+
+    def can_lend(self, operation: op.AllReduce) -> bool:  # noqa: ARG002
+        """Return whether the training thread may run an all-reduce."""
+        return False
+
+    def all_reduce(self, operation: op.AllReduce) -> ev.Event:
+        """Run an all-reduce on the calling thread, and return the reply, which may report a failure."""
+        raise NotImplementedError
 
 
 class RingDriver:
@@ -63,6 +77,11 @@ class RingDriver:
         block_size: The number of slots per block of the canonical sum.
         deterministic_kernels: Whether this worker's kernels always compute the same gradient from the same inputs.
         rolling_hash: The transport's function that extends the rolling hash with a result.
+        shared: Allocates the gradient buffers, if they are in shared memory.
+
+    Attributes:
+        protocol: The state machine. Only this package uses it.
+        state: Its read-only view.
     """
 
     def __init__(
@@ -77,6 +96,7 @@ class RingDriver:
         block_size: int = 1,
         deterministic_kernels: bool = True,
         rolling_hash: Callable[[int, Shape, Buffer], int] = flat_layout.rolling_hash,
+        shared: SharedBuffers | None = None,
     ) -> None:
         data = data or DataQueries(schedule.used)
         # Both threads ask for the same step many times.
@@ -87,47 +107,98 @@ class RingDriver:
         self.worker = context.worker
         self.sink = sink
         self.terms: Terms | None = None  # The run configuration that this worker has registered with.
-        self.lock = threading.Condition()  # Reentrant. It also guards the pool and the partial slot.
-        self.state = RingProtocol(
+        mutex = threading.RLock()
+        self.lock = threading.Condition(mutex)  # It also guards the pool and the partial slot.
+        self._returned = threading.Condition(mutex)  # Only the ring thread waits for it, while it has lent its work.
+        self._lent: op.AllReduce | None = None  # An all-reduce that the training thread has not started yet.
+        self._training_thread_reduces = False
+        self._next_operation: op.Operation | None = None  # The protocol has issued it, and the ring thread must run it.
+        self.protocol = RingProtocol(
             config, data, shape, incarnation=context.incarnation, total=schedule.steps, now=time.monotonic()
         )
+        self.state = Status(self.protocol)
         self.network = Network()
-        self.pool = BufferPool(shape, self.lock)
+        self.pool = BufferPool(shape, self.lock, shared)
         self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
-        self.partial_slot = PartialSlot(self.state, self.lock, self._abort_links)
+        self.partial_slot = PartialSlot(self.protocol, self.lock, self._abort_links)
         self._loss_of = evaluate_loss
 
     def send(self, event: ev.Event) -> None:
         """Pass an event to the ring protocol, and perform the resulting side effects. This is thread-safe."""
         with self.lock:
-            self.state.handle(event, time.monotonic())
+            self.protocol.handle(event, time.monotonic())
+            if self._training_thread_reduces and isinstance(event, ev.Failed | ev.RunEnded):
+                self.network.abort_links(None)  # The training thread must not wait for a peer instead of exiting.
             self._perform_effects()
 
     def poll_task(self) -> Task | None:
         """Return the training thread's next task, or None if there is none yet."""
         with self.lock:
-            task = self.state.next_task(time.monotonic())
+            task = self.protocol.next_task(time.monotonic())
             self._perform_effects()
             return task
 
     def next_task(self) -> Task:
         """Wait for the training thread's next task, and return it. Raises the protocol's fatal error, if any."""
-        with self.lock:
-            while (task := self.poll_task()) is None:
+        while True:
+            with self.lock:
+                if (task := self.poll_task()) is not None:
+                    return task
                 if self.state.error is not None:
                     raise self.state.error
-                self.lock.wait()
-            return task
+                stepping, operation = self.protocol.stepping, self._lent
+                if operation is None or stepping.computed_slots() is None or not stepping.requests_ready():
+                    self._return_lent_operation()
+                    self.lock.wait()
+                    continue
+                self._lent, self._training_thread_reduces = None, True
+            self._run_lent_operation(operation)
 
     def next_operation(self) -> op.Operation:
         """Wait for the next network operation that the ring thread must perform, and return it."""
         with self.lock:
             while True:
-                operation = self.state.next_operation(time.monotonic())
-                self._perform_effects()
-                if operation is not None:
+                self._returned.wait_for(lambda: self._lent is None and not self._training_thread_reduces)
+                if self._next_operation is None:
+                    self._issue_operation()
+                if (operation := self._next_operation) is not None:
+                    self._next_operation = None
                     return operation
-                self.lock.wait(self.state.poll_interval)
+                if self._lent is None:
+                    self.lock.wait(self.protocol.poll_interval)
+
+    def _issue_operation(self) -> None:
+        """Get the protocol's next operation, if there is one, and assign it to a thread."""
+        operation = self.protocol.next_operation(time.monotonic())
+        self._perform_effects()
+        if isinstance(operation, op.AllReduce) and not self.state.interrupted and self.network.can_lend(operation):
+            self._lent = operation
+            self.lock.notify_all()
+        else:
+            self._next_operation = operation
+
+    def _run_lent_operation(self, operation: op.AllReduce) -> None:
+        # A signal handler of the script can raise an exception at any point of the all-reduce.
+        reply: ev.Event = ev.LinkFailed("next", "", invalidated="an exception has interrupted the all-reduce")
+        try:
+            reply = self.network.all_reduce(operation)
+        except BaseException:
+            self.network.abort_links(operation.generation + 1)
+            raise
+        finally:
+            with self.lock:
+                try:
+                    self.send(reply)
+                    self._issue_operation()
+                finally:
+                    self._training_thread_reduces = False
+                    if self._lent is None:
+                        self._returned.notify()
+
+    def _return_lent_operation(self) -> None:
+        if self._lent is not None:
+            self._next_operation, self._lent = self._lent, None
+            self._returned.notify()
 
     def enter(self, phase: ev.Phase) -> None:
         """Set the activity that this worker's heartbeats report."""
@@ -136,18 +207,18 @@ class RingDriver:
     def is_audited(self, step: int, slot: int) -> bool:
         """Return whether a micro-batch is computed redundantly in this step, so its digests must be reported."""
         with self.lock:
-            return self.state.audit.covers(step, slot)
+            return self.protocol.audit.covers(step, slot)
 
     def has_free_slot(self) -> bool:
         """Return whether this worker has a micro-batch in the current step that it has not started."""
         with self.lock:
-            return self.state.has_free_slot
+            return self.protocol.log.free_slot() is not None
 
     def offer_state(self, copy: StateCopy) -> bool:
         """Pass training state that a peer has sent to the ring protocol, and return whether it was accepted."""
         with self.lock:
             self.send(ev.StateReceived(copy))
-            return self.state.pending_load is copy
+            return self.protocol.joining.pending_load is copy
 
     def publish_refusal(self, reason: str) -> None:
         """Publish a `WorkerRefused` event with the reason why this worker cannot take part in the job."""
@@ -188,9 +259,11 @@ class RingDriver:
 
     def _abort_links(self, before: int | None) -> None:
         self.network.abort_links(before)
+        with self.lock:
+            self._return_lent_operation()  # The recovery must not wait for the training thread.
 
     def _perform_effects(self) -> None:  # noqa: C901, PLR0912 - There is one case for each effect.
-        for effect in self.state.take_effects():
+        for effect in self.protocol.take_effects():
             match effect:
                 case op.Wake():
                     self.lock.notify_all()
@@ -215,7 +288,7 @@ class RingDriver:
                 case op.EnterGeneration(generation):
                     note_generation(generation)
                 case op.AbortLinks(before):
-                    self.network.abort_links(before)
+                    self._abort_links(before)
                 case op.RestartCatchUp():
                     self.network.restart_catch_up()
                 case _:

@@ -30,9 +30,9 @@ class PartialSlot:
         abort_links: Aborts the links of the generations before the given one.
     """
 
-    def __init__(self, state: RingProtocol, lock: threading.Condition, abort_links: Callable[[int], None]) -> None:
+    def __init__(self, protocol: RingProtocol, lock: threading.Condition, abort_links: Callable[[int], None]) -> None:
         self.invalidated = ""  # If not empty, the reason why the all-reduce in progress is wrong.
-        self._state = state
+        self._protocol = protocol
         self._lock = lock
         self._abort_links = abort_links
         self._step = self._slot = -1
@@ -47,10 +47,10 @@ class PartialSlot:
 
     def begin(self, step: int, partial: SlotSum) -> bool:
         """Start overlapping a micro-batch with the all-reduce. Return False unless it is this worker's last one."""
-        state, slot = self._state, partial.first
+        log, slot = self._protocol.log, partial.first
         with self._lock:
-            own = state.own_slots()
-            if step != state.step or slot not in own or any(s not in state.computed for s in own if s != slot):
+            own = log.own_slots()
+            if step != log.step or slot not in own or any(s not in log.computed for s in own if s != slot):
                 return False
             if self._eventfd is None:
                 self._eventfd = io.FileIO(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b")
@@ -113,7 +113,7 @@ class PartialSlot:
     def partial(self) -> bool:
         """Whether a micro-batch is in progress whose gradient chunks may become ready before it is done."""
         with self._lock:
-            return self._slot >= 0 and self._step == self._state.step
+            return self._slot >= 0 and self._step == self._protocol.log.step
 
     def ready(self, end: int) -> Sequence[SlotSum] | None:
         """Return the gradient sums of this worker's micro-batches, or None until `end` bytes are ready."""
@@ -137,17 +137,17 @@ class PartialSlot:
         return self._eventfd.fileno()
 
     def _ready(self, end: int) -> Sequence[SlotSum] | None:
-        state = self._state
-        if state.interrupted:
+        protocol, log = self._protocol, self._protocol.log
+        if protocol.membership.interrupted:
             raise MembershipChangedError("the membership changed while slots were being computed")
         if self.invalidated:
             raise LinkBroken("next", self.invalidated)
-        if (buffers := state.computed_slots()) is not None:
+        if (buffers := protocol.stepping.computed_slots()) is not None:
             return buffers
-        slots = state.own_slots()
-        usable = self._step == state.step and end <= self._ready_bytes and state.training_at_step
-        if not usable or any(slot not in state.computed and slot != self._slot for slot in slots):
+        slots = log.own_slots()
+        usable = self._step == log.step and end <= self._ready_bytes and protocol.joining.training_at_step
+        if not usable or any(slot not in log.computed and slot != self._slot for slot in slots):
             return None
         assert self._sum is not None
         self._handed_out = True
-        return list(dict.fromkeys(state.computed.get(slot, self._sum) for slot in slots))
+        return list(dict.fromkeys(log.computed.get(slot, self._sum) for slot in slots))

@@ -10,10 +10,10 @@ import time
 from collections.abc import Callable
 from typing import Any, assert_never
 
-from reknit.events import WorldChanged
+from reknit.events import Range, WorldChanged
 from reknit.links import peer_connection
 from reknit.links.connect_neighbors import MembershipChangedError, Neighbors
-from reknit.links.link import LinkBroken
+from reknit.links.link import Link, LinkBroken
 from reknit.links.listener import Listener
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_connection import SideServer
@@ -29,8 +29,7 @@ from reknit.worker.ring.collective.step_agreement import StepRequests
 from reknit.worker.ring.collective.transport import TcpTransport, Transport
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
-from reknit.worker.ring.protocol.recovery import Report
-from reknit.worker.ring.protocol.state_machine import Observations
+from reknit.worker.ring.protocol.recovery_plan import Report
 from reknit.worker.ring.protocol.tasks import Result
 
 from .buffer_pool import host_buffer
@@ -88,6 +87,8 @@ class RingThread(Network):
             )
         self.links = Neighbors(context, listener=self.listener, wait=driver.wait, moved=driver.interrupted)
         self._uncommitted: list[Buffer] = []  # A link may still read these buffers until it is closed.
+        # The incoming link and the owners of the latest all-reduce, if it was committed.
+        self._last_commit: tuple[Link | None, tuple[Range, ...]] | None = None
         self._thread = threading.Thread(target=self._run, name="ring", daemon=True)
         driver.network = self
 
@@ -141,6 +142,24 @@ class RingThread(Network):
         """Queue a committed all-reduce result for the joining workers that catch up from this worker."""
         self.catch_up_server.committed(result)
 
+    def can_lend(self, operation: op.AllReduce) -> bool:
+        """Return whether the training thread may run an all-reduce.
+
+        The owners must be those of the previous step. A new owner may still need a copy of the state, which the
+        training thread could not make while it waits for that owner's gradients.
+        """
+        return (
+            self._last_commit == (self.links.previous, operation.owners)
+            and self._transport.needs_complete_slots
+            and bool(self._driver.protocol.log.own_slots())
+        )
+
+    def all_reduce(self, operation: op.AllReduce) -> ev.Event:
+        """Run an all-reduce on the calling thread, and return the reply, which may report a failure."""
+        reply = self._reply_to(operation)
+        assert reply is not None
+        return reply
+
     def _on_connection(self) -> None:
         if self.listener is not None:
             self._state_server.arrived(self.listener)
@@ -165,19 +184,21 @@ class RingThread(Network):
         driver = self._driver
         try:
             while not isinstance(operation := driver.next_operation(), op.Stop):
-                try:
-                    reply = self._perform(operation)
-                except MembershipChangedError:
-                    reply = ev.OperationCancelled()
-                except LinkBroken as error:
-                    reply = self._link_failed(error)
-                if reply is not None:
+                if (reply := self._reply_to(operation)) is not None:
                     driver.send(reply)
                 self._download_for_joining_workers()
         except Exception as error:  # noqa: BLE001 - The training thread must raise any error instead of waiting forever.
             driver.send(ev.Failed(error))
         finally:
             self.links.abort()
+
+    def _reply_to(self, operation: op.Operation) -> ev.Event | None:
+        try:
+            return self._perform(operation)
+        except MembershipChangedError:
+            return ev.OperationCancelled()
+        except LinkBroken as error:
+            return self._link_failed(error)
 
     def _download_for_joining_workers(self) -> None:
         """Copy the results that are queued for joining workers to the host, so that they use no device memory."""
@@ -239,6 +260,7 @@ class RingThread(Network):
 
     def _all_reduce(self, operation: op.AllReduce) -> ev.AllReduceFinished:
         driver, state, following = self._driver, self._driver.state, self.links.following
+        protocol, self._last_commit = driver.protocol, None
         driver.partial_slot.start_all_reduce(operation.generation)
         work = all_reduce.Reduction(
             step=operation.step,
@@ -248,12 +270,12 @@ class RingThread(Network):
             previous=self.links.previous,
             following=following,
             chain=operation.chain,
-            own=lambda: driver.wait_in_ring(state.computed_slots),
+            own=lambda: driver.wait_in_ring(protocol.stepping.computed_slots),
             arrivals=driver.partial_slot,
-            blocks=Blocks(state.config.block_size, state.data.used_slots(operation.step)),
+            blocks=Blocks(state.config.block_size, state.used_slots(operation.step)),
             requests=self._step_requests,
-            decide=state.decide,
-            weights_digest=lambda: driver.wait_in_ring(state.weights_digest) if state.up_to_date else 0,
+            decide=protocol.stepping.decide,
+            weights_digest=lambda: driver.wait_in_ring(protocol.joining.weights_digest) if state.up_to_date else 0,
             own_shape=lambda: state.slot_shape,
             take=driver.pool.take,
             announce_shape=operation.announce_shape,
@@ -265,7 +287,9 @@ class RingThread(Network):
             raise
         if work.open_block is not None:  # The next worker has received it, because the result exists.
             driver.pool.give(work.open_block)
-        if not decision.commits:
+        if decision.commits:
+            self._last_commit = work.previous, operation.owners
+        else:
             self._uncommitted.append(work.result)
         ticket = following.issued if following is not None else 0
         return ev.AllReduceFinished(decision, chain, work.result, work.shape, following, ticket, work.on_device)
@@ -274,10 +298,8 @@ class RingThread(Network):
         driver, server = self._driver, self.catch_up_server
 
         def requests() -> StepRequests | None:
-            if not driver.state.requests_ready():
-                return None
-            observed = Observations(driver.ledger.stored, driver.sink.offline, len(server.clients), server.interrupted)
-            return driver.state.step_requests(observed, time.monotonic())
+            seen = ev.Observations(driver.ledger.stored, driver.sink.offline, len(server.clients), server.interrupted)
+            return driver.protocol.step_requests(seen, time.monotonic())
 
         return driver.wait_in_ring(requests)
 

@@ -220,7 +220,7 @@ class Checkpointer:
                 break
             self._start_final(msgspec.structs.replace(last, owners=owners), final)
             self._confirm_final()
-        if (offline or driver.sink.offline) and driver.state.leave_checkpoint.saved < total:
+        if (offline or driver.sink.offline) and driver.state.saved_step < total:
             self._save_final_offline(last, timeout)
         self.close(timeout)
 
@@ -228,7 +228,7 @@ class Checkpointer:
         """Wait for the copy of the final state, and verify it against the digests that all workers agreed on."""
         self.wait()
         state = self._driver.state
-        self.confirm(state.total, state.weights.digest_of(state.total), state.weights.state)
+        self.confirm(state.total, *state.digests(state.total))
 
     def _wait_for_final_commit(self) -> tuple[str, ...] | None:
         """Wait until the final checkpoint is committed, because this worker must save again if another writer is lost.
@@ -239,12 +239,10 @@ class Checkpointer:
         driver, checkpoint = self._driver, self.checkpoint_id
         with driver.lock:
             driver.send(ev.FinalCheckpointTaken(checkpoint))
-            while (
-                self.checkpoint_step == driver.state.total and driver.state.leave_checkpoint.saved < driver.state.total
-            ):
-                if (lost := driver.state.leave_checkpoint.cancellation(checkpoint)) is not None:
+            while self.checkpoint_step == driver.state.total and driver.state.saved_step < driver.state.total:
+                if (lost := driver.state.lost_writers(checkpoint)) is not None:
                     return lost
-                remaining = driver.state.leave_checkpoint.remaining(time.monotonic())
+                remaining = driver.state.checkpoint_wait(time.monotonic())
                 if remaining <= 0 or driver.sink.offline:
                     break
                 driver.wait(min(remaining, 0.25))
@@ -497,7 +495,7 @@ class OfflineCommitter:
     def wait(self, timeout: float) -> None:
         """Wait up to ``timeout`` seconds until all checkpoints written without the broker are committed or failed."""
         driver = self._driver
-        if not driver.wait_until(lambda: not driver.state.offline_schedule.writing, timeout):
+        if not driver.wait_until(lambda: not driver.state.is_writing_offline, timeout):
             print_notice(f"checkpoint failed: it was not committed within {timeout:g} s")
 
     def report(self, event: CheckpointWritten | CheckpointFailed) -> None:

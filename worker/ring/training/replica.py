@@ -218,7 +218,7 @@ class Replica:
         """
         self.checkpointer.wait()
         layout = Layout.decode(copy.layout)
-        if self._driver.state.weights.script_mismatches > self._divergences:
+        if self._driver.state.script_mismatches > self._divergences:
             self._report_divergence(copy.step, layout)
         try:
             serialization.load(self.tracked, layout, copy.memory)
@@ -251,7 +251,7 @@ class Replica:
 
     def _report_divergence(self, step: int, layout: Layout) -> None:
         """Explain how this worker's state differs from the peer's. Warn the first time, and then raise an error."""
-        self._divergences = self._driver.state.weights.script_mismatches
+        self._divergences = self._driver.state.script_mismatches
         found = differences(self.tracked, layout)
         if step != self.position:  # Counters and schedulers have advanced in the meantime, so they always differ.
             later = f", {step - self.position} step{'s' * (step - self.position > 1)} later"

@@ -148,7 +148,7 @@ class Restorer:
             )
         found: Restored | None = None
         skipped: tuple[str, ...] = ()
-        done = 0 if position > 0 or driver.state.weights.corrupted else self._done
+        done = 0 if position > 0 or driver.state.weights_corrupted else self._done
         try:
             saved, store_error = self._latest_checkpoint(), ""
         except StoreUnreachable as error:  # A memory snapshot is sufficient. Without one, this worker waits below.
@@ -164,7 +164,7 @@ class Restorer:
             skipped += more_skipped
         if found is not None and self._resume_step(found.manifest) < done:
             found = None
-        if found is None and (position > 0 or driver.state.weights.corrupted):
+        if found is None and (position > 0 or driver.state.weights_corrupted):
             raise StateError(
                 "no worker has the state of the run, and this worker no longer has its initial weights",
                 hint="this worker restarts, and the run starts again at step 0; enable checkpoints to avoid this",

@@ -23,6 +23,8 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.ring.collective.server_transport import ServerTransport
+from reknit.worker.ring.collective.shared_buffers import SharedBuffers
+from reknit.worker.ring.collective.sliced_transport import SlicedTransport
 from reknit.worker.ring.collective.transport import TransportChoice
 from reknit.worker.ring.data import random_generators
 from reknit.worker.ring.data.batches import Batches
@@ -187,6 +189,8 @@ class Session:
         # The ring protocol.
         transport = TransportChoice(context.transport, [parameter for _, parameter in tracked.trained()])
         data = DataQueries(schedule.used, batches.samples, batches.order_of, batches.auditable)
+        may_share = bus is not None and context.shared_memory and transport.reduces_in_place and not context.overlap
+        shared = _shared_buffers() if may_share else None
         driver = RingDriver(
             context,
             self._sink,
@@ -197,6 +201,7 @@ class Session:
             block_size=block_size,
             deterministic_kernels=has_deterministic_kernels(parameter for _, parameter in tracked.parameters()),
             rolling_hash=transport.rolling_hash,
+            shared=shared,
         )
         batches.owned = driver.state.slots_of
 
@@ -221,11 +226,13 @@ class Session:
         registration = Registration(driver, tracked, batches, bus, accumulation.schedule)
         may_use_servers = bus is not None and context.transport == "tcp" and context.reduction != "ring"
         servers = ServerPool(context) if may_use_servers else None
+        all_reduce = SlicedTransport(shared) if context.transport == "tcp" else transport.create(driver.interrupted)
+        if servers is not None:
+            exchange = ServerExchange(context, servers, self._sink.post)
+            all_reduce = ServerTransport(exchange, driver.interrupted, all_reduce)
         ring_thread = RingThread(
             driver,
-            transport=transport.create(driver.interrupted)
-            if servers is None
-            else ServerTransport(ServerExchange(context, servers, self._sink.post), driver.interrupted),
+            transport=all_reduce,
             prepare_copy=snapshotter.ready,
             find_checkpoint=restorer.restorable_step,
         )
@@ -338,6 +345,13 @@ class Session:
         if self.bus is not None:
             self.bus.close(_FLUSH_TIMEOUT)
             telemetry.flush()
+
+
+def _shared_buffers() -> SharedBuffers | None:
+    try:
+        return SharedBuffers()
+    except OSError:  # For example, `ulimit -v` limits the address space. The workers then use the ring's links.
+        return None
 
 
 def _loss_of(result: Result) -> float | None:

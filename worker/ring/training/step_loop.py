@@ -505,7 +505,7 @@ class StepLoop:
 
     def _blocks(self, index: int) -> Blocks:
         state = self.driver.state
-        return Blocks(state.config.block_size, state.data.used_slots(index))
+        return Blocks(state.config.block_size, state.used_slots(index))
 
     # Redundant computation.
 

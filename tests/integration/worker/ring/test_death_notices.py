@@ -41,7 +41,7 @@ def send_death_notices(rings: Rings, dead: str) -> None:
 
     def all_notified() -> bool:
         notices.poll(rings.latest)
-        return all(dead in w.driver.state.dead for w in rings.workers.values() if not w.outcome)
+        return all(dead in w.driver.protocol.membership.dead for w in rings.workers.values() if not w.outcome)
 
     try:
         wait_until(all_notified, what=f"all survivors know that {dead} is dead")
@@ -70,8 +70,8 @@ def test_replacement_does_not_inherit_main_process_role(rings: Rings) -> None:
     rings.world("abcd")
     rings.finish("abcd")
     replacement, survivor = (rings.workers[name].driver for name in "ab")
-    replacement.state.incarnation += 1
-    survivor.state.bypassed = ("a",)
+    replacement.protocol.membership.incarnation += 1
+    survivor.protocol.membership.bypassed = ("a",)
     for driver in (replacement, survivor):
         listener = JobEventListener(driver, SimpleNamespace(on_world=lambda *_: None), None, None)
         listener.on_event(SimpleNamespace(event=rings.latest, trace=""))

@@ -66,7 +66,7 @@ def test_joining_worker_corrupted_before_admission_resyncs(make_ring):
         lambda: (
             ring.events(WorkerDiverged)
             and not driver.state.syncing
-            and driver.state.has_state
+            and driver.protocol.joining.has_state
             and driver.state.training_step == driver.state.step
         ),
         what="the divergence is detected and the worker has caught up again",
@@ -133,7 +133,11 @@ def test_random_flips_deaths_and_joins_never_give_wrong_result(make_ring, seed):
             break
         if rng.random() < 0.5 and len(ring.names) > 2:  # Keep two workers, since a single worker cannot detect a flip.
             victim = rng.choice(ring.names)
-            if any(ring[n].driver.state.has_state and ring[n].driver.state.step > 0 for n in ring.names if n != victim):
+            if any(
+                ring[n].driver.protocol.joining.has_state and ring[n].driver.state.step > 0
+                for n in ring.names
+                if n != victim
+            ):
                 ring.names = [n for n in ring.names if n != victim]
                 ring[victim].kill()
         else:

@@ -39,7 +39,7 @@ def test_workers_that_leave_together_have_identical_state(rings):
 
     def over() -> bool:
         # Like the membership service, remove workers that were drained before the others asked to leave.
-        staying = [w.name for w in workers if not w.driver.state.drained]
+        staying = [w.name for w in workers if not w.driver.protocol.leaving.drained]
         if staying and len(staying) < len(workers[0].driver.state.world.members):
             rings.world(staying)
         return all(w.outcome for w in workers)
@@ -77,7 +77,7 @@ def test_last_worker_with_state_stays_until_joining_worker_has_synced(rings, ins
         a.driver.send(ev.LeaveRequested("drain"))
         then = a.driver.state.step
     wait_until(lambda: a.driver.state.step > then + 20, what="a keeps training")
-    assert (a.driver.state.drained, a.outcome) == (False, "")
+    assert (a.driver.protocol.leaving.drained, a.outcome) == (False, "")
     gate.set()
 
     def caught_up() -> bool:
@@ -90,7 +90,7 @@ def test_last_worker_with_state_stays_until_joining_worker_has_synced(rings, ins
 
     wait_until(caught_up, what="b has caught up")
     rings.world(["a", "b"], planned=True)
-    wait_until(lambda: a.driver.state.drained, what="b has the slots")
+    wait_until(lambda: a.driver.protocol.leaving.drained, what="b has the slots")
     rings.world(["b"], planned=True)
     wait_until(lambda: a.outcome.startswith("left"), what="a has left")
     then = b.driver.state.step
@@ -104,12 +104,14 @@ def test_last_worker_does_not_hand_slots_to_drained_worker(rings):
     wait_until(lambda: a.driver.state.step > 2)
     for worker in (a, b):
         worker.driver.send(ev.PlanReceived(Plan(1, 9, (Range(worker="a", first=0, end=4),))))
-    wait_until(lambda: not b.driver.state.own_slots(), what="b has no slots")
+    wait_until(lambda: not b.driver.protocol.log.own_slots(), what="b has no slots")
     b.driver.send(ev.LeaveRequested("drain"))
-    wait_until(lambda: b.driver.state.drained, what="b is idle")
+    wait_until(lambda: b.driver.protocol.leaving.drained, what="b is idle")
     a.driver.send(ev.LeaveRequested("drain"))
-    wait_until(lambda: a.outcome or a.driver.state.drained, what="a has stopped the run or handed over its slots")
-    assert (a.driver.state.drained, a.outcome) == (False, "done")
+    wait_until(
+        lambda: a.outcome or a.driver.protocol.leaving.drained, what="a has stopped the run or handed over its slots"
+    )
+    assert (a.driver.protocol.leaving.drained, a.outcome) == (False, "done")
 
 
 def test_workers_can_leave_after_processing_paused_generation(rings):
@@ -118,7 +120,7 @@ def test_workers_can_leave_after_processing_paused_generation(rings):
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a", "b"], status="paused")
     wait_until(
-        lambda: all(w.driver.state.examined_generation == 2 for w in (a, b)),
+        lambda: all(w.driver.protocol.membership.examined_generation == 2 for w in (a, b)),
         what="both workers have processed the generation",
     )
     for worker in (a, b):
@@ -131,7 +133,7 @@ def test_evicted_worker_leaves_immediately_while_catching_up(rings):
     rings.world(["a", "b"])
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a"])
-    wait_until(lambda: b.registered and b.driver.state.catching_up, what="b is catching up")
+    wait_until(lambda: b.registered and b.driver.protocol.joining.catching_up, what="b is catching up")
     b.driver.send(ev.LeaveRequested("drain"))
     wait_until(lambda: b.outcome.startswith("left"), what="b has left")
     assert a.outcome == ""

@@ -74,7 +74,10 @@ def test_broken_link_triggers_pending_switch_immediately(rings, baseline):
     gate = c.pause_at(5)
     wait_until(lambda: c.paused)
     rings.world(list("abc"), planned=True)
-    assert {a.driver.state.pending_world.generation, b.driver.state.pending_world.generation} == {2}
+    assert {
+        a.driver.protocol.membership.pending_world.generation,
+        b.driver.protocol.membership.pending_world.generation,
+    } == {2}
     a.ring_thread.links.following.abort()
     wait_until(lambda: b.driver.state.generation == 2, what="b has detected the break and switched")
     gate.set()  # c finishes its slots and then finds that its links are closed.
@@ -101,7 +104,7 @@ def test_drained_worker_leaves_at_switch(rings, baseline):
     rings.world(list("abc"))
     wait_until(lambda: b.driver.state.step > 3)
     b.driver.send(ev.LeaveRequested("drain"))
-    wait_until(lambda: b.driver.state.drained)
+    wait_until(lambda: b.driver.protocol.leaving.drained)
     rings.world(list("ac"), planned=True)
     wait_until(lambda: b.outcome.startswith("left"))
     assert set(rings.finish(list("ac"))) == {baseline}

@@ -8,7 +8,7 @@ import pytest
 from reknit.sampling.micro_batch_assignment import covers, split
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.step_agreement import NEVER, StepDecision, StepRequests
-from reknit.worker.ring.protocol import recovery
+from reknit.worker.ring.protocol import recovery_plan
 
 RING = ["a", "b", "c"]
 
@@ -32,7 +32,7 @@ def decision(*requests: StepRequests) -> StepDecision:
     decoded = step_agreement.decode(step_agreement.encode(merged))
     assert decoded == merged
     owners = split(8, RING)
-    decided = recovery.decide_step(merged, owners, 8, generation=1, ring=RING, current=RING)
+    decided = recovery_plan.decide_step(merged, owners, 8, generation=1, ring=RING, current=RING)
     assert step_agreement.decode(step_agreement.encode(decided)) == decided
     return decided
 

@@ -31,8 +31,12 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
 from reknit.worker.ring.protocol.checkpoint_timing import CheckpointPolicy
-from reknit.worker.ring.protocol.recovery import Report
-from reknit.worker.ring.protocol.state_machine import Config, Observations, RingProtocol, Stage
+from reknit.worker.ring.protocol.config import Config
+from reknit.worker.ring.protocol.events import Observations
+from reknit.worker.ring.protocol.recovery_plan import Report
+from reknit.worker.ring.protocol.stages import Stage
+from reknit.worker.ring.protocol.state_machine import RingProtocol
+from reknit.worker.ring.protocol.status import Status
 from reknit.worker.ring.protocol.verification import DataQueries, Mismatch
 from support.ring.protocol_cluster import STEPS, Cluster, Tamper
 
@@ -103,21 +107,21 @@ def test_stopping_worker_leaves_only_after_the_last_checkpoint_request() -> None
     state = training_worker()
     state.handle(ev.StopRequested(awaits_checkpoint=True), 0)
     state.handle(ev.LeaveRequested("stop"), 0)
-    assert state.step_requests(Observations(), 1).leaving == set()
+    assert state.stepping.requests(Observations()).leaving == set()
     state.handle(ev.CheckpointEventReceived(CheckpointRequested(checkpoint="last", at_step=0, reason="")), 1)
-    requests = state.step_requests(Observations(), 1)
+    requests = state.stepping.requests(Observations())
     assert (requests.leaving, requests.checkpoint, requests.stopping) == ({"a"}, "last", True)
 
 
 def test_worker_serves_no_catch_up_stream_while_it_catches_up_itself() -> None:
     state = training_worker()
-    assert state.can_serve_catch_up
+    assert Status(state).can_serve_catch_up
     state.handle(world(3, "bc"), 0)
     state.handle(CANCELLED, 0)
     assert state.next_operation(0) is None
     assert state.next_task(0) == tasks.Rejoin(last_step=-1, has_state=True)
     assert isinstance(state.next_operation(0), op.StartCatchUp)
-    assert not state.can_serve_catch_up
+    assert not Status(state).can_serve_catch_up
 
 
 def start_handshake(state: RingProtocol, generation: int, names: str) -> Report:
@@ -153,14 +157,14 @@ def test_restored_state_is_ignored_when_a_later_handshake_has_started_a_sync() -
 
     announcement = CheckpointRestored(run="run", checkpoint="old", step=100, worker="a", generation=3, chain=0)
     state.handle(ev.StateRestored(100, 0, announcement=announcement), 0)
-    assert (state.step, state.syncing, state.up_to_date) == (150, True, False)
+    assert (state.log.step, state.joining.syncing, state.joining.up_to_date) == (150, True, False)
     assert not any(isinstance(effect, op.Publish) for effect in state.take_effects())
 
 
 def test_handshake_is_repeated_when_a_worker_discards_its_state_after_reporting_it() -> None:
     state = training_worker()
     own = start_handshake(state, 3, "ab")
-    state._discard_state("diverged", Mismatch("a", "weights", 1, 2, "majority"))
+    state.divergence.discard_state("diverged", Mismatch("a", "weights", 1, 2, "majority"))
     state.handle(ev.ReportsReceived((own, dataclasses.replace(own, worker="b"))), 0)
     assert any(isinstance(getattr(effect, "event", None), RingBroken) for effect in state.take_effects())
     assert not start_handshake(state, 4, "ab").current
@@ -177,10 +181,9 @@ def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:
     assert state.take_effects() == [op.Wake()]
 
 
-def test_only_the_protocol_assigns_to_its_state() -> None:
-    assignment = re.compile(r"(driver|shared)\.state\.[\w.]+ [-+|]?= ")
+def test_only_the_runtime_reaches_past_the_read_only_status() -> None:
     sources = Path(reknit.worker.__file__).parent.rglob("*.py")
-    assert [path.name for path in sources if assignment.search(path.read_text())] == []
+    assert {path.parent.name for path in sources if re.search(r"driver\.protocol\b", path.read_text())} == {"runtime"}
 
 
 # ----------------------------------------------------------------------------------------------- A simulated cluster
@@ -190,15 +193,15 @@ When = Callable[[Cluster], object]
 
 def computed(name: str, step: int) -> When:
     """The worker has computed its slots of this step."""
-    return lambda c: c[name].state.step == step and c[name].state.computed_slots()
+    return lambda c: c[name].state.log.step == step and c[name].state.stepping.computed_slots()
 
 
 def committed(name: str, step: int) -> When:
-    return lambda c: c[name].state.step > step
+    return lambda c: c[name].state.log.step > step
 
 
 def in_stage(name: str, stage: Stage, generation: int = 1) -> When:
-    return lambda c: (c[name].state.stage, c[name].state.generation) == (stage, generation)
+    return lambda c: (c[name].state.stages.current, c[name].state.membership.generation) == (stage, generation)
 
 
 def report_death(cluster: Cluster, name: str) -> None:
@@ -255,7 +258,7 @@ SCENARIOS = {
     "graceful leave": Scenario([(committed("b", 1), DRAIN, "b")], "acd", set(), resent=False),
     "join": Scenario([(committed("a", 1), JOIN, "e")], "abcde", set(), transfers="e"),
     "failure of a joining worker": Scenario(
-        [(committed("a", 1), JOIN, "e"), (lambda c: c["e"].state.catching_up, KILL, "e")],
+        [(committed("a", 1), JOIN, "e"), (lambda c: c["e"].state.joining.catching_up, KILL, "e")],
         "abcd",
         recomputed=set(),
         breaks=False,
@@ -285,7 +288,7 @@ def test_cluster_completes_scenario(name: str) -> None:
         assert scenario.resent in (None, cluster.resent > 0)
         assert scenario.breaks in (None, bool(cluster.events(RingBroken)))
         assert bool(cluster.events(RingRepaired)) != cluster.broker_is_up
-        assert all(w.state.step == STEPS for w in workers if w.outcome == "done")
+        assert all(w.state.log.step == STEPS for w in workers if w.outcome == "done")
 
 
 # ------------------------------------------------------------------------------- Mismatches in redundant computation

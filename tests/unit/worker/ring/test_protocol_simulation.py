@@ -12,9 +12,10 @@ import pytest
 
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol import recovery
+from reknit.worker.ring.protocol import recovery_plan
 from reknit.worker.ring.protocol import state_machine as protocol
-from reknit.worker.ring.protocol.state_machine import RingProtocol
+from reknit.worker.ring.protocol.step_log import StepLog
+from reknit.worker.ring.protocol.stepping import Stepping
 from support.ring.protocol_cluster import Cluster
 
 HISTORIES = int(os.environ.get("REKNIT_HISTORIES", "200"))
@@ -58,7 +59,9 @@ def test_protocol_keeps_invariants_under_random_faults() -> None:
         "resent result": sum(cluster.resent > 0 for cluster in clusters),
         "recomputed slot": sum(max(cluster.computations.values()) > 1 for cluster in clusters),
         "state transfer": sum(any(w.loads for w in cluster.workers.values()) for cluster in clusters),
-        "return": sum(any(w.state.incarnation > 1 for w in cluster.workers.values()) for cluster in clusters),
+        "return": sum(
+            any(w.state.membership.incarnation > 1 for w in cluster.workers.values()) for cluster in clusters
+        ),
         "drain": sum(any(w.outcome == "left" for w in cluster.workers.values()) for cluster in clusters),
     }
     assert min(coverage.values()) > HISTORIES / 20, coverage
@@ -68,19 +71,19 @@ def split_all_slots_again(patch: pytest.MonkeyPatch) -> None:
     def reassign(_known, ring, current, slots, spares=()):
         return tuple(r for r in split(slots, [w for w in ring if w in current]) if r.end > r.first), slots
 
-    patch.setattr(recovery, "reassign_slots", reassign)
+    patch.setattr(recovery_plan, "reassign_slots", reassign)
 
 
 def keep_slots_after_commit(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RingProtocol, "_release_slots", lambda _self: None)
+    patch.setattr(StepLog, "release_slots", lambda _self: None)
 
 
 def reduce_without_waiting_for_slots(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RingProtocol, "computed_slots", lambda self: list(self.computed.values()))
+    patch.setattr(Stepping, "computed_slots", lambda self: list(self._log.computed.values()))
 
 
 def forget_wakeup_after_digest(patch: pytest.MonkeyPatch) -> None:
-    patch.setitem(protocol._HANDLERS, ev.DigestComputed, (RingProtocol._on_digest_computed, False))
+    patch.setattr(protocol, "_QUIET_EVENTS", protocol._QUIET_EVENTS | {ev.DigestComputed})
 
 
 @pytest.mark.parametrize(

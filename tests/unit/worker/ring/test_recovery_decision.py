@@ -10,8 +10,8 @@ from reknit.events import Range
 from reknit.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.step_agreement import Plan
-from reknit.worker.ring.protocol import recovery
-from reknit.worker.ring.protocol.recovery import Report, plan_recovery, reassign_slots
+from reknit.worker.ring.protocol import recovery_plan
+from reknit.worker.ring.protocol.recovery_plan import Report, plan_recovery, reassign_slots
 from reknit.worker.ring.protocol.verification import Diverged, Mismatch
 
 
@@ -201,9 +201,9 @@ def test_final_states_diverge_only_against_majority():
     three = [entry(n, 6, weights=1, state=s, finished=True) for n, s in (("a", 8), ("b", 9), ("c", 8))]
     assert [(w.worker, w.what) for w in plan_recovery(three, 8, 3).diverged] == [("b", "state")]
     assert plan_recovery(three[:2], 8, 3).diverged == ()
-    assert recovery.final_states_agree([(1, 8), (1, 9)])
-    assert not recovery.final_states_agree([(1, 8), (1, 9), (1, 8)])
-    assert not recovery.final_states_agree([(1, 8), (2, 8)])
+    assert recovery_plan.final_states_agree([(1, 8), (1, 9)])
+    assert not recovery_plan.final_states_agree([(1, 8), (1, 9), (1, 8)])
+    assert not recovery_plan.final_states_agree([(1, 8), (2, 8)])
 
 
 def test_differing_states_without_majority_raise_mid_run():
@@ -256,7 +256,7 @@ def test_report_round_trips_through_msgpack():
     e = entry("a", 6, owners=ranges("a:0-8"), computed=(1, 2), plan=plan, digest=2**63 + 1)
     from reknit.runtime import msgpack_codec
 
-    assert msgpack_codec.decode(msgpack_codec.encode(e), recovery.Report) == e
+    assert msgpack_codec.decode(msgpack_codec.encode(e), recovery_plan.Report) == e
 
 
 @given(st.lists(st.sampled_from("abcdef"), unique=True, min_size=1, max_size=6), st.data())

@@ -119,7 +119,9 @@ def test_worker_resyncs_when_its_last_result_is_stale_or_wrong(fake_run, chain):
     fake_run.advance(5)
     c = fake_run.add_joining()
     with c.driver.lock:
-        c.driver.state.step, c.driver.state.chain = (3, fake_run.reference.chains[3]) if chain == "right" else (5, 1234)
+        c.driver.protocol.log.step, c.driver.protocol.log.chain = (
+            (3, fake_run.reference.chains[3]) if chain == "right" else (5, 1234)
+        )
     fake_run.follow(c, held=c.driver.state.step - 1)
     fake_run.caught_up(c)
     assert c.loads == [5]

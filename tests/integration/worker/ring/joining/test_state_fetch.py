@@ -40,10 +40,10 @@ class SyncingWorker:
     def wait(self, seconds: float = 30.0) -> StateCopy:
         """Wait for the state copy, check it against the expected state of its step, and return it."""
         try:
-            wait_until(lambda: self.driver.state.pending_load is not None, seconds)
+            wait_until(lambda: self.driver.protocol.joining.pending_load is not None, seconds)
         except AssertionError:
             raise AssertionError(str(self.fetcher.failures)) from None
-        copy = self.driver.state.pending_load
+        copy = self.driver.protocol.joining.pending_load
         assert copy is not None
         self.reference.until(copy.step)
         assert digest(np.frombuffer(copy.memory, np.float32)) == self.reference.digests[copy.step]
@@ -122,7 +122,7 @@ def test_one_copy_serves_several_syncing_workers(fake_run):
         fake_run.advance(1)
         for number, syncing in enumerate(several, 1):
             syncing.start([member.member], at_least=3)
-            wait_until(lambda n=number: len(member.driver.state.copy_requests) == n)
+            wait_until(lambda n=number: len(member.driver.protocol.source.requests) == n)
         fake_run.advance(2)
         for syncing in several:
             assert syncing.wait().step == 3
@@ -134,7 +134,7 @@ def test_one_copy_serves_several_syncing_workers(fake_run):
 
 def test_members_serve_state_after_last_step(fake_run, syncing):
     for m in fake_run.members.values():
-        m.driver.state.total = 3
+        m.driver.protocol.log.total = 3
     fake_run.advance(3)
     syncing.start(members(fake_run), at_least=3)
     assert syncing.wait().step == 3

@@ -31,8 +31,8 @@ def test_no_copy_is_made_for_disconnected_client(fake_run):
         member.member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None
     ) as sock:
         peer_connection.send(sock, {"at_least": 5})
-        wait_until(lambda: member.driver.state.copy_requests)
-    wait_until(lambda: not member.driver.state.copy_requests)
+        wait_until(lambda: member.driver.protocol.source.requests)
+    wait_until(lambda: not member.driver.protocol.source.requests)
     fake_run.advance(6)
     assert member.copied == []
 
@@ -45,13 +45,13 @@ def test_closing_server_cancels_pending_transfers(fake_run):
         member.member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None
     ) as sock:
         peer_connection.send(sock, {"at_least": 5})
-        wait_until(lambda: member.driver.state.copy_requests)
+        wait_until(lambda: member.driver.protocol.source.requests)
         thread = threading.Thread(target=member.close)
         thread.start()
         thread.join(10)
         assert not thread.is_alive()
         del fake_run.members["m0"]
-    assert not member.driver.state.copy_requests
+    assert not member.driver.protocol.source.requests
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_invalid_request_closes_connection(fake_run, message):
         peer_connection.send(sock, message)
         with pytest.raises(peer_connection.Broken):
             peer_connection.receive(sock)
-    assert fake_run.members["m0"].driver.state.copy_requests == []
+    assert fake_run.members["m0"].driver.protocol.source.requests == []
 
 
 def test_copy_invalidated_during_load_is_not_used(fake_run):
@@ -80,7 +80,7 @@ def test_copy_invalidated_during_load_is_not_used(fake_run):
     assert driver.offer_state(second)
     driver.send(ev.StateLoaded(3))
     assert driver.state.syncing
-    assert driver.state.pending_load is second
+    assert driver.protocol.joining.pending_load is second
     driver.send(ev.StateLoaded(8))
     assert not driver.state.syncing
     assert driver.state.training_step == 8

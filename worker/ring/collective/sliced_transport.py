@@ -1,0 +1,171 @@
+"""The all-reduce of a ring whose workers share one host. Each active worker adds one slice of all gradients.
+
+1. The workers all-gather the positions of their sums and of their results in shared memory.
+2. Each active worker adds its slice of all sums, in the canonical order, into its own result.
+3. After a barrier, each worker copies the other slices into its result, and hashes it.
+4. The trailer and the control message pass around the ring as usual.
+
+No worker writes to another's memory, so one that dies or freezes cannot damage a survivor's sums or results. A worker
+that resumes after an eviction may read buffers that were reused. It cannot commit such a result, because step 4
+compares the hashes of all workers. See "One host" in docs/design/ring-worker.md.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+
+import msgspec
+import numpy as np
+import xxhash
+
+from reknit.links.frames import PIECE, Kind
+from reknit.links.link import Link, LinkBroken
+from reknit.links.shared_memory import MIN_PAYLOAD
+from reknit.reduction import addition
+from reknit.reduction.block_sum import Blocks, Target
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.reduction.flat_layout import Chunk, Section
+
+from .all_reduce import Reduction
+from .recovery_collectives import all_gather
+from .shared_buffers import Address, SharedBuffers, map_peer
+from .step_agreement import StepDecision
+
+_CACHE_LINE = 64
+
+
+class _Offer(msgspec.Struct, frozen=True, array_like=True):
+    """The offsets of one worker's buffers for a step."""
+
+    name: str  # See `Address`.
+    result: int
+    sums: tuple[tuple[int, int, int], ...]  # The first slot, the end and the offset of each sum.
+    has_new_shape: bool  # The sums do not have the layout of the previous step.
+
+
+class SlicedTransport:
+    """Adds the gradients in shared memory if all workers can read each other's buffers, and over the ring otherwise.
+
+    Args:
+        buffers: The allocator of this worker's sums and results, or None if they are not in shared memory.
+    """
+
+    def __init__(self, buffers: SharedBuffers | None) -> None:
+        self._buffers = buffers
+        self._link: Link | None = None  # It identifies the ring that the next two attributes belong to.
+        self._has_agreed = False
+        self._memories: dict[str, Buffer] = {}  # Those of all workers by name, or empty if some are unreachable.
+
+    @property
+    def needs_complete_slots(self) -> bool:
+        """Whether the next all-reduce of the same ring cannot start before all of this worker's slots are computed."""
+        return self._link is None or bool(self._memories)
+
+    def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
+        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
+        if work.previous is not self._link or work.previous is None:
+            # The first step of a ring ends a recovery, so it does not wait for the agreement.
+            self._link, self._has_agreed, self._memories = work.previous, False, {}
+            return work.run()
+        if not self._has_agreed:
+            self._memories, self._has_agreed = self._agree(work), True
+        if not self._memories or work.route.last == 0:
+            return work.run()
+        offers = [_decode(payload) for payload in _exchange(work, 1, msgpack_codec.encode(self._offer(work)))]
+        if any(offer.has_new_shape for offer in offers):
+            return work.run()  # The ring announces the new layout, or reports that the workers' layouts differ.
+        digest = self._reduce_gradients(work, offers)
+        return work.conclude(digest, sent=digest.digest(), received=digest.digest())
+
+    def close(self) -> None:
+        """Unmap the buffers of the other workers."""
+        self._memories = {}
+
+    def _agree(self, work: Reduction) -> dict[str, Buffer]:
+        """Map the buffers of all workers, and return them if every worker has succeeded."""
+        assert work.previous is not None
+        gather = functools.partial(all_gather, work.route.place, work.route.size, work.previous, work.following)
+        buffers = self._buffers if work.previous.uses_shared_memory(MIN_PAYLOAD) else None
+        items = gather(None if buffers is None else msgspec.to_builtins(buffers.address))
+        if None in items:
+            return {}
+        addresses = msgspec.convert(items, list[Address])
+        memories = {address.name: memory for address in addresses if (memory := map_peer(address)) is not None}
+        return memories if all(gather(len(memories) == len(addresses))) else {}
+
+    def _offer(self, work: Reduction) -> _Offer:
+        buffers = self._buffers
+        assert buffers is not None
+        own = work.complete_sums() if work.route.own else ()
+        has_new_shape = bool(own) and work.own_shape is not None and not work.own_shape().matches(work.shape)
+        sums = tuple((item.first, item.end, buffers.offset_of(item.buffer)) for item in own)
+        return _Offer(buffers.address.name, buffers.offset_of(work.result), sums, has_new_shape)
+
+    @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
+    def _reduce_gradients(self, work: Reduction, offers: Sequence[_Offer]) -> xxhash.xxh3_64:
+        """Write the sum of the gradients to the result, and return its rolling hash, which lacks only the trailer."""
+        result, place, memories = work.result, work.route.place, self._memories
+        terms = [(range(first, end), memories[o.name][offset:]) for o in offers for first, end, offset in o.sums]
+        slices = _slices(work.shape.sections, tuple(adder for adder, offer in enumerate(offers) if offer.sums))
+        for adder, chunk in slices:
+            if adder == place:
+                _add(work.blocks, chunk, terms, result[chunk.start : chunk.end])
+        _exchange(work, 2, b"")
+        results = [memories[offer.name][offer.result :] for offer in offers]
+        digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
+        for adder, chunk in slices:
+            values = result[chunk.start : chunk.end]
+            if adder != place:
+                values[:] = results[adder][chunk.start : chunk.end]
+            digest.update(values.data)
+        return digest
+
+
+@functools.lru_cache(maxsize=4)
+def _slices(sections: tuple[Section, ...], adders: tuple[int, ...]) -> tuple[tuple[int, Chunk], ...]:
+    """Divide the gradients equally among the given places. Returns the chunks in order, each with its place."""
+    chunks = []
+    for section in (section for section in sections if section.gradients):
+        share = -(-(section.end - section.start) // (len(adders) * _CACHE_LINE)) * _CACHE_LINE
+        for number, adder in enumerate(adders):
+            start = section.start + number * share
+            end = min(start + share, section.end)
+            chunks += [(adder, Chunk(section.dtype, at, min(at + PIECE, end))) for at in range(start, end, PIECE)]
+    return tuple(chunks)
+
+
+def _add(blocks: Blocks, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], out: Buffer) -> None:
+    """Write the canonical sum of one chunk of the terms to `out`."""
+
+    def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
+        return addition.add(chunk.dtype, left, right, out if target == "total" else np.empty_like(out))
+
+    total = blocks.sum([(slots, memory[chunk.start : chunk.end]) for slots, memory in terms], add)
+    if total is not out:
+        out[:] = total
+
+
+def _exchange(work: Reduction, number: int, payload: bytes) -> list[bytes]:
+    """All-gather one payload from each worker, ordered by place. All workers send at once, to save a lap."""
+    previous, following, route = work.previous, work.following, work.route
+    assert previous is not None
+    assert following is not None
+    payloads = [payload] * route.size
+    for hop in range(1, route.size):
+        following.send(Kind.TOKEN, work.step, number, hop, payload)
+        header = previous.receive_header()
+        if (header.kind, header.step, header.piece, header.coverage) != (Kind.TOKEN, work.step, number, hop):
+            raise LinkBroken("previous", f"protocol error: received {header} in exchange {number} of step {work.step}")
+        payload = payloads[route.place - hop] = previous.receive_payload(header)
+    return payloads
+
+
+def _decode(payload: bytes) -> _Offer:
+    try:
+        offer: _Offer = msgpack_codec.decode(payload, _Offer)
+    except WireError as error:
+        raise LinkBroken("previous", str(error)) from error
+    return offer

@@ -1,0 +1,162 @@
+"""Responds to the mismatches that the checks in `verification` find: it resyncs, evicts or fails the run."""
+
+from __future__ import annotations
+
+from reknit.events import JobInexact, JobUnverified, Member, WorkerDiverged, WorkerRefused
+from reknit.runtime.errors import RefusedByJob, UsageError
+from reknit.worker.ring.collective import redundant_computation
+from reknit.worker.ring.collective.redundant_computation import Verdict
+
+from . import events as ev
+from . import instructions as op
+from .config import Config
+from .joining import Joining
+from .membership import Membership
+from .output import Output
+from .stages import Stages
+from .step_log import StepLog
+from .tasks import Result
+from .verification import UPDATE_HINT, AuditState, Diverged, Mismatch, WeightsCheck
+
+
+class Divergence:
+    """Records the training thread's digests, and handles their comparison with those of other workers."""
+
+    def __init__(
+        self,
+        config: Config,
+        output: Output,
+        *,
+        membership: Membership,
+        log: StepLog,
+        stages: Stages,
+        joining: Joining,
+        weights: WeightsCheck,
+        audit: AuditState,
+    ) -> None:
+        self._config = config
+        self._output = output
+        self._membership = membership
+        self._log = log
+        self._stages = stages
+        self._joining = joining
+        self._weights = weights
+        self._audit = audit
+
+    # ----------------------------------------------------------------------------------------------------- Weights
+
+    def on_digest_computed(self, event: ev.DigestComputed) -> None:
+        """Record the digest of the weights, unless they are about to be replaced."""
+        if event.step == self._log.training_step and not self._joining.syncing:
+            self._weights.record(event.step, event.digest, state=event.state, sketch=event.sketch)
+
+    def check_weights(self, step: int, result: Result) -> bool:
+        """Return whether this worker has the weights that a result was computed with. If not, resync or fail."""
+        agreed, own, worker = result.commit.decision.weights, self._weights.digest, self._config.worker
+        if self._weights.compare(step, agreed):
+            return True
+        reason = f"diverged: step {step} was computed with weight digest {agreed:016x}, but this worker has {own:016x}"
+        used = self._log.data.used_slots(step)
+        if sum(r.first < min(r.end, used) for r in result.commit.owners) > 1:  # The owners have compared their weights.
+            self.discard_state(reason, Mismatch(worker, "weights", own, agreed, "majority"))
+        else:  # Either the only owner or this worker is wrong, and the step is already committed.
+            self._output.publish(JobUnverified(run=self._config.run, step=step, worker=worker, reason=reason))
+            hint = (
+                "two workers have no majority to decide which is correct, so the run resumes from its latest checkpoint"
+            )
+            self._output.fail(Diverged(reason, hint=f"{hint}; {UPDATE_HINT}"))
+        return False
+
+    def discard_state(self, reason: str, mismatch: Mismatch) -> None:
+        """Discard this worker's corrupted state, and abort its connections so that the recovery resyncs it."""
+        self._weights.record_corruption(reason, mismatch)
+        self._joining.discard_state()
+        self.report_mismatch(mismatch, self._log.training_step or 0, self._membership.incarnation, self._config.node)
+        self._output.emit(op.RestartCatchUp())
+        self._output.emit(op.AbortLinks())
+        self._output.wake()
+
+    def report_mismatch(self, mismatch: Mismatch, step: int, incarnation: int, node: str) -> None:
+        """Publish that a worker's state differs from the correct one."""
+        self._output.publish(
+            WorkerDiverged(
+                worker=mismatch.worker,
+                incarnation=incarnation,
+                node=node,
+                generation=self._membership.generation,
+                step=step,
+                what=mismatch.what,
+                digest=mismatch.digest,
+                right=mismatch.right,
+                by=mismatch.by,
+                observer=self._config.worker,
+            )
+        )
+
+    # --------------------------------------------------------------------------------------- Redundant computation
+
+    def on_slot_audited(self, event: ev.SlotAudited) -> None:
+        """Record the digests of a micro-batch, unless the weights are about to be replaced."""
+        if not self._joining.syncing:
+            self._audit.record(event.step, event.slot, event.batch, event.gradient, event.caught)
+
+    def handle_passed_audit(self, step: int, verdict: Verdict) -> None:
+        """Handle a comparison that allows the commit. If it has found a difference, mark the run as inexact."""
+        audit, config = self._audit, self._config
+        audit.committed(step, verdict)
+        if verdict.cause == "chance":
+            audit.enabled = False  # The script is not deterministic, so further comparisons would be meaningless.
+        elif verdict.cause != "kernels" or audit.reported_inexact:
+            return
+        if config.worker == verdict.right:
+            audit.reported_inexact = True
+            difference = redundant_computation.describe(verdict, step, self._log.data.samples(step, verdict.slot))
+            incarnation = self._membership.incarnation
+            self._output.publish(
+                JobInexact(run=config.run, worker="", incarnation=incarnation, node=config.node, difference=difference)
+            )
+
+    def handle_failed_audit(self, step: int, verdict: Verdict) -> None:
+        """Handle a mismatch in redundant computation: repeat the comparison on all workers, or evict faulty ones."""
+        stages, worker = self._stages, self._config.worker
+        if verdict.cause == "contested":
+            self._audit.contest(verdict.slot)
+            return
+        compared = self._audit.last_verified_step(verdict.wrong, step)
+        samples = self._log.data.samples(step, verdict.slot)
+        reason = redundant_computation.describe(verdict, step, samples, compared=compared)
+        faulty = worker in verdict.wrong
+        if verdict.cause == "unknown":
+            stages.abort(Diverged(reason, hint=redundant_computation.HINT))
+        elif verdict.cause == "left out" and faulty:
+            hint = (
+                "do not catch the exception; reknit then replaces this worker and recomputes the micro-batch on a "
+                "different one"
+            )
+            stages.abort(UsageError(f"{reason}: {self._audit.caught}", hint=hint))
+        elif verdict.cause == "left out":
+            stages.on_link_failed(ev.LinkFailed("previous", reason))
+        elif faulty:
+            stages.abort(RefusedByJob(reason))
+        else:
+            for member in self._membership.ring_world.members if worker == verdict.right else ():
+                if member.worker in verdict.wrong:
+                    self._report_faulty_member(member, step, verdict, reason)
+            reason = f"diverged: {', '.join(verdict.wrong)} must be evicted"
+            stages.on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
+
+    def _report_faulty_member(self, member: Member, step: int, verdict: Verdict, reason: str) -> None:
+        self._output.publish(
+            WorkerDiverged(
+                worker=member.worker,
+                incarnation=member.incarnation,
+                node=member.node,
+                generation=self._membership.generation,
+                step=step,
+                what="data" if verdict.cause == "data" else "gradient",
+                digest=0,
+                right=0,
+                observer=self._config.worker,
+            )
+        )
+        self._output.publish(WorkerRefused(worker=member.worker, incarnation=member.incarnation, reason=reason))

@@ -1,0 +1,77 @@
+"""The stages after the last step: storing the ledger, comparing the final states, and closing the ring."""
+
+from __future__ import annotations
+
+from . import events as ev
+from . import instructions as op
+from .joining import Joining
+from .membership import Membership
+from .output import Output
+from .recovery_plan import final_states_agree
+from .stages import Stage, Stages
+from .step_log import StepLog
+from .verification import WeightsCheck
+
+
+class Finishing:
+    """Ends a run whose last step has been committed."""
+
+    def __init__(
+        self,
+        output: Output,
+        *,
+        membership: Membership,
+        log: StepLog,
+        stages: Stages,
+        joining: Joining,
+        weights: WeightsCheck,
+    ) -> None:
+        self.finished = False  # All members have agreed on the final state.
+        self._output = output
+        self._membership = membership
+        self._log = log
+        self._stages = stages
+        self._joining = joining
+        self._weights = weights
+
+    def finishing(self) -> op.StoreLedger | None:
+        """Wait for the script to finish the last step. The first member then stores the ledger."""
+        if not self._log.training_finished:
+            if self._membership.interrupted:
+                self._stages.end_ring()
+        elif self._membership.rank == 0:
+            return op.StoreLedger()
+        else:
+            self._stages.enter(Stage.FINAL_CHECK)
+        return None
+
+    def on_ledger_stored(self, _: ev.LedgerStored) -> None:
+        """Continue with the comparison."""
+        self._stages.enter(Stage.FINAL_CHECK)
+
+    def final_check(self) -> op.GatherFinalDigests | None:
+        """Exchange the digests of the final states, once the training thread has computed its own."""
+        membership = self._membership
+        if self._weights.enabled and membership.interrupted:
+            self._stages.end_ring()
+        elif (digest := self._joining.weights_digest()) is not None:
+            return op.GatherFinalDigests(membership.rank, len(membership.ring), digest, self._weights.state)
+        return None
+
+    def on_final_digests_received(self, event: ev.FinalDigestsReceived) -> None:
+        """Close the ring if the final states agree, and otherwise start a recovery."""
+        if final_states_agree(event.digests):
+            self._stages.enter(Stage.CLOSING)
+        else:
+            reason = f"diverged: the workers have different states after step {self._log.total - 1}"
+            self._stages.on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
+
+    def closing(self) -> op.SendGoodbye:
+        """Tell the next worker that the run is complete."""
+        return op.SendGoodbye(self._log.total)
+
+    def on_goodbye_sent(self, _: ev.GoodbyeSent) -> None:
+        """Stop the ring thread."""
+        self.finished = True
+        self._output.enter("finish")
+        self._stages.enter(Stage.STOPPED)

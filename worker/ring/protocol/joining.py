@@ -1,0 +1,170 @@
+"""How a worker obtains the training state: by restoring it, by copying it from a peer, or by catching up."""
+
+from __future__ import annotations
+
+from reknit.events import Range, WorldChanged
+
+from . import events as ev
+from . import instructions as op
+from . import tasks
+from .output import Output
+from .step_log import StepLog
+from .tasks import StateCopy
+from .verification import AuditState, WeightsCheck
+
+
+class Joining:
+    """Tracks whether this worker has the state of the run, and its progress in obtaining that state."""
+
+    def __init__(self, output: Output, log: StepLog, weights: WeightsCheck, audit: AuditState) -> None:
+        self.has_state = False  # The weights and the results reach the step in progress. An eviction keeps this.
+        self.up_to_date = False  # In addition, that state is known to be the state of the run.
+        self.syncing = False  # The weights are invalid until a copy of the state is loaded.
+        self.catching_up = False  # This worker follows the run from outside the ring.
+        self.pending_load: StateCopy | None = None
+        self.initial_digest = 0  # 0 once the initial state has been replaced by a received one.
+        self.restorable = -1  # The number of steps in the latest saved state that this worker can restore.
+        self._output = output
+        self._log = log
+        self._weights = weights
+        self._audit = audit
+        self._first_step = 0  # The step at which the training thread starts.
+        self._restore_requested = False
+        self._sync_from = 0  # The first result that was queued while syncing.
+        self._received: tuple[int, int] | None = None  # The step and hash of a copy received since the last handshake.
+
+    @property
+    def last_step(self) -> int:
+        """The latest step whose result this worker's state contains or can reach, or -1."""
+        return self._log.step - 1 if self.has_state else -1
+
+    @property
+    def training_at_step(self) -> bool:
+        """Whether the training thread has valid weights for the step in progress."""
+        return self._log.training_step == self._log.step and not self.syncing
+
+    def weights_digest(self) -> int | None:
+        """Return the digest of the weights for the step in progress, 0 if they are not compared, or None if pending."""
+        weights = self._weights
+        if not weights.enabled:
+            return 0
+        return weights.digest if self.training_at_step and weights.step == self._log.step else None
+
+    def load_task(self) -> tasks.Restore | tasks.Load | None:
+        """Return the task that replaces the training thread's state, if one is due."""
+        if self._restore_requested:
+            return tasks.Restore()
+        return None if self.pending_load is None else tasks.Load(self.pending_load)
+
+    def begin_task(self) -> tasks.Begin | None:
+        """Return the task that starts training, once the state is valid."""
+        # The ring may already be past `_first_step`. The training thread then applies the queued results.
+        return tasks.Begin(self._first_step) if self.up_to_date and not self.syncing else None
+
+    def confirm_state(self) -> None:
+        """Record that the handshake has found this worker's state to be the state of the run."""
+        self.up_to_date = self.has_state = True
+
+    def doubt_state(self) -> None:
+        """Record that the run may have continued differently without this worker."""
+        self.up_to_date = False
+
+    def discard_state(self) -> None:
+        """Record that the weights are invalid."""
+        self.up_to_date = self.has_state = False
+        self.syncing = True
+
+    # --------------------------------------------------------------------------------------------------- Restoring
+
+    def on_initialized(self, event: ev.Initialized) -> None:
+        """Record the initial state that the script has built."""
+        self.initial_digest, self.restorable = event.digest, event.restorable
+
+    def add_restorable(self, step: int) -> None:
+        """Record that this worker can restore a state with `step` steps."""
+        self.restorable = max(self.restorable, step)
+
+    def provide_state(self) -> bool:
+        """Provide the state for a ring without one. Returns True if it is in memory, and else requests a restore."""
+        self.up_to_date = self.has_state and self._log.step >= max(1, self.restorable)
+        self._restore_requested |= not self.up_to_date
+        return self.up_to_date
+
+    def cancel_restore(self) -> None:
+        """Withdraw the request for a restore."""
+        self._restore_requested = False
+
+    def accept_restored(self, event: ev.StateRestored) -> bool:
+        """Continue from a restored state, and return whether it was still needed."""
+        if self.syncing and not self._restore_requested:
+            return False  # During the restore, a later handshake chose a different worker's state.
+        if event.announcement is not None:
+            self._output.publish(event.announcement)
+        self._restore_requested = self.syncing = False
+        self.pending_load = self._received = None
+        self._weights.invalidate()
+        self._first_step = event.step
+        self._log.move_to(event.step, event.chain)
+        self.confirm_state()
+        return True
+
+    # ----------------------------------------------------------------------------------------------------- Syncing
+
+    def start_syncing(self, step: int, owners: tuple[Range, ...], chain: int) -> None:
+        """Discard everything that depends on this worker's weights, and queue the results from `step` on."""
+        self.discard_state()
+        self._weights.reset_for_sync()
+        self._audit.reset_for_sync()
+        self._sync_from = step
+        self.pending_load = self._received = None
+        self._log.restart_at(step, owners, chain)
+        self._output.enter("sync")
+        self._output.emit(op.RewindLedger(step))
+
+    def on_state_received(self, event: ev.StateReceived) -> None:
+        """Accept a peer's copy of the state if the queued results continue it."""
+        copy = event.copy
+        if not self.syncing or copy.step < self._sync_from:
+            return
+        self.pending_load, self._received = copy, (copy.step, copy.chain)
+        self.confirm_state()
+        self.initial_digest = 0
+        self._weights.corrupted = False
+
+    def on_state_loaded(self, event: ev.StateLoaded) -> None:
+        """End the sync, unless it has restarted during the load, in which case another copy follows."""
+        is_awaited = self.pending_load is not None and self.pending_load.step == event.step
+        self._log.move_training_to(event.step, abandons_slots=is_awaited)
+        if is_awaited:
+            self.pending_load = None
+            self.syncing = False
+            self._weights.invalidate()
+            self._log.release_results_before(event.step)
+
+    def skip_to_received_state(self) -> None:
+        """Before a handshake, advance to a received state that is ahead of the results from the broken ring."""
+        received, self._received = self._received, None
+        if received is not None and self.up_to_date and received[0] > self._log.step:
+            self._log.release_slots()
+            self._log.clear_assignment()
+            self._log.move_to(*received)
+
+    # ------------------------------------------------------------------------------------------------- Catching up
+
+    def start_catching_up(self, world: WorldChanged) -> op.StartCatchUp:
+        """Follow the members of a generation that does not include this worker."""
+        self.catching_up = True
+        return op.StartCatchUp(world.members, world.generation, self._log.step - 1 if self.has_state else None)
+
+    def on_catch_up_restarted(self, event: ev.CatchUpRestarted) -> None:
+        """Wait for a new copy of the state."""
+        self.start_syncing(event.step, (), event.chain)
+
+    def followed_result(self) -> None:
+        """Record that a result has continued this worker's rolling hash, which proves that its state is the run's."""
+        self.up_to_date = self.has_state and not self.syncing
+
+    def finish_catching_up(self, *, complete: bool) -> None:
+        """Stop following the run. `complete` means that all results of the earlier generations have arrived."""
+        self.catching_up = False
+        self.up_to_date = self.has_state and (self.up_to_date or complete)

@@ -1,0 +1,138 @@
+"""Tracks the generations that a worker has received, and the ring that it currently belongs to."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+import msgspec
+
+from reknit.events import Member, WorldChanged
+from reknit.run.ring_repair_without_broker import ConfirmedExit, bypassed_members
+
+from . import instructions as op
+from .config import Config
+from .output import Output
+
+
+class Membership:
+    """One worker's view of the job's membership."""
+
+    def __init__(self, config: Config, output: Output, incarnation: int) -> None:
+        self.incarnation = incarnation
+        self.world: WorldChanged | None = None  # The latest generation that has taken effect, of any status.
+        self.pending_world: WorldChanged | None = None  # A graceful change that waits for a step boundary.
+        self.dead: tuple[str, ...] = ()  # The members of `world` that agents have reported as failed.
+        self.generation = 0  # The generation of the current ring.
+        self.bypassed: tuple[str, ...] = ()  # The members of that generation that the current ring excludes.
+        self.ring_world = WorldChanged(generation=0, run=config.run, status="running", members=())
+        self.ring: tuple[str, ...] = ()  # The names of the members of `ring_world`, which omits bypassed workers.
+        self.nodes: dict[str, str] = {}  # The nodes of the members of the latest ring that has recovered.
+        self.evicted = False  # A generation has excluded this worker, and it has not registered again yet.
+        self.examined_generation = 0  # The latest generation in which this worker was found to have no part.
+        self.closed = False
+        self._config = config
+        self._output = output
+        self._admitted = False  # Some generation has included this incarnation.
+        self._deaths: set[ConfirmedExit] = set()
+
+    @property
+    def latest_generation(self) -> int:
+        """The highest generation that this worker has received."""
+        latest = self.pending_world or self.world
+        return latest.generation if latest else 0
+
+    @property
+    def outdated(self) -> bool:
+        """Whether the ring must be rebuilt, because the membership has changed or more workers have failed."""
+        world = self.world
+        return world is not None and (world.generation, len(self.dead)) > (self.generation, len(self.bypassed))
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether operations on the current ring must be canceled, due to a membership change or a shutdown."""
+        return self.closed or self.outdated
+
+    @property
+    def rank(self) -> int:
+        """This worker's position in the current ring."""
+        return self.ring.index(self._config.worker)
+
+    def neighbor(self, offset: int) -> str:
+        """Return the worker that is `offset` positions after this one in the current ring."""
+        return self.ring[(self.rank + offset) % len(self.ring)]
+
+    def member_of(self, world: WorldChanged) -> Member | None:
+        """Return this incarnation's entry in a generation, if it has one."""
+        identity = self._config.worker, self.incarnation
+        return next((member for member in world.members if (member.worker, member.incarnation) == identity), None)
+
+    def too_few(self, staying: Collection[str]) -> bool:
+        """Return whether the given members of the ring are on too few nodes to continue."""
+        return len({self.nodes[worker] for worker in staying}) < self._config.min_nodes
+
+    def is_new(self, world: WorldChanged) -> bool:
+        """Return whether a generation belongs to this run, and is later than all that this worker has received."""
+        return world.run == self._config.run and world.generation > self.latest_generation
+
+    def receive(self, world: WorldChanged, *, is_training: bool) -> bool:
+        """Record a new generation, and return whether it takes effect before the next step boundary."""
+        self._admitted |= self.member_of(world) is not None
+        # A graceful change can only wait while the ring is training. A worker that is still connecting or recovering
+        # would wait forever for members that have already switched.
+        if world.planned and is_training and not self.interrupted:
+            self.pending_world = world
+            return False
+        self.pending_world = None
+        self._set_world(world)
+        self._output.emit(op.AbortLinks(before=world.generation))
+        return True
+
+    def receive_deaths(self, deaths: Iterable[ConfirmedExit]) -> None:
+        """Record failures that an agent has reported, and abort the ring if it has to bypass further members."""
+        self._deaths.update(deaths)
+        if self.world is not None:
+            self._set_world(self.world)
+        if self.outdated:
+            self._output.emit(op.AbortLinks())
+
+    def activate_pending_world(self) -> None:
+        """Let a graceful change take effect."""
+        if self.pending_world is not None:
+            self._set_world(self.pending_world)
+            self.pending_world = None
+
+    def enter_ring(self, world: WorldChanged) -> None:
+        """Make the members of a generation that have not failed the current ring."""
+        self.generation, self.bypassed = world.generation, self.dead
+        members = tuple(member for member in world.members if member.worker not in self.bypassed)
+        self.ring_world = msgspec.structs.replace(world, members=members)
+        self.ring = tuple(member.worker for member in members)
+        self._output.emit(op.EnterGeneration(world.generation))
+
+    def ring_recovered(self) -> None:
+        """Record that the current ring is ready to train."""
+        self.nodes = {member.worker: member.node for member in self.ring_world.members}
+
+    def stay_outside(self, world: WorldChanged) -> bool:
+        """Record that this worker does not train in a generation, and return whether the generation evicts it."""
+        self.examined_generation = world.generation
+        evicts = self._admitted and self.member_of(world) is None
+        self.evicted |= evicts
+        return evicts
+
+    def start_incarnation(self) -> None:
+        """Start a new incarnation after an eviction."""
+        self.evicted = self._admitted = False
+        self.incarnation += 1
+        self.examined_generation = 0
+        self._output.wake()
+
+    def close(self) -> None:
+        """Abort the ring for good."""
+        self.closed = True
+        self._output.emit(op.AbortLinks())
+
+    def _set_world(self, world: WorldChanged) -> None:
+        self.world = world
+        self.dead = bypassed_members(world, self._deaths, self._config.min_nodes)
+        self._output.wake()

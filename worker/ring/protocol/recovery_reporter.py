@@ -1,0 +1,98 @@
+"""Measures each recovery of the ring, and emits its spans and events. It does not affect the protocol."""
+
+from __future__ import annotations
+
+from reknit.events import RingLinked, RingRecovered, RingRepaired
+from reknit.worker.ring.collective.step_agreement import Committed
+
+from . import instructions as op
+from .membership import Membership
+from .output import Output
+from .recovery_plan import RecoveryPlan
+
+
+class RecoveryReporter:
+    """Records the times of the phases of a recovery, from the stall to the first commit of the new ring."""
+
+    def __init__(self, worker: str, output: Output, membership: Membership) -> None:
+        self.latest_trace = ""  # The trace of the latest membership change.
+        self.awaits_first_commit = False
+        self._worker = worker
+        self._output = output
+        self._membership = membership
+        self._trace = ""  # The trace of the current ring.
+        self._connect_start = self._connect_end = 0.0
+        self._last_break: tuple[float, str] | None = None  # The time and the cause of a break that was reported.
+        self._stalled_since: float | None = None
+
+    def membership_changed(self, trace: str) -> None:
+        """Record the trace of a new generation."""
+        self.latest_trace = trace
+
+    def stalled(self) -> None:
+        """Record that the ring has stopped committing steps. The recovery is measured from the first such call."""
+        if self._stalled_since is None:
+            self._stalled_since = self._output.now
+
+    def broken(self, cause: str) -> None:
+        """Record that this worker has reported a broken link."""
+        self._last_break = self._output.now, cause
+
+    def entered_ring(self) -> None:
+        """Select the trace for a new ring. A ring that is repaired without the broker is not traced."""
+        self._trace = "" if self._membership.bypassed else self.latest_trace
+
+    def connecting(self) -> None:
+        """Record that this worker starts to connect to its neighbors."""
+        self._connect_start = self._output.now
+
+    def connected(self) -> None:
+        """Record that this worker has connected to its neighbors."""
+        self._connect_end = self._output.now
+
+    def recovered(self, plan: RecoveryPlan) -> None:
+        """Emit the spans and the `RingLinked` event of a ring that has been rebuilt and is ready to train."""
+        output, membership = self._output, self._membership
+        self.awaits_first_commit = True
+        if membership.bypassed:
+            self.stalled()  # This ensures that its first commit is reported.
+            return
+        start, connected, trace = self._connect_start, self._connect_end, self._trace
+        if self._last_break is not None:
+            output.emit(op.RecordSpan("ring.broken", self._last_break[0], start, trace, error=self._last_break[1]))
+            self._last_break = None
+        size = {"generation": membership.generation, "members": len(membership.ring)}
+        output.emit(op.RecordSpan("ring.link", start, connected, trace, size))
+        attributes: dict[str, str | int] = {"decision": plan.description, "step": plan.step}
+        output.emit(op.RecordSpan("ring.handshake", connected, output.now, trace, attributes))
+        linked = RingLinked(
+            worker=self._worker,
+            incarnation=membership.incarnation,
+            generation=membership.generation,
+            step=plan.step,
+            link_seconds=connected - start,
+            handshake_seconds=output.now - connected,
+            decision=plan.description,
+        )
+        output.publish(linked, trace)
+
+    def committed(self, commit: Committed, start: float, *, publish: bool) -> None:
+        """Report the first step that a rebuilt ring commits. With `publish`, also publish the recovery time."""
+        output, bypassed = self._output, self._membership.bypassed
+        if self.awaits_first_commit:
+            self.awaits_first_commit = False
+            attributes = {"step": commit.step, "computed_again": commit.computed_again}
+            output.emit(op.RecordSpan("ring.first_commit", start, output.now, self._trace, attributes))
+        if self._stalled_since is None:
+            return
+        seconds, self._stalled_since = output.now - self._stalled_since, None
+        worker, generation, step = self._worker, commit.generation, commit.step
+        if publish and bypassed:
+            output.publish(
+                RingRepaired(worker=worker, generation=generation, without=bypassed, step=step, seconds=seconds)
+            )
+        elif publish:
+            recovered = RingRecovered(
+                worker=worker, generation=generation, step=step, seconds=seconds, computed_again=commit.computed_again
+            )
+            output.publish(recovered, self._trace)

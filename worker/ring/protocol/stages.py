@@ -1,0 +1,104 @@
+"""The stages of the ring thread, and the ways in which a ring ends."""
+
+from __future__ import annotations
+
+import enum
+
+from reknit.events import RingBroken
+
+from . import events as ev
+from .membership import Membership
+from .output import Output
+from .recovery_reporter import RecoveryReporter
+from .step_log import StepLog
+from .verification import WeightsCheck
+
+
+class Stage(enum.Enum):
+    """The states of the ring thread. A failed or canceled operation returns to `IDLE` from any state."""
+
+    IDLE = enum.auto()  # Waiting for a running generation that includes this worker.
+    JOINING = enum.auto()  # Reading the rest of the catch-up stream.
+    CONNECTING = enum.auto()
+    HANDSHAKE = enum.auto()
+    PREPARING_RESTORE = enum.auto()  # No member has the state, and this worker has to provide it.
+    RESTORING = enum.auto()  # Waiting for the training thread to restore the state.
+    AWAITING_DIGEST = enum.auto()  # The handshake needs this worker's vote on the weights.
+    STARTING_SYNC = enum.auto()  # This worker needs a copy of the state.
+    RESENDING = enum.auto()  # Some member has missed the latest result.
+    REDUCING = enum.auto()
+    DRAINING = enum.auto()  # The members have agreed on a graceful membership change.
+    SWITCHING = enum.auto()  # Waiting for the generation that they have agreed on.
+    FINISHING = enum.auto()  # Waiting for the script to finish the last step, and for the ledger.
+    FINAL_CHECK = enum.auto()  # Comparing the members' final states.
+    CLOSING = enum.auto()
+    STOPPED = enum.auto()
+
+
+class Stages:
+    """The current stage of the ring thread. It handles the failure of an operation in the same way for all stages."""
+
+    def __init__(
+        self, output: Output, membership: Membership, log: StepLog, weights: WeightsCheck, reporter: RecoveryReporter
+    ) -> None:
+        self.current = Stage.IDLE
+        self._output = output
+        self._membership = membership
+        self._log = log
+        self._weights = weights
+        self._reporter = reporter
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the ring has recovered, and has not ended since."""
+        return self.current in (Stage.REDUCING, Stage.DRAINING, Stage.SWITCHING)
+
+    def enter(self, stage: Stage) -> None:
+        """Move to a stage."""
+        self.current = stage
+
+    def end_ring(self) -> None:
+        """Give up the current ring, and wait for the next generation."""
+        self.current = Stage.IDLE
+        self._weights.requested = False
+        self._membership.activate_pending_world()
+        self._output.wake()
+
+    def abort(self, error: Exception) -> None:
+        """Stop the ring thread, and make the training thread raise an error."""
+        self._output.fail(error)
+        self.current = Stage.STOPPED
+
+    def on_link_failed(self, failure: ev.LinkFailed) -> None:
+        """End the ring. Report the failure, unless a membership change explains it."""
+        if failure.orderly and self._log.training_finished:  # The neighbor has seen that all final states agree.
+            self.end_ring()
+            self.current = Stage.CLOSING
+            return
+        self._reporter.stalled()
+        self._output.enter("wait")
+        if not self._membership.interrupted and self._membership.pending_world is None:
+            self._report_broken_link(failure)
+        self.end_ring()
+
+    def _report_broken_link(self, failure: ev.LinkFailed) -> None:
+        membership, mismatch = self._membership, self._weights.mismatch
+        if mismatch or failure.invalidated:  # This worker has aborted the link itself.
+            failure = ev.LinkFailed(failure.side, mismatch or failure.invalidated, diverged=bool(mismatch))
+        elif failure.send_error:
+            failure = ev.LinkFailed("next", failure.send_error)
+        peer = membership.neighbor(-1 if failure.side == "previous" else 1)
+        self._output.publish(
+            RingBroken(
+                worker=self._log.worker,
+                incarnation=membership.incarnation,
+                generation=membership.generation,
+                step=self._log.step,
+                peer=peer,
+                side="previous" if failure.side == "previous" else "next",
+                error=failure.reason,
+                unmade=failure.unmade,
+                diverged=failure.diverged,
+            )
+        )
+        self._reporter.broken(f"{peer}: {failure.reason}")

@@ -1,0 +1,212 @@
+"""The read-only view of the ring protocol that the rest of the worker uses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from reknit.events import Range, WorldChanged
+from reknit.reduction.block_sum import SlotSum
+from reknit.worker.reduction.flat_layout import Shape
+
+from .config import Config
+from .events import Phase
+from .state_machine import RingProtocol
+from .tasks import Result
+
+
+class Status:
+    """The current state of a `RingProtocol`. To change it, send an event."""
+
+    __slots__ = ("_protocol",)
+
+    def __init__(self, protocol: RingProtocol) -> None:
+        self._protocol = protocol
+
+    @property
+    def config(self) -> Config:
+        """The settings of the protocol."""
+        return self._protocol.config
+
+    @property
+    def incarnation(self) -> int:
+        """The incarnation of this worker, which increases when it registers again after an eviction."""
+        return self._protocol.membership.incarnation
+
+    @property
+    def world(self) -> WorldChanged | None:
+        """The latest generation that has taken effect, of any status."""
+        return self._protocol.membership.world
+
+    @property
+    def generation(self) -> int:
+        """The generation of the current ring."""
+        return self._protocol.membership.generation
+
+    @property
+    def bypassed(self) -> tuple[str, ...]:
+        """The failed members of that generation, which the current ring excludes."""
+        return self._protocol.membership.bypassed
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether a membership change or a shutdown has interrupted the current ring. The lock need not be held."""
+        return self._protocol.membership.interrupted
+
+    @property
+    def closed(self) -> bool:
+        """Whether the training session has been closed."""
+        return self._protocol.membership.closed
+
+    @property
+    def trace(self) -> str:
+        """The trace context of the latest membership change, to which recovery spans are added."""
+        return self._protocol.reporter.latest_trace
+
+    @property
+    def phase(self) -> Phase:
+        """The activity that heartbeats report."""
+        return self._protocol.output.phase
+
+    @property
+    def phase_since(self) -> float:
+        """The monotonic time at which that activity began."""
+        return self._protocol.output.phase_since
+
+    @property
+    def error(self) -> BaseException | None:
+        """The fatal error that the training thread raises when it requests its next task."""
+        return self._protocol.output.error
+
+    @property
+    def step(self) -> int:
+        """The step in progress."""
+        return self._protocol.log.step
+
+    @property
+    def training_step(self) -> int | None:
+        """The training thread's step, or None before it has a state."""
+        return self._protocol.log.training_step
+
+    @property
+    def total(self) -> int:
+        """The run ends with the state before this step."""
+        return self._protocol.log.total
+
+    @property
+    def chain(self) -> int:
+        """The rolling hash of all results before `step`."""
+        return self._protocol.log.chain
+
+    @property
+    def owners(self) -> tuple[Range, ...]:
+        """The slot assignment of `step`."""
+        return self._protocol.log.owners
+
+    @property
+    def shape(self) -> Shape:
+        """The shape of the latest result."""
+        return self._protocol.log.shape
+
+    @property
+    def slot_shape(self) -> Shape:
+        """The shape of the slots that the training thread computes."""
+        return self._protocol.log.slot_shape
+
+    @property
+    def computed(self) -> Mapping[int, SlotSum]:
+        """This worker's finished slots of `step`, and the sum that contains each."""
+        return self._protocol.log.computed
+
+    @property
+    def results(self) -> Mapping[int, Result]:
+        """The results that are not applied yet, and always the latest one."""
+        return self._protocol.log.results
+
+    @property
+    def ended_by(self) -> frozenset[str]:
+        """The workers whose scripts have ended the run early."""
+        return self._protocol.log.ended_by
+
+    @property
+    def data_exhausted(self) -> bool:
+        """Whether the run ends because its data stream has ended."""
+        return self._protocol.log.data_exhausted
+
+    @property
+    def up_to_date(self) -> bool:
+        """Whether this worker's state is known to be the state of the run."""
+        return self._protocol.joining.up_to_date
+
+    @property
+    def syncing(self) -> bool:
+        """Whether the weights are invalid until a copy of the state is loaded."""
+        return self._protocol.joining.syncing
+
+    @property
+    def weights_corrupted(self) -> bool:
+        """Whether the weights are known to be wrong."""
+        return self._protocol.weights.corrupted
+
+    @property
+    def script_mismatches(self) -> int:
+        """How often a mismatch of the weights was attributed to this worker's script."""
+        return self._protocol.weights.script_mismatches
+
+    @property
+    def leave_reason(self) -> str:
+        """Why this worker is leaving, or an empty string."""
+        return self._protocol.leaving.reason
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the whole run was asked to stop."""
+        return self._protocol.leaving.stopping
+
+    @property
+    def exit_reason(self) -> str:
+        """Why this worker is out of the run for good, or an empty string."""
+        return self._protocol.leaving.exit_reason
+
+    @property
+    def finished(self) -> bool:
+        """Whether all members have agreed on the final state."""
+        return self._protocol.finishing.finished
+
+    @property
+    def saved_step(self) -> int:
+        """The number of steps in the latest checkpoint that is known to be on disk."""
+        return self._protocol.checkpoints.before_leaving.saved
+
+    @property
+    def is_writing_offline(self) -> bool:
+        """Whether this worker is writing a checkpoint without the checkpoint service."""
+        return bool(self._protocol.checkpoints.offline.writing)
+
+    @property
+    def can_serve_catch_up(self) -> bool:
+        """Whether this worker may stream results to a joining worker.
+
+        A worker that is catching up itself may not, because two such workers could wait for each other forever.
+        """
+        joining = self._protocol.joining
+        return joining.has_state and not (joining.syncing or joining.catching_up or self.closed)
+
+    def used_slots(self, step: int) -> int:
+        """Return the number of slots of a step that contain samples."""
+        return self._protocol.log.data.used_slots(step)
+
+    def slots_of(self, step: int) -> list[int]:
+        """Return the indices of this worker's nonempty micro-batches in `step`. The lock need not be held."""
+        return self._protocol.log.slots_of(step)
+
+    def digests(self, step: int) -> tuple[int, int]:
+        """Return the digests of the weights and of the optimizer state in `step`. A missing digest is 0."""
+        return self._protocol.weights.digest_of(step), self._protocol.weights.state
+
+    def lost_writers(self, checkpoint: str) -> tuple[str, ...] | None:
+        """Return the lost writers of a checkpoint that the checkpoint service has canceled, or else None."""
+        return self._protocol.checkpoints.before_leaving.cancellation(checkpoint)
+
+    def checkpoint_wait(self, now: float) -> float:
+        """Return how many more seconds this worker may wait for its last checkpoint to be written."""
+        return self._protocol.checkpoints.before_leaving.remaining(now)

@@ -1,0 +1,205 @@
+"""Stores the committed results that a worker still needs, and its slots of the step in progress."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from reknit.events import Range
+from reknit.reduction.block_sum import SlotSum
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.step_agreement import Plan, SlotNote
+
+from . import events as ev
+from . import instructions as op
+from .membership import Membership
+from .output import Output
+from .tasks import Compute, Result
+from .verification import DataQueries
+
+
+class StepLog:
+    """The position of one worker in the sequence of steps. It owns the buffers of the results and of the slots."""
+
+    def __init__(
+        self, worker: str, data: DataQueries, output: Output, membership: Membership, *, shape: Shape, total: int
+    ) -> None:
+        self.worker = worker
+        self.data = data
+        self.step = 0  # The step in progress. This worker has the results of all earlier steps that it needs.
+        self.training_step: int | None = None  # The training thread's step, or None before it has a state.
+        self.total = total  # The run ends with the state before this step.
+        self.ended_by: frozenset[str] = frozenset()  # The workers whose scripts have ended the run early.
+        self.data_exhausted = False
+        self.chain = 0  # The rolling hash of all results before `step`.
+        self.owners: tuple[Range, ...] = ()  # The slot assignment of `step`.
+        self.shape = shape  # The shape of the latest result.
+        self.slot_shape = shape  # The shape of the slots that the training thread computes.
+        self.computed: dict[int, SlotSum] = {}  # This worker's finished slots of `step`, and the sum that has each.
+        self.notes: dict[int, SlotNote] = {}
+        self.results: dict[int, Result] = {}  # The results that are not applied yet, and always the latest one.
+        self._output = output
+        self._membership = membership
+        self._plan: Plan | None = None
+        self._computing: set[int] = set()
+        self._orphans: set[int] = set()
+        self._own_slots: tuple[int, tuple[Range, ...], list[int]] = -1, (), []
+
+    # ----------------------------------------------------------------------------------------------------- Queries
+
+    @property
+    def generation(self) -> int:
+        """The generation in which the step in progress is computed."""
+        return self._membership.generation
+
+    @property
+    def plan(self) -> Plan | None:
+        """The latest assignment that the shards service has proposed for the current generation."""
+        return self._plan if self._plan is not None and self._plan.generation == self.generation else None
+
+    @property
+    def training_finished(self) -> bool:
+        """Whether the script has finished the last step."""
+        return self.training_step is not None and self.training_step >= self.total
+
+    def slots_of(self, step: int) -> list[int]:
+        """Return the indices of this worker's nonempty micro-batches in `step`. The lock need not be held."""
+        used = self.data.used_slots(step)
+        return [slot for r in self.owners if r.worker == self.worker for slot in range(r.first, min(r.end, used))]
+
+    def own_slots(self) -> list[int]:
+        """Return the indices of this worker's nonempty micro-batches in the current step, in order."""
+        step, owners, slots = self._own_slots  # The result is cached, because each step needs it about ten times.
+        if step != self.step or owners is not self.owners:
+            step, owners = self.step, self.owners
+            slots = self.slots_of(step)
+            self._own_slots = step, owners, slots
+        return slots
+
+    def free_slot(self) -> int | None:
+        """Return the first of this worker's slots in the current step that the training thread has not started."""
+        if self.step < self.total:
+            for slot in self.own_slots():
+                if slot not in self.computed and slot not in self._computing:
+                    return slot
+        return None
+
+    # ------------------------------------------------------------------------------------------------------- Slots
+
+    def on_plan_received(self, event: ev.PlanReceived) -> None:
+        """Keep an assignment from the shards service if it is the latest."""
+        plan, known = event.plan, self._plan
+        if known is None or (plan.generation, plan.version) > (known.generation, known.version):
+            self._plan = plan
+
+    def on_slot_abandoned(self, event: ev.SlotAbandoned) -> None:
+        """Make a slot free again."""
+        self._computing.discard(event.slot)
+
+    def on_slot_shape_changed(self, event: ev.SlotShapeChanged) -> None:
+        """Record the layout of the slots that follow."""
+        self.slot_shape = event.shape
+
+    def start_slot(self, slot: int) -> Compute:
+        """Assign a free slot to the training thread."""
+        self._computing.add(slot)
+        return Compute(self.step, slot, slot in self._orphans)
+
+    def add_slots(self, event: ev.SlotsComputed, *, valid: bool) -> bool:
+        """Store a sum of slots, or release it if it is not `valid` or not needed. Returns whether it was stored."""
+        slots = event.sum.slots
+        self._computing.difference_update(slots)
+        missing = set(self.own_slots()) - self.computed.keys()
+        if event.step != self.step or not missing.issuperset(slots) or not valid:
+            # A recovery has made some of these slots obsolete. A sum cannot be divided, so the others are recomputed.
+            self._output.emit(op.ReleaseBuffers((event.sum.buffer,)))
+            return False
+        self.computed |= dict.fromkeys(slots, event.sum)
+        self.notes |= {note.slot: note for note in event.notes}
+        return True
+
+    def assign(self, step: int, owners: tuple[Range, ...]) -> None:
+        """Continue `step` with a new micro-batch assignment, keeping the gradients that this worker still owns."""
+        before = set(self.own_slots()) if step == self.step else set()
+        if step != self.step:
+            self.release_slots()
+            self._computing.clear()
+        self.step, self.owners = step, owners
+        own = set(self.own_slots())
+        self._orphans = own - before if before else set()
+        self._release_sums([item for item in self.computed.values() if not own.issuperset(item.slots)])
+
+    def clear_assignment(self) -> None:
+        """Stop computing slots until the next assignment."""
+        self.owners = ()
+
+    def release_slots(self) -> None:
+        """Release all computed slots."""
+        self._release_sums(self.computed.values())
+
+    def _release_sums(self, sums: Iterable[SlotSum]) -> None:
+        distinct = dict.fromkeys(sums)
+        if distinct:
+            self._output.emit(op.ReleaseBuffers(tuple(item.buffer for item in distinct)))
+        for item in distinct:
+            for slot in item.slots:
+                del self.computed[slot]
+                self.notes.pop(slot, None)
+
+    # ----------------------------------------------------------------------------------------------------- Results
+
+    def append(self, result: Result) -> None:
+        """Store the result of a committed step, and advance to the next step."""
+        commit = result.commit
+        self.results[commit.step] = result
+        self.step, self.chain, self.shape = commit.step + 1, commit.chain, result.shape
+        self.owners = commit.decision.owners
+        if commit.decision.stop:
+            self.total = min(self.total, self.step)
+        self._orphans.clear()
+        self.release_slots()
+        self.release_applied_results()
+
+    def move_to(self, step: int, chain: int) -> None:
+        """Continue from a state that was restored or received, and not reached through results."""
+        self.step, self.chain = step, chain
+
+    def restart_at(self, step: int, owners: tuple[Range, ...], chain: int) -> None:
+        """Forget all slots and results, and queue the results from `step` on."""
+        # These buffers do not return to the pool, because a link may still be sending them.
+        self.computed.clear()
+        self.results.clear()
+        self.notes.clear()
+        self._computing.clear()
+        self.assign(step, owners)
+        self.chain = chain
+
+    def move_training_to(self, step: int, *, abandons_slots: bool = True) -> None:
+        """Record that the weights of the training thread contain all steps before `step`."""
+        self.training_step = step
+        if abandons_slots:
+            self._computing.clear()
+
+    def release_applied_results(self) -> None:
+        """Release the results that the training thread has applied."""
+        # The latest result is kept, because after a failure some member may lack exactly that one.
+        self.release_results_before(min(self.training_step or 0, self.step - 1))
+
+    def release_results_before(self, end: int) -> None:
+        """Release the results of the steps before `end`."""
+        for step in [step for step in self.results if step < end]:
+            self._output.emit(op.ReleaseResult(self.results.pop(step)))
+
+    def forget_result(self, step: int) -> None:
+        """Remove a corrupted result, so that it is never sent."""
+        del self.results[step]
+
+    # ---------------------------------------------------------------------------------------------- End of the run
+
+    def end_before(self, step: int, ended_by: frozenset[str]) -> None:
+        """End the run with the state before `step`, because the scripts of some workers have left the loop."""
+        self.total, self.ended_by = step, ended_by
+        self.release_slots()
+
+    def on_data_exhausted(self, event: ev.DataExhausted) -> None:
+        """End the run, because the data stream has ended."""
+        self.total, self.data_exhausted = min(self.total, event.step), True

@@ -1,0 +1,250 @@
+"""The steps of a ring that is training: the training thread's tasks, the all-reduce, and the commit."""
+
+from __future__ import annotations
+
+from reknit.reduction.block_sum import SlotSum
+from reknit.worker.ring.collective.step_agreement import NEVER, Committed, StepDecision, StepRequests
+
+from . import events as ev
+from . import instructions as op
+from . import recovery_plan, tasks
+from .checkpoint_requests import CheckpointRequests
+from .config import Config
+from .divergence import Divergence
+from .joining import Joining
+from .leaving import Leaving
+from .membership import Membership
+from .output import Output
+from .recovery_plan import RecoveryPlan
+from .recovery_reporter import RecoveryReporter
+from .stages import Stage, Stages
+from .state_source import StateSource
+from .step_log import StepLog
+from .tasks import Result
+from .verification import AuditState, WeightsCheck
+
+
+class Stepping:
+    """Runs one step after another, from the end of a recovery until the ring ends."""
+
+    def __init__(
+        self,
+        config: Config,
+        output: Output,
+        *,
+        membership: Membership,
+        log: StepLog,
+        stages: Stages,
+        joining: Joining,
+        source: StateSource,
+        leaving: Leaving,
+        checkpoints: CheckpointRequests,
+        divergence: Divergence,
+        weights: WeightsCheck,
+        audit: AuditState,
+        reporter: RecoveryReporter,
+    ) -> None:
+        self._config = config
+        self._output = output
+        self._membership = membership
+        self._log = log
+        self._stages = stages
+        self._joining = joining
+        self._source = source
+        self._leaving = leaving
+        self._checkpoints = checkpoints
+        self._divergence = divergence
+        self._weights = weights
+        self._audit = audit
+        self._reporter = reporter
+        self._all_reduce = op.AllReduce(0, 0, (), (), log.shape, 0, announce_shape=False)  # The latest one.
+        self._all_reduce_start = 0.0
+        self._up_to_date: frozenset[str] = frozenset()  # The members that had the state in the latest handshake.
+        self._recomputed = 0  # The number of slots of the step in progress that changed owners in the recovery.
+        self._switch_to = 0
+
+    def start(self, plan: RecoveryPlan) -> None:
+        """Start to train in a ring that has recovered."""
+        self._up_to_date, self._recomputed = plan.up_to_date, plan.orphans
+        self._stages.enter(Stage.REDUCING)
+
+    # ---------------------------------------------------------------------------------------------- Training thread
+
+    def task(self, step: int, *, finished: bool) -> tasks.Task | None:
+        """Return the next task of a training thread that is at `step`. `finished` means that the run is complete."""
+        log = self._log
+        if self._source.is_copy_due(step):
+            return tasks.Copy(step)
+        result = log.results.get(step)
+        if self._needs_digest(step, result):
+            return tasks.Verify(step)
+        if result is not None:
+            return tasks.Apply(step, result) if self._divergence.check_weights(step, result) else None
+        if self._leaving.exit_reason:
+            return tasks.Leave(self._leaving.exit_reason)
+        if step == log.total and finished:
+            return tasks.Done()
+        return self._slot_task() if step == log.step < log.total and not self._weights.requested else None
+
+    def _slot_task(self) -> tasks.Compute | tasks.Audit | None:
+        if (slot := self._log.free_slot()) is not None:
+            self._weights.invalidate()
+            return self._log.start_slot(slot)
+        slot = self._audit.next_slot()
+        return None if slot is None else tasks.Audit(self._log.step, slot)
+
+    def _needs_digest(self, step: int, result: Result | None) -> bool:
+        weights, log = self._weights, self._log
+        if not weights.enabled or weights.step == step:
+            return False
+        if result is not None:
+            return result.commit.decision.weights != 0
+        # The digest follows the last slot, so that it also detects a change of the weights between two slots.
+        return step == log.step and (weights.requested or (log.free_slot() is None and self._audit.next_slot() is None))
+
+    def on_step_started(self, event: ev.StepStarted) -> None:
+        """Record the training thread's step."""
+        log = self._log
+        log.move_training_to(event.step)
+        if not self._joining.syncing:
+            log.release_applied_results()
+        # Usually the all-reduce now waits for this worker's slots. Waking its thread would only take the CPU from them.
+        is_reducing = self._stages.current is Stage.REDUCING
+        if not (is_reducing and event.step == log.step and log.own_slots() and not log.computed):
+            self._output.wake()
+
+    def on_slots_computed(self, event: ev.SlotsComputed) -> None:
+        """Pass a sum of slots to the all-reduce."""
+        is_stored = self._log.add_slots(event, valid=not self._joining.syncing)
+        if is_stored and (event.urgent or not self._weights.enabled):
+            self._output.wake()
+
+    # --------------------------------------------------------------------------------------------------- All-reduce
+
+    def reducing(self) -> op.AllReduce | None:
+        """Start the all-reduce of the step in progress, unless the run is complete."""
+        log, membership = self._log, self._membership
+        if log.step >= log.total:
+            self._stages.enter(Stage.FINISHING)
+            membership.activate_pending_world()
+            return None
+        first = self._reporter.awaits_first_commit
+        self._all_reduce = op.AllReduce(
+            log.step, membership.generation, membership.ring, log.owners, log.shape, log.chain, announce_shape=first
+        )
+        self._all_reduce_start = self._output.now
+        return self._all_reduce
+
+    def computed_slots(self) -> list[SlotSum] | None:
+        """Return the gradient sums of this worker's micro-batches in order, or None until all are computed."""
+        slots, computed = self._log.own_slots(), self._log.computed
+        if slots and not (self._joining.training_at_step and all(slot in computed for slot in slots)):
+            return None
+        return list(dict.fromkeys(computed[slot] for slot in slots))
+
+    def requests_ready(self) -> bool:
+        """Return whether the training thread has computed all digests for this step's control message."""
+        has_digest = not self._log.own_slots() or self._joining.weights_digest() is not None
+        return has_digest and self._audit.next_slot() is None
+
+    def requests(self, observed: ev.Observations) -> StepRequests:
+        """Return this worker's contribution to the control message of the all-reduce in progress."""
+        log, leaving, now = self._log, self._leaving, self._output.now
+        has_slots, checkpoint = bool(log.own_slots()), self._checkpoints.before_leaving
+        weights = (self._joining.weights_digest() or 0) if has_slots else 0
+        left_loop = leaving.left_loop and has_slots  # The step lacks nothing if a worker without slots has left.
+        pending_world = self._membership.pending_world
+        return StepRequests(
+            plan=log.plan,
+            leaving=leaving.requests(),
+            checkpoint=self._checkpoints.due(),
+            ledger=observed.ledger_stored,
+            chain=log.chain,
+            weights=weights,
+            state=self._weights.state if weights else 0,
+            notes=tuple(log.notes[slot] for slot in sorted(log.notes)),
+            switch=pending_world.generation if pending_world is not None else 0,
+            has_joining_worker=self._source.is_needed(observed, now, log.step) and not checkpoint.is_urgent(now),
+            stopping=leaving.stopping,
+            attempts=self._audit.report(),
+            exact_gradients=self._config.exact_gradients,
+            left_loop=frozenset({log.worker}) if left_loop else frozenset(),
+            left_since=leaving.loop_start if left_loop and not leaving.reason else NEVER,
+            runs_since=NEVER if leaving.left_loop else leaving.loop_start,
+            unsaved=not leaving.stopping and checkpoint.is_due(now, log.step + 1),
+            unwritten=not leaving.stopping and checkpoint.is_unwritten(now),
+            offline=observed.offline,
+            offline_checkpoint=self._checkpoints.due_offline(leaving=bool(leaving.reason)),
+        )
+
+    def decide(self, requests: StepRequests) -> StepDecision:
+        """Turn the merged requests of all workers into this step's decision. The last active worker calls this."""
+        current = self._all_reduce
+        return recovery_plan.decide_step(
+            requests,
+            current.owners,
+            self._config.slots,
+            generation=current.generation,
+            ring=current.ring,
+            current=self._up_to_date,
+            used=self._log.data.used_slots(current.step),
+            too_few=self._membership.too_few,
+        )
+
+    def on_all_reduce_finished(self, event: ev.AllReduceFinished) -> None:
+        """Commit the step, or prepare its repetition."""
+        decision, step, owners = event.decision, self._all_reduce.step, self._all_reduce.owners
+        if not decision.audit.commits:
+            self._divergence.handle_failed_audit(step, decision.audit)
+            return
+        if decision.ends_run:
+            self.end_run_before(step, decision.left_loop)
+            return
+        if decision.left_loop:
+            self._log.assign(step, decision.owners)
+            self._leaving.continue_without(decision.left_loop)
+            return
+        self._divergence.handle_passed_audit(step, decision.audit)
+        recomputed, self._recomputed = self._recomputed, 0
+        generation, bypassed = self._membership.generation, len(self._membership.bypassed)
+        committed = Committed(step, generation, owners, decision, event.chain, recomputed, bypassed)
+        result = Result(event.buffer, committed, event.shape, event.link, event.ticket, event.on_device)
+        is_first = owners[0].worker == self._config.worker
+        self.commit(result, publish=is_first)
+        self._reporter.committed(committed, self._all_reduce_start, publish=is_first)
+        if decision.switch:
+            self._reporter.stalled()
+            self._switch_to = decision.switch
+            self._stages.enter(Stage.DRAINING)
+
+    def commit(self, result: Result, *, publish: bool) -> None:
+        """Store the all-reduce result of a committed step, and advance to the next step."""
+        commit, decision = result.commit, result.commit.decision
+        self._checkpoints.follow(commit, leaving=bool(self._leaving.reason))
+        if sum(note.ended and note.last for _, note in decision.lanes) == self._config.slots:
+            self._log.on_data_exhausted(ev.DataExhausted(commit.step + 1))
+        self._weights.compare(commit.step, decision.weights)
+        self._log.append(result)
+        self._audit.follow(commit)
+        self._output.emit(op.Commit(result, publish))
+        if publish and decision.checkpoint:
+            self._output.emit(op.FlushLedger())  # A checkpoint only counts once the ledger has reached its step.
+        self._leaving.follow(commit)
+
+    def end_run_before(self, step: int, ended_by: frozenset[str]) -> None:
+        """End the run with the state before `step`, because the scripts of some workers have left the loop."""
+        self._log.end_before(step, ended_by)
+        self._weights.invalidate()  # The final digest also covers the optimizer state.
+
+    # ----------------------------------------------------------------------------------- Graceful membership change
+
+    def draining(self) -> op.DrainLinks:
+        """Send the rest of the last step before the ring ends."""
+        self._stages.enter(Stage.SWITCHING)
+        return op.DrainLinks()
+
+    def switching(self) -> None:
+        """End the ring once the generation that the members have agreed on has arrived."""
+        # A member without slots takes no part in the agreement, so it may not have received the generation yet.
+        if self._membership.interrupted or self._membership.latest_generation >= self._switch_to:
+            self._stages.end_ring()
