@@ -36,7 +36,7 @@ def test_retention_covers_the_resumed_run_when_no_checkpoint_was_listed_at_the_r
         resume=True,
         resume_run=RUN,
     )
-    pending = _Pending(manifest.checkpoint, [Part(step=20, rank=0, world_size=1)], False, unwritten=0, missing=0)
+    pending = _Pending(manifest.checkpoint, [Part(step=20, rank=0, world_size=1)], False, None, unwritten=0, missing=0)
     agent, rank = agent_channel.pair()
     with agent, rank:
         Checkpoints(Group(), rank, context)._commit(pending, manifest.files, finite=True)

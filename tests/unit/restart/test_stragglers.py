@@ -62,7 +62,10 @@ def work_of_step(work: Work, ranks: int, step: int) -> list[float]:
 @pytest.mark.parametrize("step_seconds", [0.03, 0.25, 1.0, 5.0])
 @pytest.mark.parametrize(("ranks", "slow"), [(2, 1), (4, 0), (4, 2)])
 def test_rank_that_is_30_percent_slower_is_named_within_a_minute(step_seconds: float, ranks: int, slow: int) -> None:
-    named = simulate(lambda rank, _: step_seconds * (1.3 if rank == slow else 1.0), 60, ranks=ranks)
+    def work(rank: int, _step: int) -> float:
+        return step_seconds * (1.3 if rank == slow else 1.0)
+
+    named = simulate(work, 60, ranks=ranks, all_reduce=step_seconds / 20)
     assert list(named) == [slow]
 
 
