@@ -2,20 +2,19 @@
 
 There are three models: an MLP with 1.0 M parameters, a compute-heavy CNN with 0.55 M, and a transformer with 25 M. Both
 systems use the same dataset, micro-batches and global batch, and one thread per worker. DDP runs as a static process
-group and uses `no_sync` for gradient accumulation. reknit's agent tunes glibc's allocator, which would also help DDP,
-so DDP is measured both with the default and with the tuned allocator.
+group and uses `no_sync` for gradient accumulation. reknit's agent tunes glibc's allocator, which also helps DDP,
+so DDP gets the same settings. With `--tcp`, reknit's workers use no shared memory, as if they were on different hosts.
 
 The systems alternate, each time in new processes and excluding warmup. Each run waits for an idle machine and records
 the CPU use of other processes. A ratio is the median over the undisturbed rounds, or over all rounds if fewer than two
 were undisturbed.
 
-After the first step, reknit imports torch once more in the background, so that it can replace workers quickly. On a
-machine without a free core, that import can last into the measurement. `--warm 15` excludes it.
+The warmup excludes the preparation of reknit's standby processes, and the frequent redundant computations of the first
+steps.
 
-    ratio_vs_ddp                  For each worker count, reknit's samples per second divided by DDP's, with one
-                                  micro-batch per worker. This is the lowest ratio over all measured models.
-    ratio_vs_ddp_same_allocator   The corresponding ratio when DDP uses reknit's allocator settings.
-    models                        The ratios and detailed measurements of each model.
+    ratio_vs_ddp    For each worker count, reknit's samples per second divided by DDP's, with one micro-batch per
+                    worker. This is the lowest ratio over all measured models.
+    models          The ratios and detailed measurements of each model.
 """
 
 from __future__ import annotations
@@ -34,10 +33,11 @@ from harness import machine
 from harness.job import SCRIPTS, Job, NotInTime, wait_for
 from harness.offspring import ProcessTracker
 
-MIN_RATIO = {"mlp": 1.15, "conv": 1.0, "transformer": 1.0}
+MIN_RATIO = {"mlp": 1.2, "conv": 1.0, "transformer": 1.0}
 """Minimum required throughput relative to DDP, with one micro-batch per worker."""
 SECONDS = {"mlp": 5.0, "conv": 5.0, "transformer": 20.0}
 """Seconds measured per run, chosen so that each model completes enough steps."""
+WARM = 10.0
 START = 120.0
 IDLE_TIMEOUT = 20.0
 """Maximum seconds that a run waits for an idle machine."""
@@ -47,7 +47,7 @@ ALLOCATOR = {
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
 """The glibc allocator settings that reknit applies to its workers."""
-SYSTEMS = ("reknit", "ddp", "ddp_same_allocator")
+SYSTEMS = ("reknit", "ddp")
 Metered = dict[str, float]
 
 
@@ -65,6 +65,7 @@ class Setting:
     slots: int
     warm: float
     seconds: float
+    tcp: bool = False
 
     @property
     def args(self) -> list[str]:
@@ -94,12 +95,11 @@ def turn(system: str, setting: Setting, prepare: Callable[[Path], list[str]] = l
         log = directory / "printed.log"
         args = [str(directory), *setting.args]
         if system == "reknit":
-            Job(
-                offspring, directory, "speed_reknit.py", args, workers=setting.workers, flags=prepare(directory)
-            ).start()
+            flags = prepare(directory) + (["--no-shared-memory"] if setting.tcp else [])
+            Job(offspring, directory, "speed_reknit.py", args, workers=setting.workers, flags=flags).start()
         else:
             command = [sys.executable, str(SCRIPTS / "speed_ddp.py"), *args, "--workers", str(setting.workers)]
-            env = {"OMP_NUM_THREADS": "1"} | (ALLOCATOR if system == "ddp_same_allocator" else {})
+            env = {"OMP_NUM_THREADS": "1"} | ALLOCATOR
             offspring.start(command, tag="ddp", log=log, env=env, cwd=directory)
 
         def result_files(suffix: str) -> list[Path] | None:
@@ -129,8 +129,8 @@ def compare(measured: list[dict[str, Metered]]) -> dict[str, Any]:
     quiet = [entry for entry in measured if max(turn["others"] for turn in entry.values()) < machine.QUIET]
     counted = quiet if len(quiet) >= 2 else measured
 
-    def ratio(name: str, peer: str = "ddp") -> float:
-        return round(statistics.median(entry["reknit"][name] / entry[peer][name] for entry in counted), 3)
+    def ratio(name: str) -> float:
+        return round(statistics.median(entry["reknit"][name] / entry["ddp"][name] for entry in counted), 3)
 
     medians = {
         system: {
@@ -140,7 +140,6 @@ def compare(measured: list[dict[str, Metered]]) -> dict[str, Any]:
     }
     return {
         "ratio": ratio("samples_per_s"),
-        "ratio_same_allocator": ratio("samples_per_s", "ddp_same_allocator"),
         "ratio_of_median_steps": round(1 / ratio("step_ms_median"), 3),
         "ratio_of_cpu": ratio("cpu_ms_a_step"),
         **medians,
@@ -153,19 +152,18 @@ def compare(measured: list[dict[str, Metered]]) -> dict[str, Any]:
 
 
 def measured_model(
-    workers: list[int], model: str, *, count: int, warm: float, seconds: float, twice: bool
+    workers: list[int], model: str, *, count: int, warm: float, seconds: float, twice: bool, tcp: bool
 ) -> dict[str, Any]:
     """Measure one model at each worker count, and return its part of the JSON report."""
-    found: dict[str, Any] = {"seconds_a_turn": seconds}
+    found: dict[str, Any] = {"seconds_a_turn": seconds, "warmup_seconds": warm}
     for factor in (1, 2) if twice else (1,):
         name = "slots_are_workers" if factor == 1 else "slots_are_twice_workers"
         found[name] = {}
         for number in workers:
-            setting = Setting(model, number, factor * number, warm, seconds)
+            setting = Setting(model, number, factor * number, warm, seconds, tcp)
             found[name][str(number)] = compared = compare(list(rounds(setting, count)))
             print(f"{model}, {number} workers, {setting.slots} slots: {compared}", file=sys.stderr, flush=True)
-    for key, ratio in (("ratio_vs_ddp", "ratio"), ("ratio_vs_ddp_same_allocator", "ratio_same_allocator")):
-        found[key] = {number: entry[ratio] for number, entry in found["slots_are_workers"].items()}
+    found["ratio_vs_ddp"] = {number: entry["ratio"] for number, entry in found["slots_are_workers"].items()}
     return found
 
 
@@ -174,23 +172,25 @@ def measured(
     models: list[str],
     *,
     count: int = 3,
-    warm: float = 2.0,
+    warm: float = WARM,
     seconds: float | None = None,
     twice: bool = True,
+    tcp: bool = False,
 ) -> dict[str, Any]:
     """Measure all models and return the JSON report."""
     here = machine.describe()
     found = {
-        model: measured_model(workers, model, count=count, warm=warm, seconds=seconds or SECONDS[model], twice=twice)
+        model: measured_model(
+            workers, model, count=count, warm=warm, seconds=seconds or SECONDS[model], twice=twice, tcp=tcp
+        )
         for model in models
     }
-    ratios = {key: lowest(found, key) for key in ("ratio_vs_ddp", "ratio_vs_ddp_same_allocator")}
-    return ratios | {"models": found, "machine": here, "load_1m_at_end": machine.load()}
+    return {"ratio_vs_ddp": lowest(found), "models": found, "machine": here, "load_1m_at_end": machine.load()}
 
 
-def lowest(models: dict[str, Any], key: str) -> dict[str, float]:
+def lowest(models: dict[str, Any]) -> dict[str, float]:
     """Return the lowest ratio over the models for each number of workers."""
-    ratios = [entry[key] for entry in models.values()]
+    ratios = [entry["ratio_vs_ddp"] for entry in models.values()]
     return {number: min(ratio[number] for ratio in ratios) for number in ratios[0]} if ratios else {}
 
 
@@ -214,8 +214,9 @@ def main() -> int:
     parser.add_argument("--workers", default="2,4", help="comma-separated worker counts")
     parser.add_argument("--model", choices=("all", *SECONDS), default="all")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--warm", type=float, default=2.0, help="seconds of warmup in each run")
+    parser.add_argument("--warm", type=float, default=WARM, help="seconds of warmup in each run")
     parser.add_argument("--seconds", type=float, help="seconds measured in each run (default: depends on the model)")
+    parser.add_argument("--tcp", action="store_true", help="do not let reknit use shared memory")
     parser.add_argument("--once", action="store_true", help="measure only with one micro-batch per worker")
     parser.add_argument(
         "--quick", action="store_true", help="measure only the MLP, with two workers and one micro-batch per worker"
@@ -227,7 +228,9 @@ def main() -> int:
     if args.quick:
         models, numbers = ["mlp"], [2]
     twice = not (args.once or args.quick)
-    found = measured(numbers, models, count=args.rounds, warm=args.warm, seconds=args.seconds, twice=twice)
+    found = measured(
+        numbers, models, count=args.rounds, warm=args.warm, seconds=args.seconds, twice=twice, tcp=args.tcp
+    )
     print(json.dumps(found, indent=2) if args.json else found["ratio_vs_ddp"])
     for miss in misses(found):
         print(f"missed: {miss}", file=sys.stderr)

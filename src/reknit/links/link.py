@@ -13,9 +13,12 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import os
+import select
 import socket
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 
 import numpy as np
 
@@ -96,6 +99,7 @@ class Link:
         self.closed = False
         self.failure = ""
         self._header = bytearray(frames.HEADER.size)
+        self._spin_seconds = 0.0
 
     @property
     def aborted(self) -> bool:
@@ -222,8 +226,25 @@ class Link:
 
     # ---------------------------------------------------------------------------------------------- receiving
 
+    @contextlib.contextmanager
+    def spinning(self, seconds: float) -> Iterator[None]:
+        """Poll for each frame for up to `seconds` before sleeping, because waking an idle CPU is slow."""
+        self._spin_seconds = seconds
+        try:
+            yield
+        finally:
+            self._spin_seconds = 0.0
+
+    def _spin(self) -> None:
+        poll, deadline = select.poll(), time.monotonic() + self._spin_seconds
+        poll.register(self._sock, select.POLLIN)
+        while not poll.poll(0) and time.monotonic() < deadline:
+            os.sched_yield()  # The peer may be waiting for this CPU.
+
     def receive_header(self) -> Header:
         """Receive the next frame header from the ring neighbor. Raises `LinkBroken` if the neighbor has finished."""
+        if self._spin_seconds and not (self._aborted or self.has_buffered_input):
+            self._spin()
         self._receive(memoryview(self._header))
         try:
             header = frames.unpack(self._header)

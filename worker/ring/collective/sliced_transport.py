@@ -35,6 +35,7 @@ from .shared_buffers import Address, SharedBuffers, map_peer
 from .step_agreement import StepDecision
 
 _CACHE_LINE = 64
+_SPIN_SECONDS = 0.002  # Workers usually reach an exchange within this time of each other.
 
 
 class _Offer(msgspec.Struct, frozen=True, array_like=True):
@@ -74,11 +75,14 @@ class SlicedTransport:
             self._memories, self._has_agreed = self._agree(work), True
         if not self._memories or work.route.last == 0:
             return work.run()
-        offers = [_decode(payload) for payload in _exchange(work, 1, msgpack_codec.encode(self._offer(work)))]
-        if any(offer.has_new_shape for offer in offers):
-            return work.run()  # The ring announces the new layout, or reports that the workers' layouts differ.
-        digest = self._reduce_gradients(work, offers)
-        return work.conclude(digest, sent=digest.digest(), received=digest.digest())
+        offer = self._offer(work)
+        # The training thread of a worker without slots may need the CPU to catch up.
+        with work.previous.spinning(_SPIN_SECONDS if offer.sums else 0.0):
+            offers = [_decode(payload) for payload in _exchange(work, 1, msgpack_codec.encode(offer))]
+            if not any(offer.has_new_shape for offer in offers):
+                digest = self._reduce_gradients(work, offers)
+                return work.conclude(digest, sent=digest.digest(), received=digest.digest())
+        return work.run()  # The ring announces the new layout, or reports that the workers' layouts differ.
 
     def close(self) -> None:
         """Unmap the buffers of the other workers."""

@@ -22,6 +22,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -45,6 +46,7 @@ _CREATED_LATE_HINT = (
     "the parameter was created in a step before this worker joined; create it before ring.steps, and freeze it "
     "until it is needed"
 )
+_CACHED_BUFFERS = 3  # A worker with one sum alternates between that sum, the new result and the previous result.
 _DTYPES = {"f4": torch.float32, "f8": torch.float64}
 _LOSS_STATS_BYTES = 24
 """The size of the three loss statistics at the end of the trailer's ``f8`` section."""
@@ -79,6 +81,15 @@ class _Trailer:
             return parts[kind][first : first + n]
 
         self.buffers = [entry.view([part(*cell) for cell in entry.cells]) for entry in buffers.entries]
+
+
+class HostViews(NamedTuple):
+    """The gradients of a flat buffer in host memory, as tensors."""
+
+    buffer: Buffer
+    gradients: torch.Tensor  # The bytes of the gradient sections.
+    sections: list[torch.Tensor]  # The values of each section.
+    parameters: list[torch.Tensor]  # One view for each parameter, in the order of the layout.
 
 
 class StepSummary(msgspec.Struct, frozen=True):
@@ -126,6 +137,7 @@ class FlatLayout:
             if id(parameter) not in kept:
                 parameter.grad = None  # Otherwise an optimizer would apply the stale gradient again.
         self._trained = trained
+        self._host_views: dict[int, HostViews] = {}  # By the ID of the buffer, which the views keep alive.
         self._is_trained = [parameter in kept for parameter in map(id, (p for _, p in self._trainable))]
         self._buffers_version = self.buffers.version
         self.parameters = [parameter for _, parameter in trained]
@@ -250,9 +262,23 @@ class FlatLayout:
 
     def views(self, gradients: torch.Tensor) -> list[torch.Tensor]:
         """Return a real-valued view of each gradient in the bytes of the gradient sections, in layout order."""
-        if self._first_bytes < self._end4:
-            gradients[self._first_bytes : self._end4].zero_()  # The padding is part of the hash of the result.
+        self.clear_padding(gradients)
         return self._split(self.sections(gradients))
+
+    def clear_padding(self, gradients: torch.Tensor) -> None:
+        """Zero the bytes between the gradient sections, which are part of the hash of the result."""
+        if self._first_bytes < self._end4:
+            gradients[self._first_bytes : self._end4].zero_()
+
+    def host_views(self, buffer: Buffer) -> HostViews:
+        """Return views of a flat buffer in host memory. They are cached, because each one takes microseconds."""
+        if (views := self._host_views.get(id(buffer))) is None:
+            if len(self._host_views) == _CACHED_BUFFERS:
+                del self._host_views[next(iter(self._host_views))]
+            gradients = torch.from_numpy(buffer[: self.shape.gradient_bytes])
+            sections = self.sections(gradients)
+            views = self._host_views[id(buffer)] = HostViews(buffer, gradients, sections, self._split(sections))
+        return views
 
     def _split(self, sections: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Split the values of the gradient sections into one view for each parameter."""
@@ -385,8 +411,12 @@ class FlatLayout:
         self.drop_gradients()
         trailer, end = self._trailer, self.shape.gradient_bytes
         trailer.memory[:] = result[end:]
-        gradients = self.sections(torch.from_numpy(result[:end]).to(self.device) if on_device is None else on_device)
-        gradients = [values.float() if values.dtype == torch.bfloat16 else values for values in gradients]
+        totals = None
+        if on_device is None and self.device == HOST and rounds is None and self._first_dtype == torch.float32:
+            _, _, gradients, totals = self.host_views(result)
+        else:
+            source = torch.from_numpy(result[:end]).to(self.device) if on_device is None else on_device
+            gradients = [part.float() if part.dtype == torch.bfloat16 else part for part in self.sections(source)]
         counts = trailer.counts.tolist()
         present, loss_stats = counts[: len(self._parameters)], trailer.loss_stats.tolist()
         if rounds is not None:
@@ -397,7 +427,7 @@ class FlatLayout:
         divisors = {values.dtype: values.new_full((), (loss_stats[0] or samples) / micro_batch) for values in gradients}
         if rounds is not None:
             rounds.record_norm(values / divisors[values.dtype] for values in gradients)
-        for parameter, total, count in zip(self._parameters, self._split(gradients), present, strict=True):
+        for parameter, total, count in zip(self._parameters, totals or self._split(gradients), present, strict=True):
             if count:
                 parameter.grad = _mean(parameter, total, divisors.get(total.dtype))
         self.buffers.apply(trailer.buffers, counts[len(self._parameters) :], used, samples / micro_batch)

@@ -61,13 +61,12 @@ class SlotSums:
     def allocate(self, shape: Shape) -> GradientBuffer:
         """Return an uninitialized buffer with the current layout, of which ``shape`` is the transport's version."""
         device = self._flat.device
-        host: Buffer | None
         if device == HOST and not self._keep_on_device:
-            host = self._pool.take(shape)
-            gradients = torch.from_numpy(host[: shape.gradient_bytes])
-        else:
-            host = self._pool.take(shape) if self._keep_on_device else None
-            gradients = torch.empty(shape.gradient_bytes, dtype=torch.uint8, device=device)
+            views = self._flat.host_views(self._pool.take(shape))
+            self._flat.clear_padding(views.gradients)
+            return GradientBuffer(views.buffer, views.gradients, views.parameters)
+        host = self._pool.take(shape) if self._keep_on_device else None
+        gradients = torch.empty(shape.gradient_bytes, dtype=torch.uint8, device=device)
         return GradientBuffer(host, gradients, self._flat.views(gradients))
 
     def release(self, buffer: GradientBuffer) -> None:
