@@ -32,6 +32,7 @@ from reknit.runtime import _stdlib_compat, log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError, UsageError
 from reknit.runtime.formatting import format_names
+from reknit.runtime.periodic import until_next_period
 from reknit.runtime.prctl import adopt_orphans
 from reknit.worker.process import agent_channel, liveness_lock
 from reknit.worker.process.environment import choose_threads, foreign_variables
@@ -651,7 +652,7 @@ class Agent:
 
 async def _sleep_until_multiple_of(interval: float) -> None:
     """Sleep for about ``interval`` seconds, so that periodic tasks and the reports of the ranks share a wakeup."""
-    await asyncio.sleep(1.5 * interval - (time.monotonic() + interval / 2) % interval)
+    await asyncio.sleep(until_next_period(time.monotonic(), interval))
 
 
 async def _readable(connection: socket.socket) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 
 from reknit.events import Stall
 from reknit.runtime import _stdlib_compat
+from reknit.runtime.periodic import until_next_period
 from reknit.worker.process import agent_channel, metrics
 from reknit.worker.process.script_runner import is_launcher_frame
 
@@ -99,7 +100,7 @@ class ProgressReporter:
             # The ranks of a node report at the same times, so the agent wakes up once. After a late report, the next
             # one is at least half an interval away.
             now = monotonic()
-            report_at = now + 1.5 * _INTERVAL - (now + _INTERVAL / 2) % _INTERVAL
+            report_at = now + until_next_period(now, _INTERVAL)
             while self._has_collectives and sample_at < report_at:
                 sleep(max(sample_at - monotonic(), 0.0))
                 if not self._observe(self._sample, monotonic()):

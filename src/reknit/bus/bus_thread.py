@@ -18,6 +18,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
@@ -26,6 +27,7 @@ from reknit.events import Event, Heartbeat
 from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
+from reknit.runtime.periodic import until_next_period
 
 from .bus import Bus, Received
 from .follow import LogSubscription
@@ -97,7 +99,7 @@ class BusThread:
                     call()
                 except Exception as error:  # noqa: BLE001 - one failed heartbeat must not stop later ones
                     _log.error("periodic callback failed", exc_info=error)
-                await asyncio.sleep(seconds)
+                await asyncio.sleep(until_next_period(time.monotonic(), seconds))
 
         self._call_soon(lambda _bus: self._tasks.start(repeat()))
         return stopped.set

@@ -36,6 +36,7 @@ from reknit.runtime import log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.formatting import format_count
+from reknit.runtime.periodic import until_next_period
 
 from .publish_queue import PublishQueue
 from .reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
@@ -278,7 +279,7 @@ class Runner(Generic[S]):
     def _tick_promptly(self) -> None:
         self._quiet_since = None
         self._has_been_busy.set()
-        self._schedule_tick(self._service.tick)
+        self._schedule_tick(until_next_period(time.monotonic(), self._service.tick))
 
     def _schedule_tick(self, seconds: float) -> None:
         if self._next_tick is not None:
