@@ -2,17 +2,18 @@
 
 Cgroups limit two workers to one core each and the third to a third of a core, which requires root. On a machine with
 fewer than four cores, all limits shrink proportionally so that the workers do not compete: on two cores they are 0.5,
-0.5 and 0.17. The model is a CNN with 0.55 M parameters, trained on 96 samples per step. Each round has three runs:
+0.5 and 0.17. The model is a CNN with 0.55 M parameters, trained on 96 samples per step. Each round has four runs:
 
 1. reknit with a new job. It splits the micro-batches evenly, measures the workers' speeds, and rebalances.
 2. reknit with the same job again. It must start with the split that the first run ended with.
 3. DDP over gloo under torchrun, with a third of the batch on each worker.
+4. reknit with three slow workers. It keeps the even split, whose pace the slowest worker sets in any case.
 
 The results are:
 
-    ratio_vs_even   Throughput after rebalancing divided by the throughput before it.
+    ratio_vs_even   Throughput of the first run after rebalancing, divided by that of the fourth run.
     ratio_vs_ddp    Throughput of the second run divided by that of DDP.
-    hash_equal      Whether both reknit runs end with bitwise identical weights on all workers.
+    hash_equal      Whether the first two runs end with bitwise identical weights on all workers.
     remembered      Whether the second run started with the final split of the first run.
 
 With `--simulated`, the model is an MLP and the workers sleep 5 ms per sample (15 ms on the slow one), as if waiting for
@@ -72,9 +73,11 @@ def turn(offspring: ProcessTracker, home: Path, name: str, groups: Sequence[Path
         else ["--elsewhere", str(SIMULATED_SAMPLE_SECONDS), "--model", "mlp"]
     )
     args = [str(directory), *how, "--steps", str(steps)]
+    if name == "even":
+        args.append("--all-slow")
     if name == "ddp":
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(len(SHARES))]
-        command += [str(SCRIPTS / "steps_uneven.py"), *args[:-1], str(steps // 3), "--ddp"]
+        command += [str(SCRIPTS / "steps_uneven.py"), *args, "--ddp"]
         env = {"OMP_NUM_THREADS": "1"}
         process = offspring.start(command, tag="ddp", log=home / "printed.log", env=env, cwd=directory)
         wait_for("the end of DDP", lambda: process.poll() is not None, WITHIN, every=0.1)
@@ -121,28 +124,31 @@ def run_round(steps: int, *, simulated: bool) -> dict[str, Any]:
     """
     with (
         tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-        cpu_limits(() if simulated else SHARES) as groups,
+        cpu_limits(() if simulated else (*SHARES, SHARES[-1], SHARES[-1])) as groups,
         ProcessTracker() as offspring,
     ):
         home = Path(path) / "home"
         home.mkdir()
         try:
-            directories = {name: turn(offspring, home, name, groups, steps) for name in ("first", "again", "ddp")}
+            directories = {name: turn(offspring, home, name, groups[:3], steps) for name in ("first", "again")}
+            directories["ddp"] = turn(offspring, home, "ddp", groups[:3], steps // 3)
+            (home := Path(path) / "another-home").mkdir()  # It has no remembered speeds.
+            directories["even"] = turn(offspring, home, "even", groups[2:], steps // 3)
         except NotInTime:
             print((home / "printed.log").read_text(errors="replace")[-3000:], file=sys.stderr)
             raise
         steps_of = {name: slow_worker_steps(directory) for name, directory in directories.items()}
-        first, again, ddp = map(stretches, steps_of.values())
+        first, again, ddp, even = map(stretches, steps_of.values())
         initial_slots = next(record.slots for record in steps_of["again"] if record.step == UNCHECKED)
-        if len(first) < 2 or first[0][0] != EVEN or not again or not ddp:
-            raise NotInTime(f"too few steps before or after rebalancing: {first}, {again}, {ddp}")
+        if not (first and again and ddp and even) or first[-1][0] == EVEN or even[0][0] != EVEN:
+            raise NotInTime(f"only the uneven workers must be rebalanced: {first}, {again}, {ddp}, {even}")
         hashes = [file.read_text() for name in ("first", "again") for file in directories[name].glob("*.final")]
         return {
-            "ratio_vs_even": first[-1][1] / first[0][1],
+            "ratio_vs_even": first[-1][1] / even[0][1],
             "ratio_vs_ddp": again[-1][1] / ddp[-1][1],
             "hash_equal": len(hashes) == 2 * len(SHARES) and len(set(hashes)) == 1,
             "remembered": initial_slots == first[-1][0],
-            "steps_per_s": {"even": first[0][1], "balanced": first[-1][1], "again": again[-1][1], "ddp": ddp[-1][1]},
+            "steps_per_s": {"even": even[0][1], "balanced": first[-1][1], "again": again[-1][1], "ddp": ddp[-1][1]},
         }
 
 
@@ -172,7 +178,9 @@ def main() -> int:
         epilog=f"The exit status is 1 if a ratio is below {BAR:g} or the final weights differ.",
     )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=90, help="training steps per reknit run; DDP runs a third as many")
+    parser.add_argument(
+        "--steps", type=int, default=90, help="training steps in the first two runs; the others have a third"
+    )
     parser.add_argument(
         "--simulated", action="store_true", help="simulate computation by sleeping, which does not require cgroups"
     )

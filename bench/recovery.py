@@ -104,6 +104,8 @@ WHOLE_AGAIN = {
     "transformers_vs_torch": ("reknit-transformers", "reknit", 1.5),
 }
 """For each ratio of median `whole_again_s`: the two systems that are compared, and the maximum allowed ratio."""
+MIN_SPEEDUP = 80.0
+"""How many times as fast as torchrun ring mode must recover from a killed worker."""
 TOGETHER = {"torchft": ("torchft", "torchft-tuned")}
 """Names of systems that are measured with more than one setting."""
 DEFAULT_PEER_COUNT = 3
@@ -278,6 +280,11 @@ def measured(systems: list[str], options: Options, python: Callable[[], Path] = 
     if "reknit" in systems:
         document["bar"] = str(TARGETS[options.event])
         document["misses"] = misses(options.event, document["reknit"])
+    if options.event == "kill-worker" and {"reknit", "torchrun"} <= set(systems):
+        ours, theirs = (document[name]["recover_s"]["median"] for name in ("reknit", "torchrun"))
+        document["speedup_over_torchrun"] = speedup = round(theirs / ours, 1) if ours and theirs else 0.0
+        if speedup < MIN_SPEEDUP:
+            document["misses"].append(f"the recovery is {speedup} times as fast as torchrun's, not {MIN_SPEEDUP:g}")
     if compares_launchers:
         document["misses"] += restart_comparison.misses(document["restart_mode"])
     if unrecovered := document.get("reknit-restart", {}).get("unrecovered"):

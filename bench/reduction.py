@@ -13,6 +13,7 @@ recovery    The delay of the next step after a server or a worker is killed, alt
 
     ratio_vs_ring, ratio_vs_gloo   The speedup of the all-reduce with four servers. The targets are 1.6 and 1.3.
     ratio_bf16                     The further speedup with bf16 gradients. The target is 1.7.
+    training.ratio_vs_ddp          The speedup of a training step with four servers. The target is 1.2.
     identical                      Whether all sums of reknit are bitwise identical to a left-to-right sum in torch.
 
 The exit status is 1 if a target is missed, a sum or a final hash differs, a server carries no chunks, or a killed
@@ -24,6 +25,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hashlib
+import itertools
 import json
 import math
 import random
@@ -51,6 +53,8 @@ from workloads.reduce_peer import filled
 from reknit.events import JobFinished, ReductionSelected
 
 TARGETS = {"ratio_vs_ring": 1.6, "ratio_vs_gloo": 1.3, "ratio_bf16": 1.7}
+MIN_TRAINING_RATIO = 1.2
+"""The minimum speed of a training step with four servers, relative to DDP."""
 WORKERS = SERVERS = 4
 TRAILER = 16
 """The number of fp32 elements after the gradients, which stand for the loss and the sample count."""
@@ -272,11 +276,19 @@ def train_ddp(args: argparse.Namespace) -> float:
 
 def measure_training(args: argparse.Namespace) -> dict[str, Any]:
     """Train a small transformer with each system, and return that section of the report."""
-    seconds, hashes = {"ddp": train_ddp(args)}, {}
-    for system in TRAINING_FLAGS:
-        seconds[system], hashes[system] = train_reknit(system, args)
+    seconds: dict[str, list[float]] = {system: [] for system in ("ddp", *TRAINING_FLAGS)}
+    hashes = {}
+    compared = [("ddp", "servers")[:: -1 if number % 2 else 1] for number in range(args.rounds)]
+    for system in itertools.chain(*compared, ("ring", "servers_bf16")):
+        machine.wait_until_quiet(IDLE_TIMEOUT)
+        step_seconds, hashes[system] = (train_ddp(args), "") if system == "ddp" else train_reknit(system, args)
+        seconds[system].append(step_seconds)
+    del hashes["ddp"]
+    ratios = [ddp / servers for ddp, servers in zip(seconds["ddp"], seconds["servers"], strict=True)]
     return {
-        "steps_per_s": {system: round(1 / one, 2) for system, one in seconds.items()},
+        "ratio_vs_ddp": round(statistics.median(ratios), 3),
+        "ratio_by_round": [round(ratio, 3) for ratio in ratios],
+        "steps_per_s": {system: round(1 / statistics.median(times), 2) for system, times in seconds.items()},
         "hashes": hashes,
         "same_hash": hashes["ring"] == hashes["servers"] != "",
     }
@@ -394,6 +406,10 @@ def misses(report: dict[str, Any]) -> list[str]:
         ]
     if (section := report.get("training")) and not section["same_hash"]:
         found.append(f"the ring and the servers ended with different hashes: {section['hashes']}")
+    if (section := report.get("training")) and section["ratio_vs_ddp"] < MIN_TRAINING_RATIO:
+        found.append(
+            f"a step with servers is {section['ratio_vs_ddp']} x DDP, below the target of {MIN_TRAINING_RATIO}"
+        )
     if section := report.get("recovery"):
         server, worker = section["server_delay_s"]["median"], section["worker_delay_s"]["median"]
         if server > worker:
@@ -408,7 +424,7 @@ def main() -> int:
     )
     parser.add_argument("--mbit", type=float, default=200, help="bandwidth of each host in each direction, in Mbit/s")
     parser.add_argument("--floats", type=int, default=4_000_000, help="gradient elements in each all-reduce")
-    parser.add_argument("--rounds", type=int, default=3, help="measurements of each all-reduce system")
+    parser.add_argument("--rounds", type=int, default=3, help="measurements of each compared system")
     parser.add_argument("--steps", type=int, default=100, help="steps of each training job")
     parser.add_argument("--kills", type=int, default=5, help="number of killed servers, and of killed workers")
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")

@@ -46,7 +46,7 @@ def with_reknit(args: argparse.Namespace) -> None:
             computed = 0
             for x, y in step:
                 step.backward(workload.loss(model(x), y))
-                time.sleep(args.elsewhere * len(x) * (3 if number == 2 else 1))
+                time.sleep(args.elsewhere * len(x) * (3 if number == 2 or args.all_slow else 1))
                 computed += 1
             optimizer.step()
             step_log.completed(step.index, step.generation, computed)
@@ -88,6 +88,7 @@ def main() -> None:
     parser.add_argument("--model", default="conv")
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--slots", type=int, default=12)
+    parser.add_argument("--all-slow", action="store_true", help="all workers sleep as long as the third")
     parser.add_argument("--ddp", action="store_true")
     args = parser.parse_args()
     torch.set_num_threads(1)

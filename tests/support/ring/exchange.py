@@ -8,6 +8,7 @@ from typing import Any
 
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.runtime.driver import RingDriver
@@ -25,6 +26,7 @@ def exchange(
     total: int = 1_000_000,
     used: Callable[[int], int] | None = None,
     evaluate_loss: Callable[[Result], float | None] = lambda _result: None,
+    shared: SharedBuffers | None = None,
     **overrides: object,
 ) -> RingDriver:
     """Create a ring driver for a fake worker.
@@ -33,7 +35,9 @@ def exchange(
     context.
     """
     schedule = types.SimpleNamespace(slots=slots, steps=total, used=used or (lambda _step: slots))
-    return RingDriver(context(worker, **overrides), sink or EventSink(), schedule, shape, evaluate_loss=evaluate_loss)
+    return RingDriver(
+        context(worker, **overrides), sink or EventSink(), schedule, shape, evaluate_loss=evaluate_loss, shared=shared
+    )
 
 
 def intercept(driver: RingDriver, kind: type[ev.Event], before: Callable[[Any], ev.Event | None]) -> None:

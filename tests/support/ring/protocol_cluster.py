@@ -312,7 +312,7 @@ class Worker:
             total, earlier = (yield from self._receive()) if where.place else ((), None)
             sums = yield from self._wait(state.stepping.computed_slots, in_ring=True)
             total += tuple(item.buffer for item in sums)
-            requests = yield from self._wait(lambda: state.step_requests(Observations(), 0), in_ring=True)
+            requests = yield from self._wait(lambda: state.step_requests(self._observations(), 0), in_ring=True)
             if earlier is not None:
                 assert earlier.chain == requests.chain, "the members have different histories"
                 requests = merge(earlier, requests)
@@ -332,6 +332,10 @@ class Worker:
         return ev.AllReduceFinished(decision, _digest((operation.chain, total)), total, SHAPE)
 
     # ---------------------------------------------------------------------------------------------- State transfer
+
+    def _observations(self) -> Observations:
+        clients = (self.cluster.workers[name] for name, stream in self.streams.items() if not stream.end)
+        return Observations(open_streams=sum(not client.outcome for client in clients))
 
     def _sources(self) -> list[Worker]:
         assert self.state.membership.world is not None

@@ -18,6 +18,8 @@ from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.ring.collective import group_transport
 from reknit.worker.ring.collective.group_transport import GroupFactory, GroupTransport
+from reknit.worker.ring.collective.shared_buffers import SharedBuffers
+from reknit.worker.ring.collective.sliced_transport import SlicedTransport
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import (
     Apply,
@@ -102,8 +104,14 @@ class FakeWorker:
         seed: int = 0,
         verify: bool = True,
         group: GroupFactory | None = None,
+        sliced: bool = False,
+        shares: bool = True,
     ) -> None:
-        """`group` creates the process group for gradients. If it is None, gradients use the ring's links."""
+        """`group` creates the process group for gradients. If it is None, gradients use the ring's links.
+
+        With `sliced`, the worker uses the transport for one host. `shares` tells whether it has shared buffers.
+        """
+        shared = SharedBuffers() if sliced and shares else None
         self.name = name
         self.slots = slots
         self.weights = np.random.default_rng(seed).standard_normal(FLOATS).astype(np.float32)
@@ -131,13 +139,12 @@ class FakeWorker:
             used=used,
             evaluate_loss=_loss_of,
             verify_weights=verify,
+            shared=shared,
         )
         self._uses_group = group is not None
         self.driver.rolling_hash = (group_transport if group else flat_layout).rolling_hash
-        self.ring_thread = RingThread(
-            self.driver,
-            transport=GroupTransport(torch.device("cpu"), group, self.driver.interrupted) if group else None,
-        )
+        transport = GroupTransport(torch.device("cpu"), group, self.driver.interrupted) if group else None
+        self.ring_thread = RingThread(self.driver, transport=SlicedTransport(shared) if sliced else transport)
         self.listener = self.ring_thread.listener
         self.driver.send(ev.Initialized(int.from_bytes(hashlib.sha256(self.weights.tobytes()).digest()[:8], "little")))
         self.thread = threading.Thread(target=self._main, daemon=True)

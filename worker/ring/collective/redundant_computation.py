@@ -6,6 +6,10 @@ report their digests (an `Attempt`) in the step's control message, so the compar
 committed. If the digests differ, the step is not committed. All workers then compute that micro-batch `ATTEMPTS` times,
 and `evaluate` determines the cause.
 
+A joining worker performs its first checks while it catches up, so that they do not delay the ring. The member that has
+copied its state publishes the digests of one of its micro-batches (a *reference*) in these steps. If the joining worker
+reproduces all of them, the intervals count from its first reference. Otherwise they count from its first slot.
+
 Gradients are only required to match if the workers' kernels are deterministic. Otherwise a step with different
 gradients is committed, and the check only enforces that the workers have the same data and skip the same micro-batches.
 """
@@ -23,6 +27,8 @@ INITIAL_STEPS = 2
 """The number of consecutive steps with redundant computation at the start of a run and after a worker joins."""
 INTERVAL = 150
 """The number of steps between regular checks, in which each worker recomputes one micro-batch of a peer."""
+REFERENCE_STEPS = 8
+"""The number of steps after a copy of the state in which checks that are due get a reference."""
 ATTEMPTS = 3
 """How often each worker recomputes a micro-batch after a mismatch. Two random results can be equal by chance."""
 
@@ -64,6 +70,7 @@ class Attempt:
     gradient: int  # The digest of the gradient, or `NO_GRADIENT`.
     left_out: bool = False  # The script has caught an error and produced no gradient.
     new: bool = False  # The worker has received its state, and none of its slots was compared since.
+    since: int = -1  # The step of the first reference, if a new worker has reproduced all references, or else -1.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -76,6 +83,7 @@ class Verdict:
     right: str = ""  # A correct worker, if one is known. It reports the verdict.
     in_batch: bool = False  # The micro-batches already differ before the script receives them.
     checked: int = 0  # The number of slots that several workers have computed, and that have passed the comparison.
+    since: int = -1  # The latest `Attempt.since` of the new workers, or -1 if one of them has none.
 
     @property
     def commits(self) -> bool:
@@ -151,7 +159,9 @@ def _compare(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
         )
     contested = [slot for slot, group in sorted(by_slot.items()) if _is_contested(group, voters)]
     if not contested:
-        return Verdict(checked=sum(len({t.worker for t in group}) > 1 for group in by_slot.values()))
+        checked = sum(len({t.worker for t in group}) > 1 for group in by_slot.values())
+        starts = [t.since for group in by_slot.values() for t in group if t.new]
+        return Verdict(checked=checked, since=max(starts) if starts and min(starts) >= 0 else -1)
     # Prefer a slot for which all voters have made enough attempts.
     counts = {slot: collections.Counter(t.worker for t in by_slot[slot]) for slot in contested}
     complete = [slot for slot in contested if all(counts[slot][worker] >= ATTEMPTS for worker in voters)]

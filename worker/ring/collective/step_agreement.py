@@ -77,6 +77,7 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     offline: bool = False  # A worker cannot reach the broker, so the checkpoint service cannot commit checkpoints.
     offline_checkpoint: str = ""  # Replaces `checkpoint` if `offline` is set.
     servers: bool = False  # A worker's connections to the reduction servers have changed.
+    reference: Attempt | None = None  # The digests of a micro-batch, for a joining worker to reproduce.
 
 
 class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -110,6 +111,7 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     accumulates: bool = msgspec.field(default=False, name="goes_on")
     offline: bool = False  # A worker could not reach the broker in this step.
     servers: bool = False  # The workers agree on the reduction servers again before the next all-reduce.
+    reference: Attempt | None = None  # See `StepRequests`.
 
     @property
     def commits(self) -> bool:
@@ -155,6 +157,7 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
         offline=a.offline or b.offline,
         offline_checkpoint=max(a.offline_checkpoint, b.offline_checkpoint),
         servers=a.servers or b.servers,
+        reference=min(filter(None, (a.reference, b.reference)), key=lambda attempt: attempt.slot, default=None),
     )
 
 
@@ -220,6 +223,7 @@ def decide(
         accumulates=accumulates,
         offline=requests.offline,
         servers=requests.servers,
+        reference=requests.reference,
         nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes if note.nonfinite),
         lanes=tuple((note.slot, note.lane) for note in requests.notes if note.lane is not None),
         audit=audit.evaluate(

@@ -217,7 +217,7 @@ class RingProtocol:
             ev.CatchUpResultReceived: self._on_catch_up_result_received,
             ev.CopyRequested: self.source.on_copy_requested,
             ev.CopyRequestWithdrawn: self.source.on_copy_request_withdrawn,
-            ev.CopyStarted: self.source.on_copy_started,
+            ev.CopyStarted: self._on_copy_started,
             ev.CopyFinished: self.source.on_copy_finished,
             ev.CopyFailed: self.source.on_copy_failed,
             ev.CheckpointEventReceived: self._on_checkpoint_event_received,
@@ -296,6 +296,10 @@ class RingProtocol:
     def _on_state_restored(self, event: ev.StateRestored) -> None:
         if self.joining.accept_restored(event) and event.saved:
             self.checkpoints.restored(event.step)
+
+    def _on_copy_started(self, event: ev.CopyStarted) -> None:
+        self.source.on_copy_started(event)
+        self.audit.state_copied(event.step)
 
     def _on_catch_up_result_received(self, event: ev.CatchUpResultReceived) -> None:
         self.stepping.commit(event.result, publish=False)

@@ -79,12 +79,18 @@ class Stepping:
         if self._needs_digest(step, result):
             return tasks.Verify(step)
         if result is not None:
-            return tasks.Apply(step, result) if self._divergence.check_weights(step, result) else None
+            return self._result_task(step, result)
         if self._leaving.exit_reason:
             return tasks.Leave(self._leaving.exit_reason)
         if step == log.total and finished:
             return tasks.Done()
         return self._slot_task() if step == log.step < log.total and not self._weights.requested else None
+
+    def _result_task(self, step: int, result: Result) -> tasks.Audit | tasks.Apply | None:
+        if not self._divergence.check_weights(step, result):
+            return None
+        slot = self._audit.next_replay(result.commit)
+        return tasks.Apply(step, result) if slot is None else tasks.Audit(step, slot)
 
     def _slot_task(self) -> tasks.Compute | tasks.Audit | None:
         if (slot := self._log.free_slot()) is not None:
@@ -167,6 +173,7 @@ class Stepping:
             has_joining_worker=self._source.is_needed(observed, now, log.step) and not checkpoint.is_urgent(now),
             stopping=leaving.stopping,
             attempts=self._audit.report(),
+            reference=self._audit.reference(),
             exact_gradients=self._config.exact_gradients,
             left_loop=frozenset({log.worker}) if left_loop else frozenset(),
             left_since=leaving.loop_start if left_loop and not leaving.reason else NEVER,

@@ -197,10 +197,13 @@ class StepView(Protocol):
     """The part of the ring protocol's state that determines which micro-batches are computed redundantly."""
 
     worker: str
-    generation: int
     step: int
     total: int
     owners: tuple[Range, ...]
+
+    @property
+    def generation(self) -> int:
+        """The generation in which the current step is computed."""
 
     def own_slots(self) -> list[int]:
         """Return the indices of this worker's nonempty micro-batches in the current step."""
@@ -225,10 +228,37 @@ class AuditState:
         self._step = -1  # The step that the next two attributes belong to.
         self._attempts: list[Attempt] = []
         self._contested: int | None = None
+        self._checked_start = -1  # The value of `start_step` at the latest comparison.
+        self._copied_step = NEVER  # The step before which this worker has last copied its state for a joining worker.
+        self._reference: tuple[int, Attempt] | None = None  # This worker's latest reference, and its step.
+        self._replay: tuple[int, Attempt] | None = None  # The latest reference that this worker has recomputed.
+        self._replayed_step = -1  # The latest step for which that computation has finished.
+        self._reproduced_since = -1  # The step of the first reference that this worker has reproduced.
+        self._replay_differed = False
 
     def covers(self, step: int, slot: int) -> bool:
         """Return whether a micro-batch is computed redundantly, so that this worker must report its digests."""
-        return step == self._view.step and slot in self._required_attempts()
+        if step != self._view.step:
+            return self._replay is not None and (self._replay[0], self._replay[1].slot) == (step, slot)
+        return slot in self._required_attempts() or slot == self._reference_slot()
+
+    def state_copied(self, step: int) -> None:
+        """Start to provide references, because a joining worker continues from this worker's state before `step`."""
+        self._copied_step = step
+
+    def reference(self) -> Attempt | None:
+        """Return the digests that this worker provides to joining workers in the current step, if any."""
+        return self._reference[1] if self._reference is not None and self._reference[0] == self._view.step else None
+
+    def next_replay(self, committed: Committed) -> int | None:
+        """Return the slot of a committed step that this joining worker must recompute before it applies the result."""
+        step, reference = committed.step, committed.decision.reference
+        wanted = self.enabled and self.unproven and not self._replay_differed and step > self._replayed_step
+        # Once this worker has slots, the ring waits for it, and checks it in the same step.
+        if reference is None or not wanted or self._view.own_slots():
+            return None
+        self._replay = step, reference
+        return reference.slot
 
     def next_slot(self) -> int | None:
         """Return the next micro-batch that this worker must compute for comparison in this step, or None."""
@@ -245,7 +275,20 @@ class AuditState:
             self.caught = caught
         if step == self._view.step:
             self._move_to(step)
-            self._attempts.append(Attempt(slot, self._view.worker, batch, gradient, skipped, self.unproven))
+            attempt = Attempt(slot, self._view.worker, batch, gradient, skipped, self.unproven, self._reproduced_since)
+            self._attempts.append(attempt)
+            if slot == self._reference_slot():
+                self._reference = step, attempt
+        elif self._replay is not None and self._replay[0] == step:
+            self._record_replay(step, self._replay[1], batch, gradient)
+
+    def _record_replay(self, step: int, reference: Attempt, batch: int, gradient: int) -> None:
+        self._replayed_step = step
+        if (batch, gradient) != (reference.batch, reference.gradient):
+            # Two workers cannot decide which of them is wrong, so the ring's own checks have to find the cause.
+            self._replay_differed, self._reproduced_since = True, -1
+        elif self._reproduced_since < 0:
+            self._reproduced_since = step
 
     def contest(self, slot: int) -> None:
         """Make this worker recompute a micro-batch several times, because the workers' results for it differ."""
@@ -275,12 +318,14 @@ class AuditState:
             active = frozenset(r.worker for r in owners if r.end > r.first)
             if active - self._first_steps.keys():
                 self.start_step = step
+            if (since := committed.decision.audit.since) >= 0:
+                self.start_step = max(since, self._checked_start)
             if {r.worker for r in committed.decision.owners} - active:
                 self.start_step = step + 1
             self._first_steps = {worker: self._first_steps.get(worker, step) for worker in active}
             self._owners = owners
         if committed.decision.audit.checked:
-            self.last_compared = step
+            self.last_compared, self._checked_start = step, self.start_step
             self.unproven = self.unproven and not (self._step == step and self._attempts)
         self._move_to(step + 1)
 
@@ -288,6 +333,7 @@ class AuditState:
         """Discard the micro-batch digests, because they were computed with weights that will be replaced."""
         self._attempts = []
         self.unproven = True
+        self._replay, self._replayed_step, self._reproduced_since, self._replay_differed = None, -1, -1, False
 
     def last_verified_step(self, workers: Iterable[str], step: int) -> int:
         """Return the latest step before `step` that was verified redundantly or that `workers` did not compute."""
@@ -299,6 +345,13 @@ class AuditState:
 
     def _current_attempts(self) -> list[Attempt]:
         return self._attempts if self._step == self._view.step else []
+
+    def _reference_slot(self) -> int | None:
+        step = self._view.step
+        if not (self.enabled and 0 <= step - self._copied_step <= redundant_computation.REFERENCE_STEPS):
+            return None
+        is_due = redundant_computation.is_audit_due(step, self._copied_step) and self._data.auditable(step)
+        return self._view.own_slots()[-1] if is_due and self._view.own_slots() else None
 
     def _required_attempts(self) -> dict[int, int]:
         """Return how often this worker must compute each micro-batch that is compared in the current step."""

@@ -65,6 +65,38 @@ def test_faulty_joining_worker_is_evicted_in_its_first_steps(rings, others):
     assert new.wrong_from not in rings.workers["a"].applied
 
 
+@pytest.mark.parametrize(("faulty_while_catching_up", "checked"), [(False, [0, 3, 11]), (True, [0, 1, 2, 4, 8])])
+def test_joining_worker_performs_its_first_checks_while_it_catches_up(rings, faulty_while_catching_up, checked):
+    """`checked` has the steps in which the ring checks slots, counted from the first slot of the new worker."""
+    old = rings.add(FakeWorker("a", slots=SLOTS, total=3000))
+    gate = old.pause_at(40, SLOTS - 2)
+    rings.world(["a"])
+    wait_until(lambda: old.paused)
+    new = FakeWorker("new", slots=SLOTS, total=3000, seed=7)
+    new.wrong_from = 0 if faulty_while_catching_up else 3000
+    rings.add(new)
+    wait_until(lambda: old.driver.protocol.source.requests)
+    start = old.driver.state.step
+    for step in range(start + 1, start + 4):
+        gate, previous = old.pause_at(step), gate
+        previous.set()
+        wait_until(lambda step=step: old.paused and step - 1 in new.applied)
+    new.wrong_from = 3000
+    replayed = [line.split()[1] for line in new.trail if line.startswith("audit")]
+    assert replayed == [f"{start + n}.{SLOTS - 1}" for n in range(1 if faulty_while_catching_up else 3)]
+
+    rings.world(["a", "new"], planned=True)
+    for worker in old, new:
+        worker.driver.send(ev.PlanReceived(Plan(2, 1, split(SLOTS, ["a", "new"]))))
+    old.pause_at(start + 20)
+    gate.set()
+    wait_until(lambda: old.paused)
+    first = new.computed[0][0]
+    audited = [int(line.split()[1].partition(".")[0]) for line in old.trail if line.startswith("audit")]
+    assert first == start + 5
+    assert [step - first for step in audited if step >= first] == checked
+
+
 def test_no_worker_is_evicted_when_two_initial_workers_disagree(rings):
     """Having copied the initial weights from the other worker does not show which worker's CPU is faulty."""
     for seed, name in enumerate("ab"):

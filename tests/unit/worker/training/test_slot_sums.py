@@ -35,7 +35,7 @@ def test_worker_needs_at_most_two_buffers_when_it_owns_all_slots(
     def allocate_and_count(shape: Shape) -> GradientBuffer:
         buffer = allocate(shape)
         allocated.append(weakref.ref(buffer.gradients))
-        live.append(sum(reference() is not None for reference in allocated))
+        live.append(len({id(reference()) for reference in allocated if reference() is not None}))
         return buffer
 
     monkeypatch.setattr(sums, "allocate", allocate_and_count)
