@@ -13,6 +13,7 @@ compares the hashes of all workers. See "One host" in docs/design/ring-worker.md
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Sequence
 
 import msgspec
@@ -56,28 +57,29 @@ class SlicedTransport:
 
     def __init__(self, buffers: SharedBuffers | None) -> None:
         self._buffers = buffers
-        self._link: Link | None = None  # It identifies the ring that the next two attributes belong to.
-        self._has_agreed = False
+        self._cpus = len(os.sched_getaffinity(0))
+        self._link: Link | None = None  # It identifies the current ring.
+        self._steps = 0  # The number of all-reduces in that ring.
         self._memories: dict[str, Buffer] = {}  # Those of all workers by name, or empty if some are unreachable.
 
     @property
     def needs_complete_slots(self) -> bool:
         """Whether the next all-reduce of the same ring cannot start before all of this worker's slots are computed."""
-        return self._link is None or bool(self._memories)
+        return self._link is None or (self._steps > 1 and bool(self._memories))
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
-        if work.previous is not self._link or work.previous is None:
-            # The first step of a ring ends a recovery, so it does not wait for the agreement.
-            self._link, self._has_agreed, self._memories = work.previous, False, {}
+        self._steps = self._steps + 1 if work.previous is self._link else 1
+        self._link = work.previous
+        if self._steps == 2:  # The first step ends a recovery, so it does not wait for memory to be mapped or freed.
+            self._memories = {} if work.previous is None else self._agree(work)
+        if self._steps == 1 or not self._memories or work.route.last == 0:
             return work.run()
-        if not self._has_agreed:
-            self._memories, self._has_agreed = self._agree(work), True
-        if not self._memories or work.route.last == 0:
-            return work.run()
+        assert work.previous is not None
         offer = self._offer(work)
-        # The training thread of a worker without slots may need the CPU to catch up.
-        with work.previous.spinning(_SPIN_SECONDS if offer.sums else 0.0):
+        # Spinning needs a CPU of its own. The training thread of a worker without slots may be catching up.
+        spins = bool(offer.sums) and work.route.size <= self._cpus
+        with work.previous.spinning(_SPIN_SECONDS if spins else 0.0):
             offers = [_decode(payload) for payload in _exchange(work, 1, msgpack_codec.encode(offer))]
             if not any(offer.has_new_shape for offer in offers):
                 digest = self._reduce_gradients(work, offers)
@@ -97,7 +99,8 @@ class SlicedTransport:
         if None in items:
             return {}
         addresses = msgspec.convert(items, list[Address])
-        memories = {address.name: memory for address in addresses if (memory := map_peer(address)) is not None}
+        found = {a.name: self._memories[a.name] if a.name in self._memories else map_peer(a) for a in addresses}
+        memories = {name: memory for name, memory in found.items() if memory is not None}
         return memories if all(gather(len(memories) == len(addresses))) else {}
 
     def _offer(self, work: Reduction) -> _Offer:
