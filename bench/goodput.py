@@ -21,9 +21,9 @@ The results for each system are:
     useful_seconds      For each second of the trace, the progress in seconds of failure-free training.
     unexpected_exits    Launchers that exited by themselves. The benchmark restarts them immediately.
 
-The exit status is 1 unless both modes of reknit have a higher goodput than both peers, and restart mode keeps at least
-73 %. draw_goodput.py draws the report, and goodput_sim.py extrapolates it. See
-docs/benchmarks.md for the settings of the peers.
+The exit status is 1 unless both modes of reknit have a higher goodput than both peers, ring mode has at least as many
+useful samples per second as torchft, and restart mode keeps at least 73 %. draw_goodput.py draws the report, and
+goodput_sim.py extrapolates it. See docs/benchmarks.md for the settings of the peers.
 """
 
 from __future__ import annotations
@@ -138,6 +138,10 @@ def misses(systems: dict[str, dict[str, Any]]) -> list[str]:
     messages = [f"{name} was not measured: {systems[name]['error']}" for name in systems if name not in goodput]
     if (restart := goodput.get("reknit-restart", MIN_RESTART_GOODPUT)) < MIN_RESTART_GOODPUT:
         messages.append(f"the goodput of reknit-restart is {restart}, below the target of {MIN_RESTART_GOODPUT}")
+    if {"reknit", "torchft"} <= goodput.keys():
+        ours, theirs = (systems[name]["useful_samples_per_s"] for name in ("reknit", "torchft"))
+        if ours < theirs:
+            messages.append(f"ring mode trains {ours} useful samples per second, and torchft {theirs}")
     return messages + [
         f"the goodput of {mode} is {goodput[mode]}, which is not above the {goodput[peer]} of {peer}"
         for mode in MODES
@@ -149,19 +153,21 @@ def misses(systems: dict[str, dict[str, Any]]) -> list[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="replay only the first half of the trace")
-    parser.add_argument("--only", choices=SYSTEMS, help="measure one system; the exit status is then 1")
+    parser.add_argument("--systems", default=",".join(SYSTEMS), help="comma-separated systems to measure and compare")
     parser.add_argument(
         "--torchft-python", type=Path, metavar="PATH", help="Python interpreter that has torchft installed"
     )
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep each system's logs in a new subdirectory of DIR")
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
+    if unknown := sorted(set(args.systems.split(",")) - SYSTEMS.keys()):
+        parser.error(f"unknown systems {', '.join(unknown)}; choose from {', '.join(SYSTEMS)}")
     trace = QUICK_TRACE if args.quick else TRACE
     document: dict[str, Any] = {"machine": machine.describe(), "trace": asdict(trace)}
     document["upper_bound"] = round(trace.capacity(trace.seconds) / trace.seconds, 4)
-    systems: dict[str, dict[str, Any]] = {name: {"error": "--only excludes it"} for name in SYSTEMS}
+    systems: dict[str, dict[str, Any]] = {}
     with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as temporary:
-        for name in [args.only] if args.only else SYSTEMS:
+        for name in args.systems.split(","):
             try:
                 if name == "torchft":
                     SpotTorchft.python = torchft_venv.python(args.torchft_python)
