@@ -2,6 +2,10 @@
 
 Each benchmark runs in its own process. The exit status is 1 if any of them misses a target. For longer runs, see
 `python bench/<name>.py --help` and docs/benchmarks.md.
+
+`--compare COMMIT` instead measures the headline ratios of this checkout and of another commit, in alternating runs of
+this checkout's benchmarks and with the same dependencies. The exit status is then 1 after a clear regression, or if
+fewer than three rounds were completed. `--only` selects ratios, so that three rounds fit on a slow machine.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from harness import machine
+from harness import drift, machine
 
 BENCH_DIR = Path(__file__).resolve().parent
 PARTS: dict[str, tuple[str, ...]] = {
@@ -49,15 +53,16 @@ WITHIN = 900.0
 """Timeout in seconds for each benchmark."""
 
 
-def run_benchmark(args: tuple[str, ...]) -> tuple[Any, str]:
+def run_benchmark(args: tuple[str, ...], source: Path = BENCH_DIR.parent, within: float = WITHIN) -> tuple[Any, str]:
     """Run one benchmark. Returns its JSON report (None if it printed none) and an error message (empty on success)."""
     command = [sys.executable, str(BENCH_DIR / args[0]), *args[1:], "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    env = os.environ | {"PYTHONPATH": str(source / "src")}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as process:
         try:
-            printed, _ = process.communicate(timeout=WITHIN)
+            printed, _ = process.communicate(timeout=within)
         except subprocess.TimeoutExpired:
             process.terminate()  # SIGTERM lets the benchmark stop its own child processes.
-            return None, f"timed out after {WITHIN:g} s"
+            return None, f"timed out after {within:g} s"
     try:
         found = json.loads(printed)
     except ValueError:
@@ -65,8 +70,28 @@ def run_benchmark(args: tuple[str, ...]) -> tuple[Any, str]:
     return found, "missed a target" if process.returncode else ""
 
 
+def compare(commit: str, names: list[str], minutes: float) -> int:
+    """Print the comparison with another commit, and return the exit status."""
+    headlines = {name: drift.HEADLINES[name] for name in names}
+    with drift.checked_out(BENCH_DIR.parent, commit) as other:
+        sources = {"current": BENCH_DIR.parent, "other": other}
+        ratios = drift.compare(sources, headlines, lambda *args: run_benchmark(*args)[0], 60 * minutes)
+    missed = {name: why for name, sides in ratios.items() if (why := drift.verdict(sides["current"], sides["other"]))}
+    print(json.dumps({"machine": machine.describe(), "other": commit, "ratios": ratios, "missed": missed}, indent=2))
+    return 1 if missed else 0
+
+
 def main() -> int:
-    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--compare", metavar="COMMIT", help="compare the headline ratios with those of this commit")
+    parser.add_argument("--only", nargs="+", choices=drift.HEADLINES, help="the ratios to compare (default: all)")
+    parser.add_argument("--minutes", type=float, default=30.0, help="the time limit of the comparison")
+    options = parser.parse_args()
+    if options.compare:
+        try:
+            return compare(options.compare, options.only or list(drift.HEADLINES), options.minutes)
+        except subprocess.CalledProcessError:
+            parser.error(f"failed to check out {options.compare}; pass a commit, branch or tag of this repository")
     document: dict[str, Any] = {"machine": machine.describe()}
     missed: dict[str, str] = {}
     for name, args in PARTS.items():

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import settings
 
 from reknit.config.child_process_env import Endpoint
+from support import sweeper
 from support.buses import Broker
 from support.launchers import Sandbox
 
@@ -44,6 +45,11 @@ def broker(tmp_path: Path) -> Iterator[Broker]:
 @pytest.fixture
 def endpoint(broker: Broker) -> Endpoint:
     return broker.endpoint
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput"):  # The workers of pytest-xdist inherit the mark.
+        config.add_cleanup(sweeper.start().communicate)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

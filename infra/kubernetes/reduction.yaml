@@ -2,6 +2,14 @@
 # file in kustomization.yaml. The servers keep running after the job has completed, so delete the Deployment then.
 #
 # There is no Service, because each server publishes its pod's address and port in the job's event log.
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: reknit-reduction
+value: -1
+preemptionPolicy: Never
+description: Reduction servers are optional, so a worker that finds no other machine preempts one.
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -15,6 +23,7 @@ spec:
     metadata:
       labels: { app: digits-reduction }
     spec:
+      priorityClassName: reknit-reduction
       # SIGTERM drains a server, which takes at most REKNIT_GRACE seconds (30 by default).
       terminationGracePeriodSeconds: 45
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }

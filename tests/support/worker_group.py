@@ -244,7 +244,9 @@ class WorkerGroup:
     def join(self, name: str, *others: str, **more: Any) -> None:
         """Start a worker, wait until it has synced, and publish a generation of `others` followed by that worker."""
         self.start(name, **more)
-        until(lambda: self.caught_up(name), lambda: f"{name} caught up\n{self.diagnostics()}")
+        process = self.processes[name]
+        until(lambda: self.caught_up(name) or not process.is_alive(), lambda: f"{name} caught up\n{self.diagnostics()}")
+        assert self.caught_up(name), f"{name} exited before it had caught up\n{self.diagnostics()}"
         self.world(*others, name, planned=True)
 
     def caught_up(self, name: str) -> bool:

@@ -248,7 +248,7 @@ class Agent:
         """Republish the run's cached events after the broker has lost all or part of the event log."""
         self._report("the broker restarted without the job's event log; restoring the log while training continues")
         try:
-            count = await restore_event_log(bus, self._context.job, self._event_cache)
+            count = await restore_event_log(bus, self._context.job, self._event_cache, leaving=self._is_leaving())
             if not self._event_cache.over:
                 await self._announce(bus)
                 if not self._state.attempt:

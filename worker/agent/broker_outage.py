@@ -109,10 +109,10 @@ _AREAS = ("job", "world")
 _DEADLINE = 60.0
 
 
-async def restore_event_log(bus: Bus, job: str, known: EventCache) -> int:
+async def restore_event_log(bus: Bus, job: str, known: EventCache, *, leaving: bool = False) -> int:
     """Republish the run's events that are missing from the event log, and return their number."""
     stored = [received.event for received in await bus.backlog(job=job, areas=_AREAS, deadline=_DEADLINE)]
-    missing = missing_events(known, stored)
+    missing = missing_events(known, stored, leaving=leaving)
     for event in missing:
         if isinstance(event, WorldChanged):
             await _fence(bus, job, event)

@@ -45,7 +45,9 @@ def _workers(view: View, now: float) -> Iterable[Finding]:
     if not _running(view):
         return
     for worker in view.status.members:
-        last = max(worker.last_heartbeat or 0.0, worker.since, view.listening or 0.0)
+        # In restart mode, a process sends no heartbeats while it waits for its rank.
+        since = worker.since if view.status.mode == "ring" else max(worker.since, view.status.began)
+        last = max(worker.last_heartbeat or 0.0, since, view.listening or 0.0)
         if worker.state not in ("finished", "dead") and now - last > TIMEOUT:
             phase = f" (last phase: {worker.heartbeat.phase})" if worker.heartbeat else ""
             reason = f"no heartbeat from {worker.worker} on {worker.node} for more than {TIMEOUT:.0f} s{phase}"

@@ -186,3 +186,4 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     step: int = 0  # Number of committed steps, or 0 if no steps were reported.
     state_hash: str = ""  # Ring mode: hash of the workers' final state, or empty if it is unknown.
     root_worker: str = ""  # If the run failed, the worker on which the failure originated.
+    successor: str = ""  # If the run was submitted to a broker that had lost the events of an active run, that run.

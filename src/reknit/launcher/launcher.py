@@ -66,7 +66,7 @@ from .run_spec import (
     random_name,
     take_secret,
 )
-from .submission import enter, latest_run
+from .submission import adopt, enter, latest_run
 from .user_script import find
 
 LAUNCHER = "launcher"
@@ -194,7 +194,7 @@ class Launch:
         bus = self._bus = await self._connect()
         entry = await enter(bus, self._order, self._directory, self._claims, self._screen)
         self._spec, self._node = entry.spec, entry.node
-        self._observer.spec, self._observer.node = entry.spec, entry.node
+        self._observer.take_part_in(entry.spec, entry.node)
         if entry.late is not None:
             await self._report_finished_run(bus, entry.late)
             return entry.late.outcome
@@ -220,20 +220,11 @@ class Launch:
         if self._hosts is not None:
             self._background.start(self._hosts.run(bus, self._observer, self._address))
         self._background.start(self._handle_preemption())
-        if not self._signals:
-            agent = agent_program(
-                self._order,
-                self._spec,
-                node=self._node,
-                endpoint=self._plane.endpoint,
-                host=self._address,
-                directory=self._directory,
-            )
-            await self._supervisor.start(agent, self._agent_is_done)
-            self._record_processes()
-            await self._until_agent_ends(bus)
-            if error := self._rejection():
-                raise error  # The job belongs to other nodes, so do not publish its end.
+        await self._run_agent(bus)
+        while self._observer.successor and not (self._signals or self._fatal):
+            await self._adopt(bus, self._observer.successor)
+            if not self._observer.over.is_set():
+                await self._run_agent(bus)
         outcome, reason = await self._determine_outcome(bus)
         if outcome == "completed":
             await self._record_completion()
@@ -243,6 +234,17 @@ class Launch:
         self._ended = summarize_outcome(self._observer.status, "stopped" if all_leave or interrupted else outcome)
         await self._close(bus, outcome, reason)
         return outcome
+
+    async def _adopt(self, bus: Bus, run: str) -> None:
+        """Switch to a run that was active before the broker lost its events, and that this node could not know of."""
+        entry = await adopt(bus, self._order, self._node, run, self._screen)
+        self._spec = entry.spec
+        self._observer.take_part_in(entry.spec, entry.node)
+        if entry.late is not None:
+            self._observer.over.set()
+            return
+        self._record_processes()
+        await record_start(self._spec, self._order.job, lambda: latest_run(bus, self._order.job))
 
     async def _connect(self) -> Bus:
         """Start or find the broker, and connect to it."""
@@ -296,9 +298,27 @@ class Launch:
 
     # ------------------------------------------------------------------------------------------------------- agent
 
+    async def _run_agent(self, bus: Bus) -> None:
+        """Start this node's agent, unless a stop was requested, and wait until it has exited for good."""
+        if self._signals:
+            return
+        agent = agent_program(
+            self._order,
+            self._spec,
+            node=self._node,
+            endpoint=self._plane.endpoint,
+            host=self._address,
+            directory=self._directory,
+        )
+        await self._supervisor.start(agent, self._agent_is_done)
+        self._record_processes()
+        await self._until_agent_ends(bus)
+        if error := self._rejection():
+            raise error  # The job belongs to other nodes, so do not publish its end.
+
     async def _agent_is_done(self, code: int) -> bool:
         """Return True if the agent's exit with `code` is final, or False if the agent should be restarted."""
-        if code == 0 or self._signals or self._fatal:
+        if code == 0 or self._signals or self._fatal or self._observer.successor:
             return True
         if code in (UsageError.exit_code, Unauthorized.exit_code):
             self._rejection_code = code  # The node name is taken, or the credentials are wrong.
@@ -503,8 +523,12 @@ class Launch:
             return RunFailed.exit_code if self._agent_code == 1 else 0
         if self._signals:
             return 128 + self._signals[0]
-        codes = {"failed": RunFailed.exit_code, "stopped": 128 + signal.SIGTERM, "drained": 0}
-        return codes[outcome]
+        if outcome == "drained":
+            # A scheduler does not replace a node that has exited with 0.
+            left = self._observer.agent_left
+            is_intended = self._observer.was_removed or (left is not None and left.done)
+            return 0 if is_intended else ControlPlaneUnreachable.exit_code
+        return RunFailed.exit_code if outcome == "failed" else 128 + signal.SIGTERM
 
     # ---------------------------------------------------------------------------------------------------- callbacks
 

@@ -17,7 +17,9 @@ from reknit.events import (
     AnyHeartbeat,
     CheckpointCommitted,
     CheckpointFailed,
+    DrainRequested,
     Event,
+    JobFinished,
     JobSubmitted,
     NodeHeartbeat,
     ReductionSelected,
@@ -64,6 +66,8 @@ class Observer:
         self.timeline = Timeline()
         self.agent_left: AgentLeft | None = None  # The event with which this node's agent left.
         self.has_joined = False  # Whether this node's agent has joined the job.
+        self.successor = ""  # The older run to which this node's run has given way, if any.
+        self.was_removed = False  # Whether an operator has drained this node or one of its workers.
         self.over = asyncio.Event()
         self.live = False  # False while past events are replayed, which are not displayed.
         self.spec = JobSubmitted(run="", script="")  # Submission of the run that this node belongs to.
@@ -83,6 +87,12 @@ class Observer:
         self._sampling: Listener | None = None
         self._awaited = WaitingNotices()
 
+    def take_part_in(self, spec: JobSubmitted, node: str) -> None:
+        """Set the run that this node belongs to, and forget the end of any previous one."""
+        self.spec, self.node = spec, node
+        self.agent_left, self.has_joined, self.successor = None, False, ""
+        self.over.clear()
+
     def on_event(self, received: Received) -> None:
         """Update the job's status with an event, and print a message if the event is relevant to the user."""
         event, before = received.event, self.status
@@ -91,8 +101,13 @@ class Observer:
         self.timeline = report_reducer.apply_event(self.timeline, event, self.status, received.stored)
         if self.status.finished is not None and self.status.run == self.spec.run:
             self.over.set()
+        if isinstance(event, JobFinished) and event.run == self.spec.run and event.successor:
+            self.successor = event.successor
         if not self.live:
             return
+        if isinstance(event, DrainRequested) and not event.alert:
+            worker = self.status.workers.get(event.target)
+            self.was_removed |= (event.target if worker is None else worker.node) == self.node
         self._show_mode()
         self._moved = self._moved or isinstance(event, StepsCommitted)
         if isinstance(event, AgentJoined) and event.node == self.node:

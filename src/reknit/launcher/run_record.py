@@ -59,6 +59,25 @@ async def record_start(spec: JobSubmitted, job: str, latest_run: Callable[[], Aw
             return
 
 
+def mark_directory(spec: JobSubmitted, job: str) -> None:
+    """Before a multi-node run is submitted, leave an empty file by which other nodes recognize a shared directory."""
+    if (path := _mark(spec, job)) is not None:
+        with contextlib.suppress(OSError):  # `record_start` reports the cause.
+            make_directory(path.parent)
+            path.touch()
+
+
+def is_marked(spec: JobSubmitted, job: str) -> bool:
+    """Return whether this node sees the checkpoint directory that the node which submitted the run sees."""
+    return (path := _mark(spec, job)) is None or path.exists()
+
+
+def _mark(spec: JobSubmitted, job: str) -> Path | None:
+    """Return the path of a run's mark, or None for a single node or an object store, which need none."""
+    directory = _job_directory(spec, job)
+    return directory / _DIRECTORY / f".{spec.run}" if spec.max_nodes > 1 and isinstance(directory, Path) else None
+
+
 def record_completion(spec: JobSubmitted, job: str) -> None:
     """Mark the run as completed, unless another run has been started since."""
     directory = _job_directory(spec, job)

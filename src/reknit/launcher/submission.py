@@ -31,12 +31,17 @@ from reknit.status.worker_counts import format_worker_counts
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .output import Screen
 from .preflight import checkpoint_dir_fault
-from .run_record import read_record
+from .run_record import is_marked, mark_directory, read_record
 from .run_spec import LaunchSpec, check_torch_connections
 
 _RETRY_INTERVAL = 0.2
 _LIVENESS_TIMEOUT = 3.0  # Seconds that an unfinished run's launchers have to reply before the run is replaced.
+_REPUBLISH_TIMEOUT = 60.0
 _FRESH_START_HINT = "add --resume never to start at step 0"
+_NOT_SHARED = (
+    "this node does not share the checkpoint directory {where} with the node that submitted the job, so reknit.State "
+    "cannot save checkpoints; set --checkpoint-dir to a directory that all nodes mount, or to an object store"
+)
 _NOTICE_DELAY = 3.0  # Seconds of waiting for another launcher after which a notice is printed.
 
 
@@ -99,6 +104,7 @@ async def enter(
             claims.close()  # A launcher was only slow to reply. Never replace an active run.
             continue
         spec, notice = await asyncio.to_thread(_submission, order, run_state, decision)
+        await asyncio.to_thread(mark_directory, spec, order.job)
         try:
             if decision.gives_up:
                 over = JobFinished(run=decision.gives_up, outcome="stopped", reason="replaced by a new run")
@@ -111,6 +117,32 @@ async def enter(
         if notice:
             screen.note(notice, "yellow")
         return Entry(spec, node, needs_record=True)
+
+
+async def adopt(bus: Bus, order: LaunchSpec, node: str, run: str, screen: Screen) -> Entry:
+    """Join the active run to which this node's own run has given way. The node keeps its name.
+
+    Raises:
+        ControlPlaneUnreachable: If the nodes of that run do not republish it.
+    """
+    deadline = time.monotonic() + _REPUBLISH_TIMEOUT
+    while (run_state := await _read_lifecycle(bus, order.job, screen)).run != run:
+        if time.monotonic() > deadline:
+            raise ControlPlaneUnreachable(
+                f"the nodes of run {run} did not restore its events", hint="run the command again"
+            )
+        await asyncio.sleep(_RETRY_INTERVAL)
+    assert run_state.spec is not None
+    if run_state.end is not None:
+        return Entry(run_state.spec, node, run_state.end)
+    joining = JoiningNode(order.spec, node, True, order.identity, order.rendezvous)
+    lifecycle.check_adoption(order.job, run_state, joining)
+    others = await responding_nodes(bus, order.job, [other for other in run_state.nodes if other != node])
+    lifecycle.decide_join(order.job, run_state, joining, others)  # This checks the secret, the arguments and the size.
+    screen.note(f"node {node} is joining run {run}, which has continued on other nodes", "yellow")
+    if warning := await asyncio.to_thread(check_shared_checkpoint_dir, run_state.spec, order.job):
+        screen.note(warning, "yellow")
+    return Entry(run_state.spec, node, needs_record=True)
 
 
 async def latest_run(bus: Bus, job: str) -> str:
@@ -202,7 +234,7 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
     where = spec.checkpoint_dir
     fault = checkpoint_dir_fault(where, job) if where else ""
     if not fault:
-        return ""
+        return "" if not where or is_marked(spec, job) else _NOT_SHARED.format(where=where)
     message = f"this node cannot write to {where}, the checkpoint directory of job {job}: {fault}"
     if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.checkpoint_overhead or spec.keep_best:
         raise UsageError(message, hint="mount the same directory at that path on all nodes")

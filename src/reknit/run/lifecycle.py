@@ -258,6 +258,18 @@ def decide_join(
     return JoinDecision(spec, node, interrupted, wanted if newer else 0)
 
 
+def check_adoption(job: str, run_state: RunState, joining: JoiningNode) -> None:
+    """Check that a node whose own run has given way to an older, active run may join that run.
+
+    Raises:
+        UsageError: If the older run has another script or mode.
+    """
+    assert run_state.spec is not None
+    spec, submitted = run_state.spec, joining.spec
+    if spec.training_mode != submitted.training_mode or _base(spec.script) != _base(submitted.script):
+        raise _conflict_error(job, run_state, submitted, run_state.nodes or ("other nodes",))
+
+
 def _was_cut_off(run_state: RunState, node: str) -> bool:
     """Return whether the node may be one that left before the run ended, or a replacement for such a node."""
     part = run_state.parts.get(node)

@@ -97,14 +97,17 @@ def cache_event(known: EventCache, event: Event) -> EventCache:  # noqa: PLR0911
     return known
 
 
-def missing_events(known: EventCache, stored: Iterable[Event]) -> tuple[Event, ...]:
+def missing_events(known: EventCache, stored: Iterable[Event], *, leaving: bool = False) -> tuple[Event, ...]:
     """Return the cached events that the broker has lost, in the order in which to republish them.
 
     The result registers every member worker again and marks it as up to date. If a worker was still syncing state, the
     workers detect that when they next rebuild the ring. For a member that has exited, the exit event is repeated after
     the registration, because consumers ignore an exit that precedes the registration.
+
+    If another run was submitted to the empty log, it is stopped, and its launchers join this run. A node that is
+    `leaving` gives way instead, because the other run may be the resubmission that replaces it.
     """
-    if known.spec is None or known.world is None or known.over:
+    if known.spec is None or known.over:
         return ()
     runs: dict[str, bool] = {}
     latest = 0
@@ -116,22 +119,28 @@ def missing_events(known: EventCache, stored: Iterable[Event]) -> tuple[Event, .
                 runs[run] = False
             case WorldChanged(run=known.run, generation=generation):
                 latest = max(latest, generation)
-    if runs.get(known.run) and latest >= known.world.generation:
+    if runs.get(known.run) and (known.world is None or latest >= known.world.generation):
         return ()
     others = [run for run, alive in runs.items() if alive and run != known.run]
+    if runs.get(known.run) is False or (others and leaving):
+        return ()
     why = f"run {known.run} of this job is still active; its event log was lost"
-    missing: list[Event] = [JobFinished(run=run, outcome="stopped", reason=why) for run in others]
+    missing: list[Event] = [JobFinished(run=run, outcome="stopped", reason=why, successor=known.run) for run in others]
     if known.run not in runs:
         missing += [known.spec, *known.requests.values()]
-    missing.append(known.world)
-    for member in known.world.members:
+    return (*missing, *(() if known.world is None else _membership_events(known, known.world)))
+
+
+def _membership_events(known: EventCache, world: WorldChanged) -> list[Event]:
+    missing: list[Event] = [world]
+    for member in world.members:
         registered, end = known.registered.get(member.worker), known.ended.get(member.worker)
         if registered is None or registered.incarnation != member.incarnation:
             continue  # The member must register itself again, or it is detected as unresponsive.
-        missing += [registered, _caught_up_event(member, known.world)]
+        missing += [registered, _caught_up_event(member, world)]
         if end is not None and end.incarnation == member.incarnation:
             missing.append(end)
-    return tuple(missing)
+    return missing
 
 
 def _caught_up_event(member: Member, world: WorldChanged) -> WorkerCaughtUp:

@@ -77,7 +77,10 @@ def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Pa
         group.world("w0", "w1")
         group.held("w1")
         group.go("w1")
-        group.join("w2", "w0", "w1")
+        group.start("w2")
+        # The worker also compares its weights while it catches up, so it may be evicted before it is admitted.
+        until(lambda: group.caught_up("w2") or group.of(WorkerRefused), group.diagnostics)
+        group.world("w0", "w1", "w2", planned=True)
         generation = 2
 
         def evicted() -> list[WorkerRefused]:

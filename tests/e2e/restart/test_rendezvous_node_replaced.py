@@ -1,0 +1,181 @@
+"""The node that hosts the rendezvous is lost together with its disk, and another node appears at its address."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.agents import until
+from support.launchers import Command, Sandbox
+from support.runs.hosts import Host, Hosts, NoHosts
+
+STEPS, LOST_AT, SNAPSHOT_EVERY = 60, 30, 5
+SCRIPT = f"""
+import hashlib, os, sys, time
+import torch, reknit
+
+out = sys.argv[1]
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+data = torch.utils.data.TensorDataset(torch.randn(2 * {STEPS}, 4))
+every = None if sys.argv[2] == "ring" else {SNAPSHOT_EVERY}
+state = reknit.State(model=model, optimizer=optimizer, snapshot_every=every)
+
+def completed(step):
+    with open(f"{{out}}/steps", "a") as file:
+        print(step, file=file)
+    while step == {LOST_AT} and not os.path.exists(f"{{out}}/gate"):
+        time.sleep(0.02)
+    time.sleep(0.1)
+
+if sys.argv[2] == "ring":
+    with reknit.join(state) as ring:
+        for step in ring.steps(data, micro_batch=1, slots=2, steps={STEPS}):
+            for (x,) in step:
+                step.backward(model(x).square().mean())
+            optimizer.step()
+            completed(step.index)
+else:
+    torch.distributed.init_process_group("gloo")
+    replica = torch.nn.parallel.DistributedDataParallel(model)
+    for step in state.loop(range({STEPS})):
+        optimizer.zero_grad()
+        replica(data[2 * step + torch.distributed.get_rank()][0]).square().mean().backward()
+        optimizer.step()
+        completed(step)
+    torch.distributed.destroy_process_group()
+print("weights", hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest())
+"""
+# Each node gets an empty directory of its own at the same path.
+PRIVATE = ("unshare", "-m", "sh", "-c", 'mount -t tmpfs none "$PWD/checkpoints" && exec "$@"', "sh")
+
+
+@pytest.fixture
+def hosts() -> Iterator[list[Host]]:
+    try:
+        with Hosts() as network:
+            yield [network.add("a"), network.add("b")]
+    except NoHosts as error:
+        pytest.skip(str(error))
+
+
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The weights under torchrun for restart mode, and in a single process for ring mode."""
+    directory = tmp_path_factory.mktemp("reference")
+    (directory / "train.py").write_text(SCRIPT.replace("time.sleep(0.1)", "pass"))
+    (directory / "gate").touch()
+    launchers = {"restart": ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"], "ring": []}
+    return {
+        mode: subprocess.check_output([sys.executable, *flags, "train.py", ".", mode], cwd=directory, text=True)[:72]
+        for mode, flags in launchers.items()
+    }
+
+
+class Job:
+    """A job on two hosts whose command differs from a torchrun command only in its first word."""
+
+    def __init__(self, sandbox: Sandbox, hosts: list[Host], mode: str, form: str, *, shared: bool = True) -> None:
+        self.sandbox, self.hosts, self.mode, self.form, self.shared = sandbox, hosts, mode, form, shared
+        sandbox.script("train.py", SCRIPT)
+        (sandbox.directory / "checkpoints").mkdir()
+
+    def start(self, rank: int, disk: str, script: str = "train.py") -> Command:
+        first = self.hosts[0].address
+        forms = {
+            "static": [f"--master-addr={first}", f"--node-rank={rank}"],
+            "c10d": ["--rdzv-backend=c10d", f"--rdzv-endpoint={first}", "--rdzv-id=job"],
+        }
+        env = self.sandbox.env | {
+            "REKNIT_HOME": f"{self.sandbox.home}-{disk}",
+            "REKNIT_SECRET": "correct horse battery staple",
+            "REKNIT_CHECKPOINT_DIR": str(self.sandbox.directory / "checkpoints"),
+            "GLOO_SOCKET_IFNAME": "eth0",
+        }
+        flags = ["--ring"] if self.mode == "ring" else []
+        command = "run", "--nnodes=2", *forms[self.form], *flags, script, ".", self.mode
+        return self.sandbox.start(*command, env=env, wrap=(*self.hosts[rank].wrap, *(() if self.shared else PRIVATE)))
+
+    def steps(self) -> list[int]:
+        file = self.sandbox.directory / "steps"
+        return list(map(int, file.read_text().split())) if file.exists() else []
+
+    def wait_at_gate(self, *nodes: Command) -> None:
+        until(lambda: self.steps().count(LOST_AT) == 2 or any(n.process.poll() is not None for n in nodes), "the gate")
+        assert self.steps().count(LOST_AT) == 2, "\n\n".join(node.shown for node in nodes)
+
+    def processes_on(self, disk: str) -> list[int]:
+        mark = os.fsencode(f"REKNIT_HOME={self.sandbox.home}-{disk}\0")
+        return [pid for pid in self.sandbox.processes() if mark in _environment(pid)]
+
+    def signal(self, disk: str, number: int) -> None:
+        for pid in self.processes_on(disk):
+            try:
+                os.kill(pid, number)
+            except ProcessLookupError:
+                continue
+
+    def destroy(self, disk: str) -> None:
+        self.signal(disk, signal.SIGSTOP)  # No process may react to the death of another.
+        self.signal(disk, signal.SIGKILL)
+        until(lambda: not self.processes_on(disk), "the end of the node")
+        shutil.rmtree(f"{self.sandbox.home}-{disk}")
+
+
+def _environment(pid: int) -> bytes:
+    try:
+        return Path(f"/proc/{pid}/environ").read_bytes()
+    except OSError:
+        return b""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shared", [True, False], ids=["shared", "private"])
+@pytest.mark.parametrize("form", ["static", "c10d"])
+@pytest.mark.parametrize("mode", ["restart", "ring"])
+def test_replacement_joins_the_run_of_the_survivor(
+    sandbox: Sandbox, hosts: list[Host], reference: dict[str, str], mode: str, form: str, shared: bool
+) -> None:
+    job = Job(sandbox, hosts, mode, form, shared=shared)
+    first, survivor = job.start(0, "first"), job.start(1, "survivor")
+    job.wait_at_gate(first, survivor)
+    assert ("does not share the checkpoint directory" in first.shown + survivor.shown) != shared
+    job.destroy("first")
+    sandbox.open("gate")
+    # With a stale DNS entry, the survivor finds the new broker only after the replacement has submitted a run.
+    if form == "static":
+        job.signal("survivor", signal.SIGSTOP)
+    replacement = job.start(0, "replacement")
+    if form == "static":
+        replacement.until("waiting for")
+        job.signal("survivor", signal.SIGCONT)
+
+    nodes = replacement, survivor
+    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job", 120)
+    assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
+    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference[mode]]] * 2
+    steps = job.steps()
+    assert min(steps[2 * (LOST_AT + 1) :]) > LOST_AT - 2 * SNAPSHOT_EVERY
+
+
+@pytest.mark.slow
+def test_replacement_with_another_script_does_not_adopt_the_run(sandbox: Sandbox, hosts: list[Host]) -> None:
+    job = Job(sandbox, hosts, "restart", "static", shared=False)
+    first, survivor = job.start(0, "first"), job.start(1, "survivor")
+    job.wait_at_gate(first, survivor)
+    job.destroy("first")
+    job.signal("survivor", signal.SIGSTOP)
+    sandbox.script("other.py", SCRIPT)
+    replacement = job.start(0, "replacement", "other.py")
+    replacement.until("waiting for")
+    job.signal("survivor", signal.SIGCONT)
+    assert replacement.wait() == 2
+    assert "with a different script" in replacement.shown

@@ -1,0 +1,31 @@
+"""No process of a test outlives pytest."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.agents import alive, until
+
+RUN = """
+import subprocess, sys
+from support import sweeper
+kept = sweeper.start()
+print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_process_in_another_session_is_killed_when_the_run_is_interrupted(number: int) -> None:
+    command, tests = [sys.executable, "-c", RUN], Path(__file__).parents[1]
+    with subprocess.Popen(command, cwd=tests, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as run:
+        job = int(run.stdout.readline())
+        assert alive(job)
+        run.send_signal(number)
+        run.wait()
+    until(lambda: not alive(job), "the end of the job")
