@@ -26,11 +26,13 @@ def log(**metrics: SupportsFloat) -> None:
     """Report metrics to ``reknit status``, the dashboard and Prometheus. The name ``loss`` selects the loss curve.
 
     The call is cheap enough for every step. It does not communicate, and does not wait for the device: a tensor on an
-    accelerator is copied in the background, about once per second. Under ``python`` or ``torchrun``, the values are not
+    accelerator is copied in the background, about once per second, and is reported by a later call or step.
+    Under ``python`` or ``torchrun``, the values are not
     reported. Call it outside compiled functions and captured CUDA graphs.
 
     Values are not averaged over ranks. Each metric is shown from the lowest rank that logs it or, in ring mode, from
-    one worker; :meth:`Step.log` computes means over the global batch. A process can report 64 metrics.
+    the owner of the first slot, so all workers must log it; :meth:`Step.log` computes means over the global batch.
+    A process can report 64 metrics.
 
     In restart mode, logging the metric of ``--keep-best`` reads its value at once, and writes a checkpoint at the end
     of the current iteration of :meth:`State.loop`. If that iteration is a training step, all ranks must log it.

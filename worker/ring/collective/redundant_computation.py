@@ -8,7 +8,8 @@ and `evaluate` determines the cause.
 
 A joining worker performs its first checks while it catches up, so that they do not delay the ring. The member that has
 copied its state publishes the digests of one of its micro-batches (a *reference*) in these steps. If the joining worker
-reproduces all of them, the intervals count from its first reference. Otherwise they count from its first slot.
+reproduces them and misses no check before its first slot, the intervals count from the copy. Otherwise they
+count from its first slot.
 
 Gradients are only required to match if the workers' kernels are deterministic. Otherwise a step with different
 gradients is committed, and the check only enforces that the workers have the same data and skip the same micro-batches.
@@ -70,7 +71,7 @@ class Attempt:
     gradient: int  # The digest of the gradient, or `NO_GRADIENT`.
     left_out: bool = False  # The script has caught an error and produced no gradient.
     new: bool = False  # The worker has received its state, and none of its slots was compared since.
-    since: int = -1  # The step of the first reference, if a new worker has reproduced all references, or else -1.
+    since: int = -1  # The step of the copy that a reference follows, or whose references a new worker has reproduced.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -13,13 +13,13 @@ compares the hashes of all workers. See "One host" in docs/design/ring-worker.md
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Sequence
 
 import msgspec
 import numpy as np
 import xxhash
 
+from reknit.config.settings import usable_cores
 from reknit.links.frames import PIECE, Kind
 from reknit.links.link import Link, LinkBroken
 from reknit.links.shared_memory import MIN_PAYLOAD
@@ -45,7 +45,7 @@ class _Offer(msgspec.Struct, frozen=True, array_like=True):
     name: str  # See `Address`.
     result: int
     sums: tuple[tuple[int, int, int], ...]  # The first slot, the end and the offset of each sum.
-    has_new_shape: bool  # The sums do not have the layout of the previous step.
+    has_new_shape: bool  # Some worker may not know the layout of the sums.
 
 
 class SlicedTransport:
@@ -57,7 +57,7 @@ class SlicedTransport:
 
     def __init__(self, buffers: SharedBuffers | None) -> None:
         self._buffers = buffers
-        self._cpus = len(os.sched_getaffinity(0))
+        self._cpus = usable_cores()
         self._link: Link | None = None  # It identifies the current ring.
         self._steps = 0  # The number of all-reduces in that ring.
         self._memories: dict[str, Buffer] = {}  # Those of all workers by name, or empty if some are unreachable.
@@ -107,9 +107,9 @@ class SlicedTransport:
         buffers = self._buffers
         assert buffers is not None
         own = work.complete_sums() if work.route.own else ()
-        has_new_shape = bool(own) and work.own_shape is not None and not work.own_shape().matches(work.shape)
+        has_changed = bool(own) and work.own_shape is not None and not work.own_shape().matches(work.shape)
         sums = tuple((item.first, item.end, buffers.offset_of(item.buffer)) for item in own)
-        return _Offer(buffers.address.name, buffers.offset_of(work.result), sums, has_new_shape)
+        return _Offer(buffers.address.name, buffers.offset_of(work.result), sums, has_changed or work.announce_shape)
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce_gradients(self, work: Reduction, offers: Sequence[_Offer]) -> xxhash.xxh3_64:

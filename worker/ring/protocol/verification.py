@@ -233,7 +233,7 @@ class AuditState:
         self._reference: tuple[int, Attempt] | None = None  # This worker's latest reference, and its step.
         self._replay: tuple[int, Attempt] | None = None  # The latest reference that this worker has recomputed.
         self._replayed_step = -1  # The latest step for which that computation has finished.
-        self._reproduced_since = -1  # The step of the first reference that this worker has reproduced.
+        self._reproduced_since = -1  # The step of the copy whose references this worker has reproduced.
         self._replay_differed = False
 
     def covers(self, step: int, slot: int) -> bool:
@@ -275,10 +275,12 @@ class AuditState:
             self.caught = caught
         if step == self._view.step:
             self._move_to(step)
-            attempt = Attempt(slot, self._view.worker, batch, gradient, skipped, self.unproven, self._reproduced_since)
+            attempt = Attempt(
+                slot, self._view.worker, batch, gradient, skipped, self.unproven, self._checked_since(step)
+            )
             self._attempts.append(attempt)
             if slot == self._reference_slot():
-                self._reference = step, attempt
+                self._reference = step, dataclasses.replace(attempt, since=self._copied_step)
         elif self._replay is not None and self._replay[0] == step:
             self._record_replay(step, self._replay[1], batch, gradient)
 
@@ -288,7 +290,14 @@ class AuditState:
             # Two workers cannot decide which of them is wrong, so the ring's own checks have to find the cause.
             self._replay_differed, self._reproduced_since = True, -1
         elif self._reproduced_since < 0:
-            self._reproduced_since = step
+            self._reproduced_since = reference.since
+
+    def _checked_since(self, step: int) -> int:
+        """Return the step from which this worker's checks count in `step`, or -1 if it has missed one since then."""
+        since = self._reproduced_since
+        # The check in `step` replaces one in the step before, whose result arrived together with the first slots.
+        unchecked = range(self._replayed_step + 1, step - 1) if since >= 0 and self.unproven else ()
+        return -1 if any(redundant_computation.is_audit_due(other, since) for other in unchecked) else since
 
     def contest(self, slot: int) -> None:
         """Make this worker recompute a micro-batch several times, because the workers' results for it differ."""

@@ -111,7 +111,7 @@ class RingDriver:
         self.lock = threading.Condition(mutex)  # It also guards the pool and the partial slot.
         self._returned = threading.Condition(mutex)  # Only the ring thread waits for it, while it has lent its work.
         self._lent: op.AllReduce | None = None  # An all-reduce that the training thread has not started yet.
-        self._training_thread_reduces = False
+        self._borrower: int | None = None  # The ID of the training thread while it runs an all-reduce.
         self._next_operation: op.Operation | None = None  # The protocol has issued it, and the ring thread must run it.
         self.protocol = RingProtocol(
             config, data, shape, incarnation=context.incarnation, total=schedule.steps, now=time.monotonic()
@@ -127,8 +127,11 @@ class RingDriver:
         """Pass an event to the ring protocol, and perform the resulting side effects. This is thread-safe."""
         with self.lock:
             self.protocol.handle(event, time.monotonic())
-            if self._training_thread_reduces and isinstance(event, ev.Failed | ev.RunEnded):
+            if self._borrower is not None and isinstance(event, ev.Failed | ev.RunEnded):
                 self.network.abort_links(None)  # The training thread must not wait for a peer instead of exiting.
+            if self._borrower == threading.get_ident() and isinstance(event, ev.Closed):
+                self._borrower = None  # An asynchronous exception has skipped the end of the all-reduce.
+                self._returned.notify()
             self._perform_effects()
 
     def poll_task(self) -> Task | None:
@@ -151,14 +154,14 @@ class RingDriver:
                     self._return_lent_operation()
                     self.lock.wait()
                     continue
-                self._lent, self._training_thread_reduces = None, True
+                self._lent, self._borrower = None, threading.get_ident()
             self._run_lent_operation(operation)
 
     def next_operation(self) -> op.Operation:
         """Wait for the next network operation that the ring thread must perform, and return it."""
         with self.lock:
             while True:
-                self._returned.wait_for(lambda: self._lent is None and not self._training_thread_reduces)
+                self._returned.wait_for(lambda: self._lent is None and self._borrower is None)
                 if self._next_operation is None:
                     self._issue_operation()
                 if (operation := self._next_operation) is not None:
@@ -178,7 +181,7 @@ class RingDriver:
             self._next_operation = operation
 
     def _run_lent_operation(self, operation: op.AllReduce) -> None:
-        # A signal handler of the script can raise an exception at any point of the all-reduce.
+        # A signal handler, such as that of a DataLoader whose worker has died, can raise an exception at any point.
         reply: ev.Event = ev.LinkFailed("next", "", invalidated="an exception has interrupted the all-reduce")
         try:
             reply = self.network.all_reduce(operation)
@@ -190,8 +193,11 @@ class RingDriver:
                 try:
                     self.send(reply)
                     self._issue_operation()
+                except BaseException as error:
+                    self.send(ev.Failed(error))  # The commit may be incomplete, so this worker must not continue.
+                    raise
                 finally:
-                    self._training_thread_reduces = False
+                    self._borrower = None
                     if self._lent is None:
                         self._returned.notify()
 

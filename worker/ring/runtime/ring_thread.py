@@ -54,6 +54,7 @@ class RingThread(Network):
         transport: Performs the all-reduce. By default it uses the ring's own links.
         prepare_copy: See `StateServer`.
         find_checkpoint: Returns the number of steps in the latest checkpoint that this worker can restore, or -1.
+        script_handles_signals: Returns whether a signal could run the script's code on the training thread.
     """
 
     def __init__(
@@ -63,11 +64,13 @@ class RingThread(Network):
         transport: Transport | None = None,
         prepare_copy: Callable[[], object] = lambda: None,
         find_checkpoint: Callable[[], int] = lambda: -1,
+        script_handles_signals: Callable[[], bool] = lambda: False,
     ) -> None:
         context = driver.context
         self._driver = driver
         self._transport = transport or TcpTransport()
         self._find_checkpoint = find_checkpoint
+        self._script_handles_signals = script_handles_signals
         self.catch_up_server = CatchUpServer(driver)
         self.catch_up_client = CatchUpClient(driver)
         self._state_server = StateServer(driver, prepare_copy)
@@ -146,12 +149,14 @@ class RingThread(Network):
         """Return whether the training thread may run an all-reduce.
 
         The owners must be those of the previous step. A new owner may still need a copy of the state, which the
-        training thread could not make while it waits for that owner's gradients.
+        training thread could not make while it waits for that owner's gradients. A signal handler of the script could
+        raise an exception, which must not interrupt a commit.
         """
         return (
             self._last_commit == (self.links.previous, operation.owners)
             and self._transport.needs_complete_slots
             and bool(self._driver.protocol.log.own_slots())
+            and not self._script_handles_signals()
         )
 
     def all_reduce(self, operation: op.AllReduce) -> ev.Event:
@@ -198,7 +203,9 @@ class RingThread(Network):
         except MembershipChangedError:
             return ev.OperationCancelled()
         except LinkBroken as error:
-            return self._link_failed(error)
+            state = self._driver.state
+            is_exiting = threading.current_thread() is not self._thread and (state.error or state.exit_reason)
+            return ev.OperationCancelled() if is_exiting else self._link_failed(error)
 
     def _download_for_joining_workers(self) -> None:
         """Copy the results that are queued for joining workers to the host, so that they use no device memory."""
@@ -287,10 +294,12 @@ class RingThread(Network):
             raise
         if work.open_block is not None:  # The next worker has received it, because the result exists.
             driver.pool.give(work.open_block)
-        if decision.commits:
-            self._last_commit = work.previous, operation.owners
-        else:
+        if not decision.commits:
             self._uncommitted.append(work.result)
+        elif (
+            operation.owners[-1].first < work.blocks.used
+        ):  # An owner of empty slots has not shown that it has the state.
+            self._last_commit = work.previous, operation.owners
         ticket = following.issued if following is not None else 0
         return ev.AllReduceFinished(decision, chain, work.result, work.shape, following, ticket, work.on_device)
 

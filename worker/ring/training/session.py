@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
 import time
@@ -14,7 +15,7 @@ from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.runtime import telemetry
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.worker.process import current_session
+from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.failure import Left, failure
@@ -59,6 +60,7 @@ from .step_loop import StepLoop
 from .tracked import ROUNDS, Merge, Tracked
 
 _FLUSH_TIMEOUT = 5.0
+_SCRIPT_SIGNALS = signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM
 
 ONE_TRAINING_PER_RUN = (
     "a run can train only once, because a replacement worker would start with the first training loop. Use one "
@@ -235,6 +237,7 @@ class Session:
             transport=all_reduce,
             prepare_copy=snapshotter.ready,
             find_checkpoint=restorer.restorable_step,
+            script_handles_signals=_script_handles_signals,
         )
         meter = HeartbeatMeter(driver, schedule, lambda: restorer.store_error)
         faults = FaultInjector(context.worker, tracked, allowed=context.chaos)
@@ -345,6 +348,11 @@ class Session:
         if self.bus is not None:
             self.bus.close(_FLUSH_TIMEOUT)
             telemetry.flush()
+
+
+def _script_handles_signals() -> bool:
+    """Return whether a common signal runs Python code that is not reknit's, such as that which raises on Ctrl-C."""
+    return sigterm.has_script_handler() or any(callable(signal.getsignal(number)) for number in _SCRIPT_SIGNALS)
 
 
 def _shared_buffers() -> SharedBuffers | None:

@@ -65,8 +65,11 @@ def test_faulty_joining_worker_is_evicted_in_its_first_steps(rings, others):
     assert new.wrong_from not in rings.workers["a"].applied
 
 
-@pytest.mark.parametrize(("faulty_while_catching_up", "checked"), [(False, [0, 3, 11]), (True, [0, 1, 2, 4, 8])])
-def test_joining_worker_performs_its_first_checks_while_it_catches_up(rings, faulty_while_catching_up, checked):
+@pytest.mark.parametrize(
+    ("faulty_while_catching_up", "idle_steps", "checked"),
+    [(False, 0, [0, 3, 11]), (True, 0, [0, 1, 2, 4, 8]), (False, 20, [0, 1, 2, 4, 8])],
+)
+def test_joining_worker_checks_itself_while_it_catches_up(rings, faulty_while_catching_up, idle_steps, checked):
     """`checked` has the steps in which the ring checks slots, counted from the first slot of the new worker."""
     old = rings.add(FakeWorker("a", slots=SLOTS, total=3000))
     gate = old.pause_at(40, SLOTS - 2)
@@ -77,14 +80,15 @@ def test_joining_worker_performs_its_first_checks_while_it_catches_up(rings, fau
     rings.add(new)
     wait_until(lambda: old.driver.protocol.source.requests)
     start = old.driver.state.step
-    for step in range(start + 1, start + 4):
+    for step in range(start + 1, start + 4 + idle_steps):
         gate, previous = old.pause_at(step), gate
         previous.set()
         wait_until(lambda step=step: old.paused and step - 1 in new.applied)
     new.wrong_from = 3000
     replayed = [line.split()[1] for line in new.trail if line.startswith("audit")]
-    assert replayed == [f"{start + n}.{SLOTS - 1}" for n in range(1 if faulty_while_catching_up else 3)]
+    assert replayed[:3] == [f"{start + n}.{SLOTS - 1}" for n in range(1 if faulty_while_catching_up else 3)]
 
+    start += idle_steps
     rings.world(["a", "new"], planned=True)
     for worker in old, new:
         worker.driver.send(ev.PlanReceived(Plan(2, 1, split(SLOTS, ["a", "new"]))))
