@@ -102,8 +102,8 @@ $(VENV)/.ray: $(READY)
 	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[ray]'
 	@touch $@
 
-test-schedulers: setup $(VENV)/.ray  ## Install Ray, and test both modes under Slurm and Ray; needs root and Slurm
-	$(BIN)/pytest -m slow --no-skips tests/e2e/infra/test_slurm.py tests/e2e/infra/test_ray.py
+test-schedulers: setup $(VENV)/.ray  ## Install Ray, and test under Slurm, Ray and Kubernetes; see CONTRIBUTING.md
+	$(BIN)/pytest -m slow --no-skips tests/e2e/infra/test_slurm.py tests/e2e/infra/test_ray.py tests/e2e/infra/test_kubernetes.py
 
 # The default of PYTHON is a list of candidates, so the interpreter of .venv is tested unless PYTHON is given.
 test-wheel: setup  ## Install the wheel in a new environment of PYTHON, and follow the quickstart there

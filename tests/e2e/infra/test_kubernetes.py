@@ -90,6 +90,48 @@ def test_pods_are_scaled_evicted_within_their_budget_and_replaced(kube: Kubernet
     assert sandbox.json("ledger", "verify", *log)["ok"]
 
 
+@pytest.mark.parametrize("manifest", ["workers.yaml", "standalone.yaml"])
+def test_job_survives_the_loss_of_pod_0_and_a_suspension(kube: Kubernetes, manifest: str) -> None:
+    documents = yaml.safe_load_all((INFRA / "kubernetes" / manifest).read_text())
+    job = next(document for document in documents if document["kind"] == "Job")
+    job["spec"] |= {"completions": 2, "parallelism": 2}
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    if manifest == "standalone.yaml":
+        container["args"] = ["--ring", "script", "argument"]
+    else:
+        container["args"] = [argument.replace("--nnodes=2:4", "--nnodes=2") for argument in container["args"]]
+    notes, name = apply(kube, 100, job), job["metadata"]["name"]
+
+    def wait_for_new_pod_0(*known: str) -> tuple[str, str]:
+        def running() -> list[dict[str, Any]]:
+            pods = kube.pods(f"app={name},batch.kubernetes.io/job-completion-index=0")
+            return [p for p in pods if p["status"]["phase"] == "Running" and p["metadata"]["uid"] not in known]
+
+        (pod,) = until(running, "a new pod 0", every=0.3)
+        wait_until_training_together(notes, 2)
+        return pod["metadata"]["name"], pod["metadata"]["uid"]
+
+    pod, deleted = wait_for_new_pod_0()
+    kube.kubectl("delete", "pod", pod)
+    _, killed = wait_for_new_pod_0(deleted)
+    kube.processes[killed].kill()
+    _, suspended = wait_for_new_pod_0(deleted, killed)
+    kube.kubectl("patch", "job", name, "-p", '{"spec": {"suspend": true}}')
+    until(lambda: all(p["status"]["phase"] != "Running" for p in kube.pods(f"app={name}")), "no pods", every=0.3)
+    reached = max(notes.read(), key=lambda step: step.time)
+    kube.kubectl("patch", "job", name, "-p", '{"spec": {"suspend": false}}')
+    wait_for_new_pod_0(deleted, killed, suspended)
+    assert min(step.step for step in notes.read() if step.time > reached.time) == reached.step + 1
+    assert_completes(kube, notes)
+
+
+def test_reduction_servers_have_a_lower_priority_than_workers(kube: Kubernetes) -> None:
+    kube.over.set()  # The pods need not run.
+    kube.kubectl("apply", "-f", INFRA / "kubernetes" / "reduction.yaml")
+    pods = until(lambda: kube.pods("app=digits-reduction"), "a server's pod", every=0.3)
+    assert pods[0]["spec"]["priority"] < 0
+
+
 def test_kubeflow_training_runtime_trains(kube: Kubernetes) -> None:
     """Kubeflow's controllers do not run, so the test makes their changes to the template."""
     runtime, train_job = yaml.safe_load_all((INFRA / "kubernetes" / "trainjob.yaml").read_text())

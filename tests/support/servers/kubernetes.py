@@ -40,7 +40,7 @@ class Kubernetes:
             sandbox.directory,
             sandbox.env | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
         )
-        self.port, self.nats, self._etcd, self._peer = free_ports(4)
+        self.port, self.nats, self._etcd, self._peer, self._rendezvous = free_ports(5)
         self.server = f"https://127.0.0.1:{self.port}"
         self.api = httpx.Client(
             base_url=self.server, verify=False, headers={"Authorization": "Bearer t"}, timeout=60, trust_env=False
@@ -129,6 +129,7 @@ class Kubernetes:
     def _run(self, pod: dict[str, Any], container: dict[str, Any]) -> subprocess.Popen[bytes]:
         name, address = pod["metadata"]["name"], pod["status"]["podIP"]
         replacements = dict.fromkeys(("nats:4222", "0.0.0.0:4222"), f"127.0.0.1:{self.nats}") | {"0.0.0.0": address}
+        replacements |= {"standalone-0.standalone": "127.0.0.1", "29500": str(self._rendezvous)}  # There is no DNS.
         env = {"REKNIT_HOME": f"{self._env['REKNIT_HOME']}/{name}"}
 
         def substitute(text: str) -> str:
