@@ -27,12 +27,12 @@ def log(**metrics: SupportsFloat) -> None:
 
     The call is cheap enough for every step. It does not communicate, and does not wait for the device: a tensor on an
     accelerator is copied in the background, about once per second, and is reported by a later call or step.
-    Under ``python`` or ``torchrun``, the values are not
-    reported. Call it outside compiled functions and captured CUDA graphs.
+    Under ``python`` or ``torchrun``, the values are not reported. Call it outside compiled functions and captured CUDA
+    graphs.
 
     Values are not averaged over ranks. Each metric is shown from the lowest rank that logs it or, in ring mode, from
     the owner of the first slot, so all workers must log it; :meth:`Step.log` computes means over the global batch.
-    A process can report 64 metrics.
+    A process can report the loss and 63 other metrics.
 
     In restart mode, logging the metric of ``--keep-best`` reads its value at once, and writes a checkpoint at the end
     of the current iteration of :meth:`State.loop`. If that iteration is a training step, all ranks must log it.
@@ -51,8 +51,9 @@ def log(**metrics: SupportsFloat) -> None:
     for name, value in metrics.items():
         if (scalar := _as_scalar(value)) is None:
             shape = f" of shape {tuple(value.shape)}" if hasattr(value, "shape") else ""
+            shape += f" and dtype {value.dtype} on {value.device}" if hasattr(value, "device") else ""
             raise UsageError(
-                f"the metric {name!r} must be a real number or a tensor with one element, not a "
+                f"the metric {name!r} must be a real number or a real tensor with one element, not a "
                 f"{type(value).__name__}{shape}",
                 hint="reduce it first, for example with mean(), or with full_tensor() if it is a DTensor",
             )
@@ -133,12 +134,14 @@ class Recorder:
         return {name: logged.value for name, logged in self._taken.items() if logged is not before.get(name)}
 
     def _accept(self, name: str) -> bool:
-        if len(self._next_copy_at) >= MAX_METRICS or len(name) > _MAX_NAME_LENGTH or not name.isprintable():
-            warn_once(
-                "metrics",
-                f"warning: reknit.log ignores the metric {name!r}, because it reports at most {MAX_METRICS} metrics, "
-                f"with names of at most {_MAX_NAME_LENGTH} printable characters",
-            )
+        if not (0 < len(name) <= _MAX_NAME_LENGTH and name.isprintable()):
+            reason = f"a name must have 1 to {_MAX_NAME_LENGTH} printable characters"
+            warn_once("metric names", f"warning: reknit.log ignores the metric {name!r}, because {reason}")
+            return False
+        # One place is reserved, so that other metrics cannot displace the loss.
+        if name != "loss" and len(self._next_copy_at.keys() - {"loss"}) >= MAX_METRICS - 1:
+            reason = f"it reports at most {MAX_METRICS - 1} metrics besides the loss"
+            warn_once("metrics", f"warning: reknit.log ignores {name!r} and further new metrics, because {reason}")
             return False
         self._next_copy_at[name] = 0.0
         return True

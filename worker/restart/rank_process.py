@@ -89,6 +89,8 @@ def main(
         start, descriptors = agent_channel.receive(agent)
     except EOFError:
         os._exit(1)
+    except KeyboardInterrupt:  # No script has started, so a traceback would show only reknit's frames.
+        os._exit(128 + signal.SIGINT)
     assert isinstance(start, agent_channel.Start)
     for number, descriptor in zip(start.streams, descriptors, strict=True):
         os.dup2(descriptor, number)

@@ -56,11 +56,18 @@ def _avoidable_costs(report: dict[str, Any], incidents: Sequence[dict[str, Any]]
     is_ring = report["mode"] == "ring"
     # The job of a failed run may wait for its scheduler, which a spare node does not shorten.
     waiting = (
-        seconds("waiting_for_nodes", {*FAILURES, "resize", "preemption", "stop"}) - report["seconds_without_nodes"]
+        seconds("waiting_for_nodes", {"node lost", "resize", "preemption", "stop"}) - report["seconds_without_nodes"]
     )
     yield (
         waiting,
         "The job waited {} for nodes. Start a spare node, or let it train with fewer nodes with `--nnodes MIN:MAX`.",
+    )
+    yield (
+        seconds("waiting_for_nodes", {"failure", "hang"}),
+        (
+            "After failures, the job waited {} for new processes and for any `--health-check`. Check in `reknit "
+            "status` that the standbys are ready. A spare node helps if nodes fail the check."
+        ),
     )
     yield seconds("detection", {"hang"}), "Detecting hangs took {}. A lower `--stuck-after` ends a hang sooner."
     yield (

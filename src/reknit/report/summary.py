@@ -108,9 +108,11 @@ def _saving_between_incidents(timeline: Timeline, heartbeat: WorkerHeartbeat | N
 def _describe(timeline: Timeline, status: Status, number: int, spans: list[Span], *, ongoing: bool) -> dict[str, Any]:
     incident: Incident = timeline.incidents[number]
     is_traced = status.mode != "ring" and (incident.recovered_at is not None or incident is not timeline.incident)
+    # The next submission would relabel this incident in the same way.
+    has_ended_run = status.interrupted and incident is timeline.incident and incident.kind == "planned restart"
     return {
         "number": number,
-        "kind": incident.kind,
+        "kind": "preemption" if has_ended_run else incident.kind,
         "cause": incident.cause,
         "node": incident.node,
         "started": spans[0].start if spans else incident.start,

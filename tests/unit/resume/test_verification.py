@@ -19,7 +19,7 @@ def test_verdict_claims_only_what_was_compared() -> None:
     assert verdict([compare(trace(), {7: SAME})], deterministic_kernels=True) is None
     outcome, detail = verdict([compare(trace(), trace()), Comparison()], deterministic_kernels=True)
     assert outcome == "verified"
-    assert "2 repeated steps (up to step 6) on 1 of 2 ranks" in detail
+    assert "2 compared steps (up to step 6) on 1 of 2 ranks" in detail
 
 
 @pytest.mark.parametrize("field", StepDigests._fields)

@@ -88,7 +88,7 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool) -
         evidence = "two replays also differ" if unstable else "batches, learning rates and generators are identical"
         detail = f"{first[1]} is not the same as before the restart, but {evidence}. Likely cause: {_NONDETERMINISM}."
         return Verdict("nondeterministic", detail)
-    steps = format_count(max(one.compared for one in comparisons), "repeated step")
+    steps = format_count(max(one.compared for one in comparisons), "compared step")
     ranks = f"{sum(one.compared > 0 for one in comparisons)} of {format_count(len(comparisons), 'rank')}"
     return Verdict(
         "verified",

@@ -58,33 +58,36 @@ def _show(summary: dict[str, Any]) -> None:
     output.data(f"job      {summary['job']}  ({summary['state']}, {summary['mode']} mode{runs})")
     output.data(f"time     {format_duration(summary['wall_seconds'])} since {_format_time(summary['started'])}")
     output.data(f"goodput  {explain_goodput(summary)}")
+    at_least = "at least " if summary["goodput_is_upper_bound"] else ""
     if summary["goodput"] is not None:
         output.data("")
-        output.table(("phase", "time", "share"), map(_phase_row, summary["phases"]))
+        rows = [_phase_row(phase, is_upper_bound=bool(at_least)) for phase in summary["phases"]]
+        output.table(("phase", "time", "share"), rows)
     shown = summary["incidents"][-_LISTED_INCIDENTS:]
     if omitted := summary["incident_count"] - len(shown):
         output.data(f"\n{format_count(omitted, 'earlier incident')} not shown; --json lists more")
     for incident in shown:
         output.data("")
-        _show_incident(incident)
+        _show_incident(incident, at_least)
     if summary["nodes"]:
         output.data("")
-        rows = [(node["node"], node["failures"], format_duration(node["seconds"])) for node in summary["nodes"]]
-        output.table(("node", "failures", "lost time"), rows)
+        nodes = [(one["node"], one["failures"], at_least + format_duration(one["seconds"])) for one in summary["nodes"]]
+        output.table(("node", "failures", "lost time"), nodes)
     if summary["advice"]:
         output.data("")
     for advice in summary["advice"]:
         output.data(_wrap(advice, "advice: "))
 
 
-def _phase_row(phase: dict[str, Any]) -> tuple[str, str, str]:
+def _phase_row(phase: dict[str, Any], *, is_upper_bound: bool) -> tuple[str, str, str]:
     if phase["seconds"] is None:
         return phase["label"], "unknown", ""
-    return phase["label"], format_duration(phase["seconds"]), f"{phase['share']:.1%}"
+    bound = "at most " if is_upper_bound and phase["phase"] == "training" else ""
+    return phase["label"], bound + format_duration(phase["seconds"]), f"{phase['share']:.1%}"
 
 
-def _show_incident(incident: dict[str, Any]) -> None:
-    facts = [f"{format_duration(incident['seconds'])} lost{' so far' if incident['ongoing'] else ''}"]
+def _show_incident(incident: dict[str, Any], bound: str) -> None:
+    facts = [f"{bound}{format_duration(incident['seconds'])} lost{' so far' if incident['ongoing'] else ''}"]
     if incident["repeated_steps"] is not None:
         facts.append(format_count(incident["repeated_steps"], "repeated step"))
     if incident["resume"] is not None:

@@ -81,7 +81,9 @@ def test_log_rejects_other_values_and_frameworks_skip_them(recorder: metrics.Rec
 def test_number_of_metrics_is_bounded(recorder: metrics.Recorder) -> None:
     recorder.goal = "val_loss"
     reknit.log(**{f"metric_{number}": number for number in range(1000)}, val_loss=1.0)
+    recorder.record("loss", 2.0)
     assert (len(recorder.latest()), recorder.evaluation) == (MAX_METRICS, 1.0)
+    assert recorder.latest()["loss"].value == 2.0
 
 
 def test_log_does_not_synchronize_the_device() -> None:
