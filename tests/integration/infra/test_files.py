@@ -254,16 +254,22 @@ def flags_of(container: dict[str, Any]) -> dict[str, str]:
     return dict(arg.split("=", 1) for arg in container["args"] if arg.startswith("--") and "=" in arg)
 
 
+def reduction_deployment() -> dict[str, Any]:
+    priority, deployment = yaml.safe_load_all((INFRA / "kubernetes" / "reduction.yaml").read_text())
+    assert pod_of(deployment)["priorityClassName"] == priority["metadata"]["name"]
+    return deployment
+
+
 def test_kubernetes_reduction_servers_are_optional_and_match_the_schema() -> None:
     assert "  # - kubernetes/reduction.yaml\n" in (INFRA / "kustomization.yaml").read_text()
-    deployment = load("kubernetes/reduction.yaml")
+    deployment = reduction_deployment()
     kubernetes_validate.validate(deployment, "1.34", strict=True)
     assert deployment["spec"]["selector"]["matchLabels"] == deployment["spec"]["template"]["metadata"]["labels"]
     assert pod_of(deployment)["terminationGracePeriodSeconds"] > DEFAULT_GRACE
 
 
 def test_kubernetes_reduction_servers_use_the_job_broker_and_secret_of_the_workers() -> None:
-    servers, workers = pod_of(load("kubernetes/reduction.yaml")), pod_of(of_kind("Job")["digits"])
+    servers, workers = pod_of(reduction_deployment()), pod_of(of_kind("Job")["digits"])
     (server,), (node,) = servers["containers"], workers["containers"]
     assert [*server["command"], *server["args"][:2]] == ["reknit", "service", "reduction"]
     assert set(flags_of(server)) <= service_flags()
@@ -277,7 +283,7 @@ def test_kubernetes_reduction_servers_use_the_job_broker_and_secret_of_the_worke
 
 
 def test_kubernetes_reduction_servers_avoid_the_machines_of_workers_and_other_servers() -> None:
-    servers, workers = load("kubernetes/reduction.yaml"), of_kind("Job")["digits"]
+    servers, workers = reduction_deployment(), of_kind("Job")["digits"]
     (rule,) = pod_of(servers)["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     (expression,) = rule["labelSelector"]["matchExpressions"]
     labels = {d["spec"]["template"]["metadata"]["labels"][expression["key"]] for d in (servers, workers)}

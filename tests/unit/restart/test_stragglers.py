@@ -65,7 +65,7 @@ def test_rank_that_is_30_percent_slower_is_named_within_a_minute(step_seconds: f
     def work(rank: int, _step: int) -> float:
         return step_seconds * (1.3 if rank == slow else 1.0)
 
-    named = simulate(work, 60, ranks=ranks, all_reduce=step_seconds / 20)
+    named = simulate(work, 60, ranks=ranks, all_reduce=min(0.01, step_seconds / 20))
     assert list(named) == [slow]
 
 

@@ -65,6 +65,17 @@ def test_stale_log_receives_newer_generation() -> None:
     assert missing[0].generation == 2
 
 
-def test_finished_or_unstarted_run_is_not_republished() -> None:
+def test_finished_run_is_not_republished() -> None:
     assert missing_events(cache_of(*LOG, JobFinished(run="r1", outcome="completed")), []) == ()
-    assert missing_events(cache_of(SPEC), []) == ()
+
+
+def test_run_that_still_waits_for_nodes_is_republished() -> None:
+    assert missing_events(cache_of(SPEC), []) == (SPEC,)
+    assert missing_events(cache_of(SPEC), [SPEC]) == ()
+
+
+def test_leaving_node_gives_way_to_a_resubmission() -> None:
+    other = JobSubmitted(run="r2", script="t.py")
+    assert missing_events(cache_of(*LOG), [other])[0].successor == "r1"
+    assert missing_events(cache_of(*LOG), [other], leaving=True) == ()
+    assert missing_events(cache_of(*LOG), [], leaving=True)[0] == SPEC
