@@ -50,11 +50,9 @@ def log(**metrics: SupportsFloat) -> None:
     recorder.poll()
     for name, value in metrics.items():
         if (scalar := _as_scalar(value)) is None:
-            shape = f" of shape {tuple(value.shape)}" if hasattr(value, "shape") else ""
-            shape += f" and dtype {value.dtype} on {value.device}" if hasattr(value, "device") else ""
             raise UsageError(
                 f"the metric {name!r} must be a real number or a real tensor with one element, not a "
-                f"{type(value).__name__}{shape}",
+                f"{_describe(value)}",
                 hint="reduce it first, for example with mean(), or with full_tensor() if it is a DTensor",
             )
         recorder.record(name, scalar)
@@ -63,6 +61,15 @@ def log(**metrics: SupportsFloat) -> None:
 def log_scalars(values: Mapping[str, Any]) -> None:
     """Report the numbers and scalar tensors among the values that a framework has logged, and ignore the others."""
     log(**{str(name): value for name, value in values.items() if _as_scalar(value) is not None})
+
+
+def _describe(value: Any) -> str:
+    text = type(value).__name__
+    if hasattr(value, "shape"):
+        text += f" of shape {tuple(value.shape)}"
+    if hasattr(value, "dtype") and hasattr(value, "device"):
+        text += f" and dtype {value.dtype} on {value.device}"
+    return text
 
 
 def _as_scalar(value: Any) -> float | torch.Tensor | None:
