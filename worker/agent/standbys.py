@@ -72,6 +72,8 @@ class Standbys:
         self._context, self._host = context, host
         self._recordings: dict[str, _Recording] = {}
         self._published: ImportRecord | None = None
+        self._common: ImportRecord | None = None
+        self._common_sources: list[ImportRecord | None] = [None]
         self._roles: dict[str, Role] = {}
         self._expected: Mapping[str, Role] | None = None
         self._standbys: dict[str, _Standby] = {}
@@ -188,9 +190,13 @@ class Standbys:
             self._discard(worker)
 
     def _common_record(self) -> ImportRecord | None:
-        records = [record.for_any_rank(recording.record) for recording in self._recordings.values()]
-        records += [] if self._published is None else [self._published]
-        return functools.reduce(record.common, records) if records else None
+        """Return what all ranks import. The agent asks several times per second, so the result is cached."""
+        sources = [self._published, *(recording.record for recording in self._recordings.values())]
+        if sources != self._common_sources:
+            records = [record.for_any_rank(recording.record) for recording in self._recordings.values()]
+            records += [] if self._published is None else [self._published]
+            self._common_sources, self._common = sources, functools.reduce(record.common, records)
+        return self._common
 
     def _record_for(self, worker: str, role: Role) -> ImportRecord:
         if (own := self._recordings.get(worker)) is not None:
