@@ -54,6 +54,7 @@ _LOG_INTERVAL = 30.0  # Seconds between progress lines when there is no progress
 _RESTART_MODE_LOG_INTERVAL = 60.0  # The same in restart mode, where the lines interrupt the output of the script.
 _STARTUP_NOTICE_DELAY = 10.0  # Seconds after which a run that is still starting gets a progress line.
 _STORE_TIMEOUT = 3.0  # Seconds for which requests to an object store are retried.
+_DASHBOARD_CHECK_INTERVAL = 5.0
 _SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribes to all heartbeats.
 
 
@@ -77,6 +78,7 @@ class Observer:
         self._heartbeats_of: set[str] = set()
         self._moved = False  # Whether a step was committed after this launcher started.
         self._dashboard = ""
+        self._next_dashboard_check = 0.0
         self._mode_shown = False
         self._has_started = False  # Whether this launcher has seen the workers start.
         self._next_line_at = time.monotonic() + _STARTUP_NOTICE_DELAY
@@ -177,10 +179,7 @@ class Observer:
 
     def show(self) -> None:
         """Update the progress bar, or print a progress line if one is due."""
-        dashboard, available = self._plane.dashboard_message()
-        if dashboard and dashboard != self._dashboard:
-            self._dashboard = dashboard
-            self._screen.note(dashboard, "" if available else "yellow")
+        self._show_dashboard()
         # In restart mode, ranks write directly to the terminal, and may draw their own bars or run a debugger.
         if self.status.finished is not None or self.status.mode != "ring":
             self._screen.status("")
@@ -191,6 +190,16 @@ class Observer:
         else:
             screen.status("")
             self._log_progress(started=started)
+
+    def _show_dashboard(self) -> None:
+        """Print the dashboard's address when it is known, and again if a restart of the monitor has changed it."""
+        if (now := time.monotonic()) < self._next_dashboard_check:
+            return
+        dashboard, available = self._plane.dashboard_message()
+        if dashboard and dashboard != self._dashboard:
+            self._dashboard = dashboard
+            self._screen.note(dashboard, "" if available else "yellow")
+        self._next_dashboard_check = now + (_DASHBOARD_CHECK_INTERVAL if dashboard else 0.0)
 
     def _log_progress(self, *, started: bool) -> None:
         """Print a progress line as soon as training has started, and then at intervals."""

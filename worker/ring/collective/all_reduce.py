@@ -395,8 +395,8 @@ class Reduction:
         route, number = self.route, len(self.chunks)
         requests = self.requests()
         if route.place > 0:
-            incoming = _decode_control(self._incoming_requests, StepRequests)
-            _compare_digests(incoming, self.step, chain=self.chain, weights=requests.weights, state=requests.state)
+            incoming = decode_control(self._incoming_requests, StepRequests)
+            compare_digests(incoming, self.step, chain=self.chain, weights=requests.weights, state=requests.state)
             if incoming.sent != self._received.intdigest():
                 reason = f"diverged: the partial sums of step {self.step} were corrupted in transit"
                 raise LinkBroken("previous", reason, diverged=True)
@@ -415,9 +415,9 @@ class Reduction:
         self._reduced += 1
 
     def _take_step_decision(self, payload: bytes, after: int) -> StepDecision:
-        decision = _decode_control(payload, StepDecision)
+        decision = decode_control(payload, StepDecision)
         weights = self.weights_digest() if self.route.last == 0 else 0
-        _compare_digests(decision, self.step, chain=self.chain, weights=weights)
+        compare_digests(decision, self.step, chain=self.chain, weights=weights)
         if decision.after != after:
             raise LinkBroken(
                 "previous",
@@ -500,7 +500,7 @@ def _readable(milliseconds: int | None, *sources: Link | GradientChunkSource) ->
     return buffered + [fd for fd, _ in poll.poll(0 if buffered else milliseconds)]
 
 
-def _decode_control(payload: bytes, kind: type[C]) -> C:
+def decode_control(payload: bytes, kind: type[C]) -> C:
     """Decode a control message from the previous worker."""
     try:
         value = step_agreement.decode(payload)
@@ -511,9 +511,7 @@ def _decode_control(payload: bytes, kind: type[C]) -> C:
     return value
 
 
-def _compare_digests(
-    other: StepRequests | StepDecision, step: int, *, chain: int, weights: int, state: int = 0
-) -> None:
+def compare_digests(other: StepRequests | StepDecision, step: int, *, chain: int, weights: int, state: int = 0) -> None:
     """Raise `LinkBroken` if a peer's state digests differ from this worker's. A digest of 0 is not compared."""
     if other.chain != chain:
         why = f"the rolling hash before step {step} is {other.chain:016x} on the peer, but {chain:016x} on this worker"

@@ -1,13 +1,15 @@
 """The all-reduce of a ring whose workers share one host. Each active worker adds one slice of all gradients.
 
-1. The workers all-gather the positions of their sums and of their results in shared memory.
-2. Each active worker adds its slice of all sums, in the canonical order, into its own result.
-3. After a barrier, each worker copies the other slices into its result, and hashes it.
-4. The trailer and the control message pass around the ring as usual.
+A step has three all-gathers of small messages, and no worker waits for a message to pass around the ring and return:
+
+1. The workers exchange the positions of their sums and of their results in shared memory. Each active worker then adds
+   its slice of all sums, in the canonical order, into its own result.
+2. They exchange their requests (see `step_agreement`). Each worker then copies the other slices, and hashes its result.
+3. They exchange these hashes, and the last active worker adds the decision for the step.
 
 No worker writes to another's memory, so one that dies or freezes cannot damage a survivor's sums or results. A worker
-that resumes after an eviction may read buffers that were reused. It cannot commit such a result, because step 4
-compares the hashes of all workers. See "One host" in docs/design/ring-worker.md.
+that resumes after an eviction may read buffers that were reused. It cannot commit such a result, because its hash
+differs from the others. See "One host" in docs/design/ring-worker.md.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 import xxhash
+from msgspec.structs import replace
 
 from reknit.config.settings import usable_cores
 from reknit.links.frames import PIECE, Kind
@@ -30,12 +33,14 @@ from reknit.runtime.errors import WireError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.reduction.flat_layout import Chunk, Section
 
-from .all_reduce import Reduction
+from . import step_agreement
+from .all_reduce import Reduction, compare_digests, decode_control
 from .recovery_collectives import all_gather
 from .shared_buffers import Address, SharedBuffers, map_peer
-from .step_agreement import StepDecision
+from .step_agreement import StepDecision, StepRequests
 
-_CACHE_LINE = 64
+_ALIGNMENT = 4096  # The unit of a slice in bytes. A smaller section is not worth dividing.
+_HASH_BYTES = 8
 _SPIN_SECONDS = 0.002  # Workers usually reach an exchange within this time of each other.
 
 
@@ -82,8 +87,7 @@ class SlicedTransport:
         with work.previous.spinning(_SPIN_SECONDS if spins else 0.0):
             offers = [_decode(payload) for payload in _exchange(work, 1, msgpack_codec.encode(offer))]
             if not any(offer.has_new_shape for offer in offers):
-                digest = self._reduce_gradients(work, offers)
-                return work.conclude(digest, sent=digest.digest(), received=digest.digest())
+                return self._reduce(work, offers)
         return work.run()  # The ring announces the new layout, or reports that the workers' layouts differ.
 
     def close(self) -> None:
@@ -112,31 +116,58 @@ class SlicedTransport:
         return _Offer(buffers.address.name, buffers.offset_of(work.result), sums, has_changed or work.announce_shape)
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
-    def _reduce_gradients(self, work: Reduction, offers: Sequence[_Offer]) -> xxhash.xxh3_64:
-        """Write the sum of the gradients to the result, and return its rolling hash, which lacks only the trailer."""
+    def _reduce(self, work: Reduction, offers: Sequence[_Offer]) -> tuple[StepDecision, int]:
         result, place, memories = work.result, work.route.place, self._memories
         terms = [(range(first, end), memories[o.name][offset:]) for o in offers for first, end, offset in o.sums]
         slices = _slices(work.shape.sections, tuple(adder for adder, offer in enumerate(offers) if offer.sums))
         for adder, chunk in slices:
             if adder == place:
                 _add(work.blocks, chunk, terms, result[chunk.start : chunk.end])
-        _exchange(work, 2, b"")
+        requests = _exchange_requests(work)
         results = [memories[offer.name][offer.result :] for offer in offers]
-        digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
+        digest = xxhash.xxh3_64(work.chain.to_bytes(_HASH_BYTES, "little"))
         for adder, chunk in slices:
             values = result[chunk.start : chunk.end]
             if adder != place:
                 values[:] = results[adder][chunk.start : chunk.end]
             digest.update(values.data)
-        return digest
+        return _exchange_decision(work, requests, digest.intdigest()), digest.intdigest()
+
+
+def _exchange_requests(work: Reduction) -> list[StepRequests]:
+    """Return the requests of the active workers. All slices are complete afterward."""
+    route = work.route
+    own = work.requests() if route.place <= route.last else None
+    payloads = _exchange(work, 2, b"" if own is None else step_agreement.encode(own))
+    # Only the last active worker needs all requests. The others compare their digests with those of the first.
+    needed = payloads[: route.last + 1] if route.place == route.last else payloads[:1]
+    requests = [decode_control(payload, StepRequests) for payload in needed]
+    if own is not None:
+        compare_digests(requests[0], work.step, chain=work.chain, weights=own.weights, state=own.state)
+    return requests
+
+
+def _exchange_decision(work: Reduction, requests: Sequence[StepRequests], after: int) -> StepDecision:
+    """Return the decision for the step if all active workers have a result with the rolling hash `after`."""
+    route, own = work.route, after.to_bytes(_HASH_BYTES, "little")
+    decision = None
+    if route.place == route.last:
+        decision = replace(work.decide(functools.reduce(step_agreement.merge, requests)), after=after)
+    payloads = _exchange(work, 3, own if decision is None else own + step_agreement.encode(decision))
+    decision = decision or decode_control(payloads[route.last][_HASH_BYTES:], StepDecision)
+    compare_digests(decision, work.step, chain=work.chain, weights=0)
+    if any(not payload.startswith(own) for payload in payloads[: route.last + 1]):
+        reason = f"diverged: the result of step {work.step} has rolling hash {after:016x} only on some workers"
+        raise LinkBroken("previous", reason, diverged=True)
+    return decision
 
 
 @functools.lru_cache(maxsize=4)
 def _slices(sections: tuple[Section, ...], adders: tuple[int, ...]) -> tuple[tuple[int, Chunk], ...]:
-    """Divide the gradients equally among the given places. Returns the chunks in order, each with its place."""
+    """Divide a flat buffer equally among the given places. Returns the chunks in order, each with its place."""
     chunks = []
-    for section in (section for section in sections if section.gradients):
-        share = -(-(section.end - section.start) // (len(adders) * _CACHE_LINE)) * _CACHE_LINE
+    for section in sections:
+        share = -(-(section.end - section.start) // (len(adders) * _ALIGNMENT)) * _ALIGNMENT
         for number, adder in enumerate(adders):
             start = section.start + number * share
             end = min(start + share, section.end)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from reknit.events import RingBroken
+from reknit.links.link import LinkBroken
 from reknit.reduction.block_sum import Blocks
 from reknit.worker.reduction.flat_layout import Chunk, Section
 from reknit.worker.ring.collective import sliced_transport
@@ -37,10 +38,10 @@ def hooks(monkeypatch: pytest.MonkeyPatch, rings: Rings) -> list[Hook]:
     def observed(work: Reduction, number: int, payload: bytes) -> list[bytes]:
         name = next(w.name for w in rings.workers.values() if w.ring_thread.links.previous is work.previous)
         for hook in hooks:
-            hook(name, work.step, "offer" if number == 1 else "barrier")
+            hook(name, work.step, ("offer", "barrier", "decide")[number - 1])
         payloads = exchange(work, number, payload)
         for hook in hooks:
-            hook(name, work.step, "add" if number == 1 else "copy")
+            hook(name, work.step, ("add", "copy", "commit")[number - 1])
         return payloads
 
     monkeypatch.setattr(sliced_transport, "_exchange", observed)
@@ -119,20 +120,40 @@ def test_frozen_worker_neither_stops_the_survivors_nor_commits_what_it_reads_lat
     assert worker.driver.state.step == 4
 
 
+@pytest.mark.parametrize("phase", ["decide", "commit"])
+@pytest.mark.parametrize("victim", "abc")
+def test_survivors_finish_a_step_that_only_some_workers_have_committed(
+    rings: Rings, hooks: list[Hook], victim: str, phase: str
+) -> None:
+    died = threading.Event()
+
+    def die(*call: object) -> None:
+        if call == (victim, 4, phase):
+            died.set()
+            raise LinkBroken("previous", "killed")
+
+    hooks.append(die)
+    start(rings, "abc")
+    wait_until(died.is_set)
+    rings.workers[victim].kill()
+    rings.world(survivors := "abc".replace(victim, ""))
+    assert_reference_weights(rings, survivors)
+
+
 @pytest.mark.parametrize("victim", "abc")
 def test_slice_that_is_copied_incorrectly_is_not_committed(
     rings: Rings, monkeypatch: pytest.MonkeyPatch, victim: str
 ) -> None:
-    reduce_gradients, broken = sliced_transport.SlicedTransport._reduce_gradients, []
+    reduce, broken = sliced_transport.SlicedTransport._reduce, []
 
     def reads_stale_slice(self: sliced_transport.SlicedTransport, work: Reduction, offers: list) -> object:
         if work.step == 4 and not broken and work.previous is rings.workers[victim].ring_thread.links.previous:
             broken.append(victim)
             other = offers[work.route.place - 1]
             offers[work.route.place - 1] = type(other)(other.name, other.sums[0][2], other.sums, has_new_shape=False)
-        return reduce_gradients(self, work, offers)
+        return reduce(self, work, offers)
 
-    monkeypatch.setattr(sliced_transport.SlicedTransport, "_reduce_gradients", reads_stale_slice)
+    monkeypatch.setattr(sliced_transport.SlicedTransport, "_reduce", reads_stale_slice)
     start(rings, "abc")
     events = (event for worker in rings.workers.values() for event in worker.sink.events)
     wait_until(lambda: any(getattr(e, "diverged", 0) for w in rings.workers.values() for e in w.sink.events))
@@ -181,16 +202,16 @@ def test_exception_from_a_signal_handler_breaks_the_ring_instead_of_blocking_it(
 
 
 @pytest.mark.parametrize("adders", [(0,), (0, 1), (0, 2, 3), tuple(range(7))])
-def test_slices_cover_the_gradients_once_and_equally(adders: tuple[int, ...]) -> None:
+def test_slices_cover_the_buffer_once_and_equally(adders: tuple[int, ...]) -> None:
     sections = (
         Section("f4", 0, 3_000_008, True),
         Section("f8", 3_000_008, 3_000_024, True),
         Section("f8", 3_000_024, 3_000_048),
     )
     slices = sliced_transport._slices(sections, adders)
-    assert [chunk.start for _, chunk in slices] + [3_000_024] == [0] + [chunk.end for _, chunk in slices]
+    assert [chunk.start for _, chunk in slices] + [3_000_048] == [0] + [chunk.end for _, chunk in slices]
     shares = [sum(chunk.nbytes for place, chunk in slices if place == adder) for adder in adders]
-    assert max(shares) - min(shares) < 1024
+    assert max(shares) - min(shares) < 4096 * (len(adders) + 1)
 
 
 def test_blocks_are_added_in_the_canonical_order() -> None:
