@@ -146,10 +146,12 @@ bench-peers: setup  ## Install torchft for the benchmarks, in an environment out
 
 SOAK_MINUTES ?= 10
 SOAK_MODES ?= ring restart
-soak: setup  ## Inject random faults into a job, for SOAK_MINUTES in each mode
-	for mode in $(SOAK_MODES); do \
-		$(BIN)/python bench/soak.py --mode $$mode --minutes $(SOAK_MINUTES) $(if $(SOAK_SEED),--seed $(SOAK_SEED)) --json || exit; \
-	done
+SOAK_CONTROL_PLANES ?= separate rendezvous
+soak: setup  ## Inject random faults into a job, for SOAK_MINUTES in each mode and with each control plane
+	for plane in $(SOAK_CONTROL_PLANES); do for mode in $(SOAK_MODES); do \
+		$(BIN)/python bench/soak.py --mode $$mode --control-plane $$plane --minutes $(SOAK_MINUTES) \
+			$(if $(SOAK_SEED),--seed $(SOAK_SEED)) --json || exit; \
+	done; done
 
 coverage: setup  ## Run the tests with coverage, in every process they start
 	$(BIN)/coverage run $(BIN)/pytest

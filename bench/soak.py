@@ -4,6 +4,9 @@ Three nodes, three brokers, the four services, two reduction servers and the obj
 namespace, with credentials. The faults occur in bursts. After each burst, all nodes must train again without help,
 except that programs that exit are restarted, and that lost and quarantined nodes are replaced.
 
+With `--control-plane rendezvous`, there are only the nodes and the object store. The first node runs the broker and the
+services, and is replaced like any other.
+
 A seed always gives the same sequence of faults. Their timing depends on the machine, so reproducing a failure may take
 several runs. The exit status is 1 if any check fails, in which case the logs and the state directories are kept.
 """
@@ -28,11 +31,12 @@ from typing import Any
 from harness.hosts import NoNetworks, own_network
 from harness.job import NAME
 from harness.offspring import ProcessTracker
-from harness.soak import brokers, checks, leftovers, reference, schedule
+from harness.soak import checks, leftovers, reference, schedule
 from harness.soak.cluster import Cluster
 from harness.soak.commands import Timeline, holds_within, run
 from harness.soak.observer import Observer
 from harness.soak.records import Records
+from harness.soak.rendezvous import RendezvousCluster
 from harness.soak.resources import Resources
 from harness.soak.scenario import RunFailed, Scenario, Stalled
 from workloads.soak_records import SAMPLES, STEPS_PER_EPOCH
@@ -40,18 +44,17 @@ from workloads.soak_records import SAMPLES, STEPS_PER_EPOCH
 MIN_FAULTS_PER_MINUTE = 5
 MAX_RSS_GROWTH_MB = 50.0
 MAX_FD_GROWTH = 16
+CLUSTERS = {"separate": Cluster, "rendezvous": RendezvousCluster}
 
 
 async def train(
     cluster: Cluster, scenario: Scenario, resources: Resources, seconds: float
 ) -> Stalled | RunFailed | None:
     """Start the job and run the scenario. Return the error that ended the scenario early, if any."""
-    await cluster.start_infrastructure()
-    bus = await brokers.connect(cluster.secure)
+    bus = await cluster.start()
     try:
         areas = ("job", "node", "world", "worker", "ring", "checkpoint", "reduction")
         await asyncio.wait_for(bus.follow(cluster.observer.on_event, job=NAME, areas=areas), 60.0)
-        cluster.start_job()
         async with asyncio.TaskGroup() as group:
             loops = (cluster.supervise(), cluster.observer.follow_records(), resources.sample())
             tasks = [group.create_task(loop) for loop in loops]
@@ -78,7 +81,7 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
     timeline.log(f"{error or 'the run has completed'}; checking the result")
 
     sample_problems = checks.sample_problems(records.batches, steps, STEPS_PER_EPOCH, SAMPLES)
-    if cluster.mode == "ring" and not error:
+    if cluster.mode == "ring" and cluster.keeps_ledger and not error:
         sample_problems += await reference.ledger_problems(cluster, steps)
     await cluster.shut_down()
     await holds_within(10.0, lambda: not leftovers.find(cluster))
@@ -104,6 +107,7 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
         "fd_growth": fd_growth,
         "leftovers": len(remaining),
         "mode": args.mode,
+        "control_plane": args.control_plane,
         "seed": args.seed,
         "steps": steps,
         "seconds": round(seconds),
@@ -134,7 +138,8 @@ async def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
         assert task is not None
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-        cluster = Cluster(args.mode, tracker, directory, Observer(Records(directory), timeline), timeline)
+        observer = Observer(Records(directory), timeline)
+        cluster = CLUSTERS[args.control_plane](args.mode, tracker, directory, observer, timeline)
         cleanup.callback(cluster.destroy)
         return await measure(cluster, timeline, args)
 
@@ -142,6 +147,9 @@ async def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mode", choices=("ring", "restart"), default="ring", help="recovery mode (default: ring)")
+    parser.add_argument(
+        "--control-plane", choices=CLUSTERS, default="separate", help="where the broker runs (default: separate)"
+    )
     parser.add_argument("--minutes", type=float, default=10.0, help="duration of the faults (default: 10)")
     parser.add_argument("--seed", type=int, default=secrets.randbelow(10**6), help="seed (default: a random seed)")
     parser.add_argument(
@@ -153,7 +161,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     try:
-        args.kinds = schedule.select_kinds(args.only.split(",") if args.only else ())
+        args.kinds = schedule.select_kinds(
+            args.only.split(",") if args.only else (), CLUSTERS[args.control_plane].targets
+        )
     except ValueError as error:
         parser.error(str(error))
     return args
@@ -177,6 +187,7 @@ def main() -> int:
         del os.environ[name]  # The user's settings must not reach the job.
     directory = Path(tempfile.mkdtemp(prefix="soak-"))
     replay = f"python bench/soak.py --mode {args.mode} --minutes {args.minutes:g} --seed {args.seed}"
+    replay += f" --control-plane {args.control_plane}"
     replay += f" --only {args.only}" if args.only else ""
     keep = True
     try:

@@ -19,7 +19,8 @@ from harness.soak.commands import REKNIT, Timeline, holds_within, wait_for
 from harness.soak.machine import Machine
 from harness.soak.network import Network
 from harness.soak.observer import Observer
-from harness.soak.schedule import SERVICES
+from harness.soak.schedule import SERVICES, TARGETS
+from reknit.bus.bus import Bus
 from reknit.security.key_file import key_path
 
 Mode = Literal["ring", "restart"]
@@ -47,11 +48,17 @@ class Cluster:
     """Starts the machines, restarts the programs that exit, and replaces lost and quarantined nodes.
 
     Attributes:
+        targets: The targets of faults that this kind of cluster has.
+        keeps_ledger: Whether the sample ledger survives all faults.
+        node_hosts: The hosts of the nodes.
         machines: The current machines. A new node takes the position of the node that it replaces.
         secure: The directory with the certificate authority and the credentials.
         service_key: The credentials file of the services.
         unexpected_exits: Descriptions of the exits that no signal of the soak test caused.
     """
+
+    targets = TARGETS - {"rendezvous"}
+    keeps_ledger = True
 
     def __init__(
         self, mode: Mode, tracker: ProcessTracker, directory: Path, observer: Observer, timeline: Timeline
@@ -66,9 +73,11 @@ class Cluster:
         self.unexpected_exits: list[str] = []
         self._node_key = str(key_path(self.secure, brokers.NODE_KEY))
         self._node_numbers = itertools.count()
-        self.store = object_store.ObjectStore(self._add("store", "store"))
+        self.node_hosts: list[Host] = []
+        self.store_machine = self._add("store", "store")
+        self.store = object_store.ObjectStore(self.store_machine)
         self._env = self.store.client_env | {
-            "REKNIT_NATS_REPLICAS": str(brokers.COUNT),
+            **self._control_plane_env(),
             "OMP_NUM_THREADS": "1",
             "GLOO_SOCKET_IFNAME": "eth0",  # All hosts have the same hostname.
         }
@@ -91,7 +100,24 @@ class Cluster:
                     found.append(pid)
         return found
 
-    async def start_infrastructure(self) -> None:
+    def standbys(self, node: Machine) -> list[int]:
+        """Return the node's standby processes."""
+        found = []
+        for pid in node.pids():
+            with contextlib.suppress(psutil.Error):
+                if " ".join(psutil.Process(pid).cmdline()).startswith("reknit standby"):
+                    found.append(pid)
+        return found
+
+    async def start(self) -> Bus:
+        """Start the job, and return a connection to its brokers."""
+        await self._start_infrastructure()
+        bus = await brokers.connect(self.secure)
+        self._start_services()
+        self._start_nodes()
+        return bus
+
+    async def _start_infrastructure(self) -> None:
         """Start the brokers and the object store, and wait until they are available."""
         servers = [self._add("broker", f"broker{number}") for number in range(brokers.COUNT)]
         brokers.configure(servers, self.secure)
@@ -100,8 +126,8 @@ class Cluster:
         await self.store.start(self.tracker, self.directory)
         await wait_for("the broker cluster", lambda: brokers.have_formed_cluster(servers))
 
-    def start_job(self) -> None:
-        """Start the services, the reduction servers and the nodes."""
+    def _start_services(self) -> None:
+        """Start the services and the reduction servers."""
         for name in SERVICES:
             service = self._add(name, name)
             service.command = (*REKNIT, "service", name, f"--nats={self.service_key}")
@@ -113,8 +139,19 @@ class Cluster:
             server.command = (*REKNIT, "service", "reduction", f"--nats={self._node_key}", *flags)
             server.env = self._env
             server.start()
-        for _ in range(NODES):
-            self.machines.append(self._start_node(self._hosts.add()))
+
+    def _start_nodes(self) -> None:
+        self.node_hosts = [self._hosts.add() for _ in range(NODES)]
+        self.machines += map(self._start_node, self.node_hosts)
+
+    def _control_plane_flags(self) -> tuple[str, ...]:
+        return (f"--nats={self._node_key}",)
+
+    def _control_plane_env(self) -> dict[str, str]:
+        return {"REKNIT_NATS_REPLICAS": str(brokers.COUNT)}
+
+    def _needs_replacement(self, _node: Machine) -> bool:
+        return not self.observer.finished
 
     async def supervise(self) -> None:
         """Act as the cluster's init system and scheduler until the task is canceled."""
@@ -124,7 +161,7 @@ class Cluster:
                 if machine.name in self.observer.quarantined and machine.is_running and not self.observer.finished:
                     self._timeline.log(f"{machine.name} is quarantined; killing it")
                     machine.kill()
-                if machine.needs_restart and not (machine.role == "node" and self.observer.finished):
+                if machine.needs_restart and (machine.role != "node" or self._needs_replacement(machine)):
                     self._restart(machine)
 
     async def shut_down(self) -> None:
@@ -148,7 +185,7 @@ class Cluster:
 
     def _start_node(self, host: Host) -> Machine:
         node = Machine(self.tracker, self.directory, "node", f"node{next(self._node_numbers)}", host)
-        flags = (f"--nats={self._node_key}", f"--node={node.name}", f"--host={host.address}")
+        flags = (*self._control_plane_flags(), f"--node={node.name}", f"--host={host.address}")
         script = (str(SCRIPTS / f"soak_{self.mode}.py"), str(self.directory), str(PACE))
         node.command = (*REKNIT, "run", *flags, *_RUN_FLAGS, *_MODE_FLAGS[self.mode], *script)
         node.env = self._env | {NODE_VARIABLE: node.name}

@@ -31,12 +31,16 @@ class NotDelivered(Exception):
 def _processes(cluster: Cluster, machine: Machine, target: str) -> list[int]:
     if target == "worker":
         return cluster.workers(machine)
+    if target == "standby":
+        return cluster.standbys(machine)
     return cluster.agents(machine) if target == "agent" else machine.pids()
 
 
 def _select(cluster: Cluster, fault: Fault) -> tuple[Machine, list[int]]:
     """Return the machine that a fault picks, or the next one if its target is not running, and the target's PIDs."""
-    machines = cluster.with_role("node" if fault.target in {"worker", "agent"} else fault.target)
+    machines = cluster.with_role("node" if fault.target in {"worker", "standby", "agent"} else fault.target)
+    if fault.target == "rendezvous":
+        machines = [node for node in cluster.with_role("node") if node.host is cluster.node_hosts[0]]
     first = fault.pick % len(machines)
     for machine in machines[first:] + machines[:first]:
         if machine.is_running and (pids := _processes(cluster, machine, fault.target)):
@@ -64,12 +68,12 @@ def _send(number: signal.Signals, pids: Iterable[int]) -> list[int]:
 @contextlib.asynccontextmanager
 async def _signal(number: signal.Signals, cluster: Cluster, fault: Fault) -> AsyncIterator[str]:
     machine, pids = _select(cluster, fault)
-    if number == signal.SIGTERM and fault.target == "node":  # A scheduler signals only the launcher.
+    if number == signal.SIGTERM and fault.target in {"node", "rendezvous"}:  # A scheduler signals only the launcher.
         assert machine.process is not None
         pids = [machine.process.pid]
     if not (received := _send(number, pids)):
         raise NotDelivered("the target has just exited")
-    machine.signaled |= number != signal.SIGSTOP
+    machine.signaled |= number != signal.SIGSTOP and fault.target != "standby"
     try:
         with machine.held_down():
             yield f"{machine.name}, PIDs {received}"

@@ -19,6 +19,9 @@ WEIGHTS: dict[str, int] = {
     **{f"{action}:node": 5 for action in _NETWORK_FAULTS},
     **{f"{action}:{target}": 2 for action in _NETWORK_FAULTS for target in ("reduction", "broker", "store")},
     **{f"{action}:{target}": 1 for action in _NETWORK_FAULTS for target in SERVICES},
+    "kill:standby": 5,
+    "kill:rendezvous": 6,
+    "term:rendezvous": 2,
     "full-disk:node": 4,
     "full-disk:broker": 2,
     "full-disk:checkpoint": 1,
@@ -29,6 +32,7 @@ WEIGHTS: dict[str, int] = {
     "rolling-restart:control-plane": 2,
 }
 """The relative frequency of each kind of fault. A kind is written as ACTION:TARGET."""
+TARGETS = frozenset(kind.partition(":")[2] for kind in WEIGHTS)
 
 _PEERS = {
     "node": ("all", "node", "broker", "reduction", "store"),
@@ -38,7 +42,7 @@ _PEERS = {
     **dict.fromkeys(SERVICES, ("all",)),
 }
 """The groups of machines from which a network fault can separate each target."""
-_CAUSE_RECOVERY = frozenset({"kill:worker", "kill:agent", "kill:node"})
+_CAUSE_RECOVERY = frozenset({"kill:worker", "kill:agent", "kill:node", "kill:rendezvous"})
 """The kinds of faults after which the job always recovers and a new worker joins."""
 
 
@@ -72,16 +76,18 @@ Burst = tuple[Fault, ...]
 """Faults that wait for their moments concurrently, and therefore overlap."""
 
 
-def select_kinds(patterns: Collection[str]) -> list[str]:
+def select_kinds(patterns: Collection[str], targets: Collection[str] = TARGETS) -> list[str]:
     """Return the kinds of faults that match any of the given actions, targets or kinds, or all kinds if none is given.
+
+    Only kinds with one of the `targets` are considered.
 
     Raises:
         ValueError: If a pattern matches no kind.
     """
-    names = {kind: {kind, *kind.split(":")} for kind in WEIGHTS}
+    names = {kind: {kind, *kind.split(":")} for kind in WEIGHTS if kind.partition(":")[2] in targets}
     if unknown := set(patterns).difference(*names.values()):
-        raise ValueError(f"unknown faults: {', '.join(sorted(unknown))}; the kinds are {', '.join(WEIGHTS)}")
-    return [kind for kind in WEIGHTS if not patterns or names[kind].intersection(patterns)]
+        raise ValueError(f"unknown faults: {', '.join(sorted(unknown))}; the kinds are {', '.join(names)}")
+    return [kind for kind in names if not patterns or names[kind].intersection(patterns)]
 
 
 def edge_burst(seed: int, kinds: Sequence[str], moment: Literal["startup", "end"]) -> Burst:
