@@ -124,6 +124,11 @@ class Bus:
         """The offset in seconds to add to `time.monotonic()` to get the Unix time on the broker's clock."""
         return self._state.ahead if self._state is not None else 0.0
 
+    @property
+    def event_log_id(self) -> str:
+        """Identifies the event log. It differs between brokers, and changes if a broker loses its store."""
+        return self._state.created if self._state is not None else ""
+
     async def measure(self, deadline: float = 5.0) -> None:
         """Update the measured offset between the broker's clock and the local clock, which can drift apart."""
         self._update_state(await self._event_log.ensure(time.monotonic() + deadline))

@@ -4,7 +4,7 @@
 
 1. `torchrun_flags`, `user_script`, `run_spec` and `preflight` turn the settings into a validated run description.
 2. `rendezvous`, `broker_lookup`, `embedded_broker` and `control_plane` find or start the broker and the services.
-3. `submission` starts a run or joins one. `run_record` stores the run next to its checkpoints.
+3. `submission` starts a run or joins one.
 4. `process_supervisor` starts the agent and restarts processes that exit. `preemption` and `host_list_reporter` watch
    for preemption notices and changes of the host list.
 5. `observer` and `progress` display the run, and `outcome` summarizes it.

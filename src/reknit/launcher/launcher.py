@@ -25,6 +25,7 @@ from typing import Any
 import psutil
 
 from reknit.bus.bus import Bus
+from reknit.checkpoint.run_record import record_completion, record_start
 from reknit.config import socket_directory
 from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import Settings, usable_cores
@@ -53,7 +54,6 @@ from .outcome import (
 from .output import Color, Screen
 from .preemption import PreemptionWatcher
 from .preflight import check_transport, oversubscription_warning
-from .run_record import record_completion, record_start
 from .run_spec import (
     AGENT,
     ControlPlaneLocation,
@@ -192,7 +192,9 @@ class Launch:
             await self._hosts.check()
         await check_transport(self._order.spec.transport, self._node)
         bus = self._bus = await self._connect()
-        entry = await enter(bus, self._order, self._directory, self._claims, self._screen)
+        entry = await enter(
+            bus, self._order, self._directory, self._claims, self._screen, hosts_broker=self._plane.ours
+        )
         self._spec, self._node = entry.spec, entry.node
         self._observer.take_part_in(entry.spec, entry.node)
         if entry.late is not None:
@@ -210,7 +212,7 @@ class Launch:
         await bus.serve(run_service(self._order.job), self._node, self._reply_with_run)
         await bus.serve(run_service(self._order.job), ACTIVE_RUN, self._reply_with_run)
         if entry.needs_record:  # The launcher already replies, so other nodes do not replace the run if this is slow.
-            await record_start(self._spec, self._order.job, lambda: latest_run(bus, self._order.job))
+            await self._record_start(bus)
         await bus.follow(self._observer.on_event, job=self._order.job)
         self._observer.live = True
         await self._observer.subscribe_heartbeats(bus)
@@ -227,7 +229,7 @@ class Launch:
                 await self._run_agent(bus)
         outcome, reason = await self._determine_outcome(bus)
         if outcome == "completed":
-            await self._record_completion()
+            await self._record_completion(bus)
         await self._observer.find_offline_checkpoint()
         all_leave = outcome == "drained" and self._observer.all_leaving(set(self._observer.status.nodes))
         interrupted = outcome == "failed" and bool(self._fatal) and self._observer.status.finished is None
@@ -244,7 +246,7 @@ class Launch:
             self._observer.over.set()
             return
         self._record_processes()
-        await record_start(self._spec, self._order.job, lambda: latest_run(bus, self._order.job))
+        await self._record_start(bus)
 
     async def _connect(self) -> Bus:
         """Start or find the broker, and connect to it."""
@@ -459,9 +461,12 @@ class Launch:
                 await bus.publish(self._order.job, end, id=f"finished/{self._spec.run}", deadline=3.0)
         return end.outcome, end.reason
 
-    async def _record_completion(self) -> None:
+    async def _record_start(self, bus: Bus) -> None:
+        await record_start(self._spec, self._order.job, lambda: latest_run(bus, self._order.job), bus.event_log_id)
+
+    async def _record_completion(self, bus: Bus) -> None:
         try:
-            await asyncio.to_thread(record_completion, self._spec, self._order.job)
+            await asyncio.to_thread(record_completion, self._spec, self._order.job, bus.event_log_id)
         except ReknitError as error:
             self._notify(f"failed to mark the run as completed, so the same command may resume it: {error}", True)
 

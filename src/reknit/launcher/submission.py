@@ -18,6 +18,7 @@ from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.latest import candidates, run_of_listed
 from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
 from reknit.checkpoint.local_cache import list_checkpoints
+from reknit.checkpoint.run_record import is_marked, mark_directory, read_record
 from reknit.config.home import JobDirectory
 from reknit.events import JobFinished, JobScaled, JobSubmitted
 from reknit.run import lifecycle, resume
@@ -31,7 +32,6 @@ from reknit.status.worker_counts import format_worker_counts
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .output import Screen
 from .preflight import checkpoint_dir_fault
-from .run_record import is_marked, mark_directory, read_record
 from .run_spec import LaunchSpec, check_torch_connections
 
 _RETRY_INTERVAL = 0.2
@@ -56,11 +56,18 @@ class Entry:
 
 
 async def enter(
-    bus: Bus, order: LaunchSpec, directory: JobDirectory, claims: contextlib.ExitStack, screen: Screen
+    bus: Bus,
+    order: LaunchSpec,
+    directory: JobDirectory,
+    claims: contextlib.ExitStack,
+    screen: Screen,
+    *,
+    hosts_broker: bool = False,
 ) -> Entry:
     """Submit a new run of the job, or join the run that is in progress.
 
-    The file lock that reserves this node's name is added to the exit stack `claims`.
+    The file lock that reserves this node's name is added to the exit stack `claims`. `hosts_broker` tells whether this
+    launcher runs the broker, which may then be new to the run.
     """
     started, notified = time.monotonic(), False
     joining = JoiningNode(order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous)
@@ -95,7 +102,7 @@ async def enter(
             if warning:
                 screen.note(warning, "yellow")
             # Until an agent has joined, the submitting launcher may not have written the record.
-            return Entry(decision.spec, node, needs_record=not warning and not run_state.parts)
+            return Entry(decision.spec, node, needs_record=not warning and (hosts_broker or not run_state.parts))
         if (
             decision.gives_up
             and attended

@@ -19,7 +19,7 @@ from .lifecycle import RunState, first_difference
 class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The ID and command of a job's latest run, stored next to its checkpoints so that the run can be resumed.
 
-    The fields are those of ``JobSubmitted``.
+    The fields without a comment are those of ``JobSubmitted``.
     """
 
     run: str
@@ -29,7 +29,8 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     init_from: str = ""
     resume_run: str = ""
     first_run: str = ""
-    completed: bool = False
+    completed: bool = False  # Whether the run has completed.
+    event_log: str = ""  # The `Bus.event_log_id` of the launcher that wrote the record.
 
     @classmethod
     def of(cls, spec: JobSubmitted) -> RunRecord:

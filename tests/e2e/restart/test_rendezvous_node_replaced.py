@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
+from reknit.checkpoint.manifest import MANIFEST
 from support.agents import until
 from support.launchers import Command, Sandbox
 from support.runs.hosts import Host, Hosts, NoHosts
@@ -59,12 +61,17 @@ PRIVATE = ("unshare", "-m", "sh", "-c", 'mount -t tmpfs none "$PWD/checkpoints" 
 
 
 @pytest.fixture
-def hosts() -> Iterator[list[Host]]:
+def network() -> Iterator[Hosts]:
     try:
-        with Hosts() as network:
-            yield [network.add("a"), network.add("b")]
+        with Hosts() as created:
+            yield created
     except NoHosts as error:
         pytest.skip(str(error))
+
+
+@pytest.fixture
+def hosts(network: Hosts) -> list[Host]:
+    return [network.add("a"), network.add("b")]
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +95,7 @@ class Job:
         sandbox.script("train.py", SCRIPT)
         (sandbox.directory / "checkpoints").mkdir()
 
-    def start(self, rank: int, disk: str, script: str = "train.py") -> Command:
+    def start(self, rank: int, disk: str, script: str = "train.py", *, extra: Sequence[str] = ()) -> Command:
         first = self.hosts[0].address
         forms = {
             "static": [f"--master-addr={first}", f"--node-rank={rank}"],
@@ -101,7 +108,7 @@ class Job:
             "GLOO_SOCKET_IFNAME": "eth0",
         }
         flags = ["--ring"] if self.mode == "ring" else []
-        command = "run", "--nnodes=2", *forms[self.form], *flags, script, ".", self.mode
+        command = "run", "--nnodes=2", *forms[self.form], *flags, *extra, script, ".", self.mode
         return self.sandbox.start(*command, env=env, wrap=(*self.hosts[rank].wrap, *(() if self.shared else PRIVATE)))
 
     def steps(self) -> list[int]:
@@ -179,3 +186,63 @@ def test_replacement_with_another_script_does_not_adopt_the_run(sandbox: Sandbox
     job.signal("survivor", signal.SIGCONT)
     assert replacement.wait() == 2
     assert "with a different script" in replacement.shown
+
+
+@pytest.mark.slow
+def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
+    sandbox: Sandbox, network: Hosts, hosts: list[Host]
+) -> None:
+    job = Job(sandbox, hosts, "restart", "c10d")
+    # Each node has a gate of its own, so that the old node can continue after the others have finished.
+    sandbox.script("train.py", SCRIPT.replace('f"{out}/gate"', "os.environ['REKNIT_HOME'] + '.gate'"))
+    elastic = ["--nnodes=1:2", "--checkpoint-every-steps=10"]
+    first, survivor = job.start(0, "first", extra=elastic), job.start(1, "survivor", extra=elastic)
+    job.wait_at_gate(first, survivor)
+
+    network.unplug(hosts[0])
+    spare = network.add("c")
+    network.at(spare, "ip", "addr", "flush", "dev", "eth0")
+    network.at(spare, "ip", "addr", "add", f"{hosts[0].address}/24", "dev", "eth0")
+    network.at(hosts[1], "ip", "neigh", "flush", "all")
+    hosts[0] = dataclasses.replace(spare, address=hosts[0].address)
+    for disk in ("survivor", "replacement"):
+        Path(f"{sandbox.home}-{disk}.gate").touch()
+    replacement = job.start(0, "replacement", extra=elastic)
+    until(lambda: any(node.process.poll() is not None for node in (replacement, survivor)), "the end of the job", 180)
+    assert [replacement.wait(), survivor.wait()] == [0, 0], replacement.shown + survivor.shown
+
+    def manifests() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in (sandbox.directory / "checkpoints").rglob(MANIFEST)}
+
+    committed = manifests()
+    assert committed
+    Path(f"{sandbox.home}-first.gate").touch()
+    assert first.wait() == 1, first.shown
+    assert "continues with another broker" in first.shown
+    assert manifests() == committed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["restart", "ring"])
+def test_resubmission_completes_while_an_old_node_is_still_terminating(
+    sandbox: Sandbox, hosts: list[Host], reference: dict[str, str], mode: str
+) -> None:
+    job = Job(sandbox, hosts, mode, "c10d")
+    flags = ["--checkpoint-every-steps=10", "--grace=300"]
+    first, old = job.start(0, "first", extra=flags), job.start(1, "old", extra=flags)
+    job.wait_at_gate(first, old)
+    old.process.terminate()
+    old.until("SIGTERM")
+    job.destroy("first")
+    job.signal("old", signal.SIGSTOP)
+    sandbox.open("gate")
+    nodes = [job.start(0, "new0", extra=flags)]
+    nodes[0].until("waiting for")
+    job.signal("old", signal.SIGCONT)  # The old node now finds the new broker.
+    nodes.append(job.start(1, "new1", extra=flags))
+
+    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job", 180)
+    assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in (*nodes, old))
+    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference[mode]]] * 2
+    assert job.steps().count(0) == 2
+    assert old.wait() != 0

@@ -3,6 +3,9 @@
 The record with the highest number describes the latest run. Each run creates its own file, so a write that is delayed
 for any length of time cannot replace the record of a later run. The single `run.json` that earlier versions of reknit
 wrote counts as record 0.
+
+A record also names the event log that controls the run. If a node with an empty broker replaces one that is only cut
+off from the network, the run has two event logs for a while. The newer record then fences the older log.
 """
 
 from __future__ import annotations
@@ -12,17 +15,19 @@ import contextlib
 import json
 import re
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 import msgspec
 
-from reknit.checkpoint.object_store import ObjectPath, storage_path
-from reknit.checkpoint.storage import StoragePath
 from reknit.events import JobSubmitted
 from reknit.run.resume import RunRecord
 from reknit.runtime.atomic_file import DurableFile, make_directory, sync_directory
 from reknit.runtime.errors import CheckpointError
+
+from .manifest import list_manifests
+from .object_store import ObjectPath, storage_path
+from .storage import StoragePath
 
 _DIRECTORY = "run-records"
 _FILE = re.compile(r"(\d{8})\.json")
@@ -40,23 +45,57 @@ def read_record(spec: JobSubmitted, job: str) -> RunRecord | None:
     return _read(_path(directory, _latest_number(directory)))
 
 
-async def record_start(spec: JobSubmitted, job: str, latest_run: Callable[[], Awaitable[str]]) -> None:
+async def record_start(
+    spec: JobSubmitted, job: str, latest_run: Callable[[], Awaitable[str]], event_log: str = ""
+) -> None:
     """Record a submitted run so that it can be resumed later, unless it is already recorded or has been replaced.
 
     `latest_run` reads the ID of the job's latest run from the event log. It is called after a number has been chosen.
     A later run can therefore only have that number or a higher one, and in the first case the file cannot be created.
+    A run is recorded again if it has moved to another `event_log`.
     """
     directory = await asyncio.to_thread(_job_directory, spec, job)
     while True:
         number = await asyncio.to_thread(_latest_number, directory)
         with contextlib.suppress(CheckpointError):  # The new record supersedes a damaged one.
             record = await asyncio.to_thread(_read, _path(directory, number))
-            if record is not None and record.run == spec.run:
+            if record is not None and record.run == spec.run and (record.completed or record.event_log == event_log):
                 return
         if await latest_run() != spec.run:
             return
-        if await asyncio.to_thread(_write, _path(directory, number + 1), RunRecord.of(spec), overwrite=False):
+        record = msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
+        if await asyncio.to_thread(_write, _path(directory, number + 1), record, overwrite=False):
             return
+
+
+def is_fenced(root: StoragePath, job: str, run: str, event_log: str) -> bool:
+    """Return whether another event log has taken over the job, so that `event_log` must commit no more checkpoints.
+
+    A run that a new one has replaced can commit until the new run does, because its nodes may still be saving their
+    last checkpoint. An event log that no record names has succeeded a lost one, and is not fenced.
+
+    Raises:
+        CheckpointError: If the records cannot be listed.
+        StoreUnreachable: If the object store is unreachable.
+    """
+    records = _readable_records(root / job)
+    latest = next(records, None)
+    if latest is None or latest.event_log == event_log or not any(old.event_log == event_log for old in records):
+        return False
+    return latest.run == run or any(
+        one.manifest and one.manifest.run == latest.run for one in list_manifests(root, job)
+    )
+
+
+def _readable_records(directory: StoragePath) -> Iterator[RunRecord]:
+    """Yield the numbered records of a job that are not damaged, starting with the latest."""
+    for number in range(_latest_number(directory), 0, -1):
+        try:
+            record = _read(_path(directory, number))
+        except CheckpointError:
+            continue
+        if record is not None:
+            yield record
 
 
 def mark_directory(spec: JobSubmitted, job: str) -> None:
@@ -78,12 +117,14 @@ def _mark(spec: JobSubmitted, job: str) -> Path | None:
     return directory / _DIRECTORY / f".{spec.run}" if spec.max_nodes > 1 and isinstance(directory, Path) else None
 
 
-def record_completion(spec: JobSubmitted, job: str) -> None:
-    """Mark the run as completed, unless another run has been started since."""
+def record_completion(spec: JobSubmitted, job: str, event_log: str = "") -> None:
+    """Mark the run as completed, unless another run has been started since, or another event log has taken over."""
     directory = _job_directory(spec, job)
     path = _path(directory, _latest_number(directory))
     record = _read(path)
-    if record is not None and record.run == spec.run and not record.completed:
+    if record is None or record.run != spec.run or record.completed:
+        return
+    if not is_fenced(directory.parent, job, spec.run, event_log):
         _write(path, msgspec.structs.replace(record, completed=True), overwrite=True)
 
 

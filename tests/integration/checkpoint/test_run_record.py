@@ -8,9 +8,11 @@ from pathlib import Path
 import fsspec
 import pytest
 
+from reknit.checkpoint.commit import commit
+from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk_file
 from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.run_record import is_fenced, read_record, record_completion, record_start
 from reknit.events import JobSubmitted
-from reknit.launcher.run_record import read_record, record_completion, record_start
 from reknit.run.resume import RunRecord
 
 
@@ -27,9 +29,12 @@ class Job:
     async def latest_run(self) -> str:
         return self.run
 
-    async def submit(self, run: str) -> None:
+    async def submit(self, run: str, event_log: str = "") -> None:
         self.run = run
-        await record_start(self.spec(run), "job", self.latest_run)
+        await record_start(self.spec(run), "job", self.latest_run, event_log)
+
+    def is_fenced(self, run: str, event_log: str) -> bool:
+        return is_fenced(storage_path(self.checkpoint_dir), "job", run, event_log)
 
     def record(self) -> RunRecord | None:
         return read_record(self.spec(""), "job")
@@ -70,6 +75,35 @@ async def test_run_stays_completed_when_another_launcher_records_its_start(job: 
     record_completion(job.spec("run"), "job")
     await job.submit("run")
     assert job.record() == RunRecord(run="run", script="train.py", completed=True)
+
+
+async def test_event_log_is_fenced_once_its_run_has_moved_to_another_one(job: Job) -> None:
+    await job.submit("run", "old")
+    assert not job.is_fenced("run", "old")
+    await job.submit("run", "new")
+    assert [job.is_fenced("run", event_log) for event_log in ("old", "new", "recreated")] == [True, False, False]
+
+
+async def test_fenced_side_does_not_complete_the_run(job: Job) -> None:
+    await job.submit("run", "old")
+    await job.submit("run", "new")
+    record_completion(job.spec("run"), "job", "old")
+    assert job.record() == RunRecord(run="run", script="train.py", event_log="new")
+
+
+async def test_replaced_run_can_commit_until_the_new_run_has_a_checkpoint(job: Job) -> None:
+    await job.submit("first", "old")
+    await job.submit("second", "new")
+    assert not job.is_fenced("first", "old")
+    root = storage_path(job.checkpoint_dir)
+    index, chunk = (StoredFile(number=n, file=chunk_file(n, "w"), bytes=0, hash="") for n in (INDEX_NUMBER, 0))
+    draft = Manifest(checkpoint="second-1", number=0, job="job", run="second", step=1, index=index, chunks=(chunk,))
+    if isinstance(directory := root / "job" / draft.directory, Path):
+        directory.mkdir()
+    for stored in draft.files:
+        (directory / stored.file).write_bytes(b"")
+    commit(root, draft)
+    assert job.is_fenced("first", "old")
 
 
 async def test_record_of_an_earlier_version_is_used_until_a_new_run_starts(job: Job) -> None:
