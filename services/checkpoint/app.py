@@ -13,9 +13,8 @@ from reknit.checkpoint.commit import commit
 from reknit.checkpoint.local_cache import commit_locally, mark_uploaded
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.run_record import is_fenced
 from reknit.checkpoint.storage import is_address
-from reknit.events import CheckpointCommitted, CheckpointDeleted, CheckpointFailed, JobFinished
+from reknit.events import CheckpointCommitted, CheckpointDeleted, CheckpointFailed
 from reknit.runtime import log, msgpack_codec, telemetry
 from reknit.runtime.errors import CheckpointError, StoreUnreachable
 from reknit.service_runner.service import Service, run_process, run_service
@@ -25,7 +24,6 @@ from .decide import Cleanup, Commit, RecordLocalCopy, decide, is_quiet
 from .state import CheckpointState
 
 NAME = "checkpoint"
-_FENCED = "the job continues with another broker, which has replaced this one, so these nodes must not save checkpoints"
 _log = log.get(NAME)
 _directory = cache(storage_path)  # Cached, so that there is one connection per object store.
 
@@ -65,14 +63,7 @@ async def _commit(bus: Bus, job: str, action: Commit) -> None:
     draft: Manifest = msgpack_codec.decode(action.draft, Manifest)
     started_ns, reason, manifest = time.time_ns(), "", None
     try:
-        root = _directory(action.directory)
-        if await asyncio.to_thread(is_fenced, root, job, draft.run, bus.event_log_id):
-            reason = _FENCED
-            await bus.publish(
-                job, JobFinished(run=draft.run, outcome="failed", reason=reason), id=f"fenced/{draft.run}"
-            )
-        else:
-            manifest = await asyncio.to_thread(commit, root, draft)
+        manifest = await asyncio.to_thread(commit, _directory(action.directory), draft, bus.event_log_id)
     except (CheckpointError, StoreUnreachable, OSError) as error:
         reason = f"failed to write the manifest: {error}" if isinstance(error, OSError) else str(error)
     about: dict[str, telemetry.Value] = {"job": job, "checkpoint": draft.checkpoint, "step": draft.step}

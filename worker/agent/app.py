@@ -213,6 +213,8 @@ class Agent:
                 self._liveness = await endpoints.open_liveness_port(context.host)
         seq = await self._announce(bus)
         self._gossip.start(seq)
+        self._ranks.use_event_log(bus.event_log_id)
+        bus.on_loss.append(lambda: self._ranks.use_event_log(bus.event_log_id))
         bus.on_loss.append(lambda: self._tasks.start(self._restore_event_log(bus)))
         await bus.follow(self._on_event, job=context.job, areas=("job", "node", "worker", "world", "reduction"))
         self._report_standbys()  # The first `node.ready` must say whether this node needs a plan.

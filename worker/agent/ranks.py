@@ -104,6 +104,7 @@ class Ranks:
         self._snapshots = snapshots
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._first_run, self._reached_step = "", 0
+        self._event_log = ""
         self._processes: dict[str, RankProcess] = {}
         self._in_rank_order: list[str] = []  # This node's workers in the latest attempt.
         self._servers: dict[str, ReductionServerJoined] = {}
@@ -164,10 +165,18 @@ class Ranks:
             self._servers[event.server] = event
         elif event.server in self._servers and self._servers[event.server].address == event.address:
             del self._servers[event.server]
+        self._send_to_attached(agent_channel.ServerChanged(event))
+
+    def use_event_log(self, event_log: str) -> None:
+        """Set the event log on whose behalf the ranks commit checkpoints."""
+        self._event_log = event_log
+        self._send_to_attached(agent_channel.EventLogReplaced(event_log))
+
+    def _send_to_attached(self, message: agent_channel.Message) -> None:
         for process in self._processes.values():
             if process.attached:
                 with suppress(OSError):  # The rank has died, or no longer reads messages because its loop has ended.
-                    agent_channel.send(process.channel, agent_channel.ServerChanged(event))
+                    agent_channel.send(process.channel, message)
 
     def store_socket(self, world: WorldChanged) -> socket.socket | None:
         """Return a duplicate of the listening socket for the TCPStore, or ``None`` if this node does not host it."""
@@ -457,6 +466,7 @@ class Ranks:
             self._spec.test_resume,
             self._resume_tests.get(worker, agent_channel.ResumeTest()),
             self._reached_step,
+            self._event_log,
         )
         self._processes[worker].attached = True
         with suppress(ConnectionError):

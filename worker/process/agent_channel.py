@@ -98,6 +98,13 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     test_resume: bool = False
     resume_test: ResumeTest = ResumeTest()
     reached_step: int = 0  # The highest number of steps that a rank has completed, in this run or one that it resumes.
+    event_log: str = ""  # The agent's `Bus.event_log_id`, without which a commit is not fenced.
+
+
+class EventLogReplaced(msgspec.Struct, frozen=True, tag=True):
+    """Message from the agent that gives a rank that uses ``reknit.State`` the new value of ``Attached.event_log``."""
+
+    event_log: str
 
 
 class ServerChanged(msgspec.Struct, frozen=True, tag=True):
@@ -178,6 +185,7 @@ Message = (
     Start | Connecting | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating | MilestonePassed
+    | EventLogReplaced
 )  # fmt: skip
 
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.

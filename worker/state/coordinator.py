@@ -87,7 +87,7 @@ class Coordinator:
         self._intervals = schedule.Intervals(snapshot_every, checkpoints if is_set else _DEFAULT_CHECKPOINTS)
         self._generation, self._snapshot_count = attached.generation, 0
         self._memory = MemorySnapshots(self.group, agent, attached, self._context)
-        self._checkpoints = Checkpoints(self.group, agent, self._context)
+        self._checkpoints = Checkpoints(self.group, agent, self._context, attached.event_log)
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = self._next_coordination = 0
         self._snapshot_at = self._checkpoint_at = self._coordination_at = time.monotonic()
         self._snapshot_seconds = 0.0
@@ -303,6 +303,8 @@ class Coordinator:
                     self._terminating = True
                 elif isinstance(message, agent_channel.ServerChanged):
                     self._server_changes.append(message)
+                elif isinstance(message, agent_channel.EventLogReplaced):
+                    self._checkpoints.event_log = message.event_log
 
     def _measure(self, *, postpone: bool) -> schedule.Measurements:
         """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""

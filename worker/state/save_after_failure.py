@@ -31,8 +31,9 @@ def main() -> None:
     assert agent is not None
     dist.init_process_group("gloo")
     group = Group()
-    memory = MemorySnapshots(group, agent, agent_channel.attach(agent, StepCounter().descriptor), context)
-    checkpoints = Checkpoints(group, agent, context)
+    attached = agent_channel.attach(agent, StepCounter().descriptor)
+    memory = MemorySnapshots(group, agent, attached, context)
+    checkpoints = Checkpoints(group, agent, context, attached.event_log)
     headers = {snapshot: copies[0].part for snapshot, copies in complete_snapshots(memory.copies).items()}
     if not headers or checkpoints.has_newer(headers[max(headers)]):
         group.report("no snapshot is newer than the latest checkpoint")

@@ -85,7 +85,10 @@ async def _signal(number: signal.Signals, cluster: Cluster, fault: Fault) -> Asy
 
 
 def _peers(cluster: Cluster, machine: Machine, role: str) -> list[Machine]:
-    return [other for other in cluster.machines if other is not machine and role in {"all", other.role}]
+    peers = [other for other in cluster.machines if other is not machine and role in {"all", other.role}]
+    if not peers:
+        raise NotDelivered(f"this cluster has no machine with the role {role}")
+    return peers
 
 
 @contextlib.asynccontextmanager

@@ -42,7 +42,7 @@ from .event_log import EventLog, State
 from .follow import LogSubscription, subjects
 from .jetstream import StoredMessage
 from .key_login import KeyLogin
-from .lost_log import FILLER
+from .lost_log import COPY_OF, FILLER
 from .nats_micro import ServiceDiscovery
 from .outbox import Outbox
 from .request_reply import RequestServer, request, request_once
@@ -191,29 +191,27 @@ class Bus:
                     message.subject, message.data, message.headers, expect_last=expect_last, deadline=until
                 )
             except StaleWorld:
-                if 0 < (expect_last or 0) < self._event_log.first and not isinstance(event, WorldChanged):
+                expected = expect_last or 0
+                if last_skipped := await self._last_of_skipped(message.subject, expected, until):
+                    expect_last = last_skipped
+                elif 0 < expected < self._event_log.first and not isinstance(event, WorldChanged):
                     expect_last = 0  # The expected event was lost. Only memberships are restored by agents.
-                    continue
-                last_unreadable = await self._last_of_unreadable(message.subject, expect_last or 0, until)
-                if not last_unreadable:
+                else:
                     raise
-                expect_last = last_unreadable
 
-    async def _last_of_unreadable(self, subject: str, after: int, deadline: float) -> int:
-        """Return the expected sequence number for retrying a compare-and-set publish that corrupt messages blocked.
+    async def _last_of_skipped(self, subject: str, after: int, deadline: float) -> int:
+        """Return the expected sequence number for retrying a compare-and-set that only skipped messages have blocked.
 
-        If no message on `subject` after sequence number `after` can be decoded, the result is the subject's latest
-        sequence number. Otherwise it is 0. Subscribers skip undecodable messages, so without this retry, one corrupt
-        message would block every later compare-and-set.
+        Subscribers skip undecodable messages, and the renumbered copies of events that they have seen (see `lost_log`).
+        Without this retry, one such message would block every later compare-and-set. If all messages on `subject` after
+        sequence number `after` are of those kinds, the result is the subject's latest sequence number, and otherwise 0.
         """
         latest = 0
         while (stored := await self._event_log.next(subject, max(after, latest) + 1, deadline)) is not None:
-            try:
-                decode_event(stored)
-            except WireError:
-                latest = stored.seq
-            else:
+            original = stored.headers.get(COPY_OF, "")
+            if not (original.isdecimal() and int(original) <= after) and _is_decodable(stored):
                 return 0
+            latest = stored.seq
         return latest
 
     def post(
@@ -444,6 +442,14 @@ class Bus:
             follow.restart()
         for call in self.on_loss:
             call()
+
+
+def _is_decodable(stored: StoredMessage) -> bool:
+    try:
+        decode_event(stored)
+    except WireError:
+        return False
+    return True
 
 
 def _member(heartbeat: Heartbeat) -> str:

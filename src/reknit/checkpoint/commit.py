@@ -22,17 +22,21 @@ from .manifest import (
     write_manifest,
 )
 from .object_store import ObjectPath
+from .run_record import FENCED, is_fenced
 from .storage import StoragePath, claim
 
 
-def commit(root: StoragePath, draft: Manifest) -> Manifest:
+def commit(root: StoragePath, draft: Manifest, event_log: str = "") -> Manifest:
     """Commit a checkpoint whose files are durable by writing its manifest, and return the manifest.
 
-    If the checkpoint is already committed, its existing manifest is returned.
+    If the checkpoint is already committed, its existing manifest is returned. `event_log` is the caller's
+    `Bus.event_log_id`, if it is known.
 
     Raises:
-        CheckpointError: If a file is missing or has the wrong size.
+        CheckpointError: If a file is missing or has the wrong size, or another event log has taken over the job.
     """
+    if event_log and is_fenced(root, draft.job, draft.run, event_log):
+        raise CheckpointError(FENCED)
     path = root / draft.job / draft.directory
     if (path / MANIFEST).exists():
         with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.

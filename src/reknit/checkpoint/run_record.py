@@ -29,6 +29,8 @@ from .manifest import list_manifests
 from .object_store import ObjectPath, storage_path
 from .storage import StoragePath
 
+FENCED = "the job continues with another broker, which has replaced this one"
+"""Why a checkpoint is not committed if `is_fenced` is true."""
 _DIRECTORY = "run-records"
 _FILE = re.compile(r"(\d{8})\.json")
 _TIMEOUT = 15.0  # Seconds for which requests to an object store are retried.

@@ -25,7 +25,8 @@ from typing import Any
 import psutil
 
 from reknit.bus.bus import Bus
-from reknit.checkpoint.run_record import record_completion, record_start
+from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.run_record import FENCED, is_fenced, record_completion, record_start
 from reknit.config import socket_directory
 from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import Settings, usable_cores
@@ -222,6 +223,8 @@ class Launch:
         if self._hosts is not None:
             self._background.start(self._hosts.run(bus, self._observer, self._address))
         self._background.start(self._handle_preemption())
+        if self._plane.ours:
+            self._background.start(self._end_run_if_fenced(bus))
         await self._run_agent(bus)
         while self._observer.successor and not (self._signals or self._fatal):
             await self._adopt(bus, self._observer.successor)
@@ -379,6 +382,16 @@ class Launch:
             if self._fatal and not self._supervisor.stopping():
                 self._supervisor.signal(AGENT, signal.SIGTERM)
                 stop_requested_at = stop_requested_at or time.monotonic()
+
+    async def _end_run_if_fenced(self, bus: Bus) -> None:
+        """End the run on this broker once its checkpoints fail because another broker has taken over the job."""
+        while await self._observer.save_failed.wait():
+            self._observer.save_failed.clear()
+            job, run = self._order.job, self._spec.run
+            with contextlib.suppress(ReknitError):  # The next failure repeats the check.
+                root = await asyncio.to_thread(storage_path, self._spec.checkpoint_dir)
+                if await asyncio.to_thread(is_fenced, root, job, run, bus.event_log_id):
+                    await bus.publish(job, JobFinished(run=run, outcome="failed", reason=FENCED), id=f"fenced/{run}")
 
     async def _handle_preemption(self) -> None:
         """Wait for a preemption notice, and handle it like SIGTERM."""

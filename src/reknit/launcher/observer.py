@@ -70,6 +70,7 @@ class Observer:
         self.successor = ""  # The older run to which this node's run has given way, if any.
         self.was_removed = False  # Whether an operator has drained this node or one of its workers.
         self.over = asyncio.Event()
+        self.save_failed = asyncio.Event()  # Set by each checkpoint that fails.
         self.live = False  # False while past events are replayed, which are not displayed.
         self.spec = JobSubmitted(run="", script="")  # Submission of the run that this node belongs to.
         self.node = ""
@@ -107,6 +108,8 @@ class Observer:
             self.successor = event.successor
         if not self.live:
             return
+        if isinstance(event, CheckpointFailed):
+            self.save_failed.set()
         if isinstance(event, DrainRequested) and not event.alert:
             worker = self.status.workers.get(event.target)
             self.was_removed |= (event.target if worker is None else worker.node) == self.node

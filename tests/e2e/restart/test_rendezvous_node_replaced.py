@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.checkpoint.manifest import MANIFEST
+from reknit.checkpoint.manifest import list_manifests
 from support.agents import until
 from support.launchers import Command, Sandbox
 from support.runs.hosts import Host, Hosts, NoHosts
@@ -193,8 +193,19 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     sandbox: Sandbox, network: Hosts, hosts: list[Host]
 ) -> None:
     job = Job(sandbox, hosts, "restart", "c10d")
-    # Each node has a gate of its own, so that the old node can continue after the others have finished.
-    sandbox.script("train.py", SCRIPT.replace('f"{out}/gate"', "os.environ['REKNIT_HOME'] + '.gate'"))
+    # Each node waits at the step in its own file, so the test decides which side reaches a checkpoint.
+    gate = f'step == {LOST_AT} and not os.path.exists(f"{{out}}/gate")'
+    sandbox.script("train.py", SCRIPT.replace(gate, 'step >= int(os.readlink(os.environ["REKNIT_HOME"] + ".limit"))'))
+
+    def hold(step: int, *disks: str) -> None:
+        for disk in disks:
+            (link := sandbox.directory / "limit").symlink_to(str(step))
+            link.replace(f"{sandbox.home}-{disk}.limit")
+
+    def committed_steps() -> list[int]:
+        return [one.manifest.step for one in list_manifests(sandbox.directory / "checkpoints", "job") if one.manifest]
+
+    hold(LOST_AT, "first", "survivor")
     elastic = ["--nnodes=1:2", "--checkpoint-every-steps=10"]
     first, survivor = job.start(0, "first", extra=elastic), job.start(1, "survivor", extra=elastic)
     job.wait_at_gate(first, survivor)
@@ -205,21 +216,18 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     network.at(spare, "ip", "addr", "add", f"{hosts[0].address}/24", "dev", "eth0")
     network.at(hosts[1], "ip", "neigh", "flush", "all")
     hosts[0] = dataclasses.replace(spare, address=hosts[0].address)
-    for disk in ("survivor", "replacement"):
-        Path(f"{sandbox.home}-{disk}.gate").touch()
-    replacement = job.start(0, "replacement", extra=elastic)
-    until(lambda: any(node.process.poll() is not None for node in (replacement, survivor)), "the end of the job", 180)
-    assert [replacement.wait(), survivor.wait()] == [0, 0], replacement.shown + survivor.shown
+    hold(LOST_AT + 5, "survivor", "replacement")
+    nodes = job.start(0, "replacement", extra=elastic), survivor
+    until(lambda: LOST_AT + 5 in job.steps() or any(n.process.poll() is not None for n in nodes), "the new side")
 
-    def manifests() -> dict[Path, bytes]:
-        return {path: path.read_bytes() for path in (sandbox.directory / "checkpoints").rglob(MANIFEST)}
-
-    committed = manifests()
-    assert committed
-    Path(f"{sandbox.home}-first.gate").touch()
-    assert first.wait() == 1, first.shown
+    hold(LOST_AT + 15, "first")
+    assert first.wait(120) == 1, first.shown
     assert "continues with another broker" in first.shown
-    assert manifests() == committed
+    assert LOST_AT + 9 in job.steps()
+    assert max(committed_steps()) < LOST_AT + 10
+    hold(STEPS, "survivor", "replacement")
+    assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
+    assert max(committed_steps()) == STEPS
 
 
 @pytest.mark.slow
@@ -241,7 +249,7 @@ def test_resubmission_completes_while_an_old_node_is_still_terminating(
     job.signal("old", signal.SIGCONT)  # The old node now finds the new broker.
     nodes.append(job.start(1, "new1", extra=flags))
 
-    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job", 180)
+    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job", 120)
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in (*nodes, old))
     assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference[mode]]] * 2
     assert job.steps().count(0) == 2

@@ -9,8 +9,10 @@ import pytest
 
 from reknit.bus.bus import Received
 from reknit.bus.follow import LogSubscription
-from reknit.bus.jetstream import StoredMessage
-from reknit.bus.lost_log import COPY_OF, FILLER
+from reknit.bus.jetstream import StoredMessage, stream_info
+from reknit.bus.lost_log import COPY_OF, FILLER, advance_sequence
+from reknit.events.subjects import STREAM
+from reknit.runtime.errors import StaleWorld
 from support.buses import Broker, joined, numbered, numbers, until
 
 
@@ -96,6 +98,21 @@ async def test_copy_is_not_mistaken_for_lost_event_with_same_number(broker: Brok
         follow._deliver(StoredMessage("reknit.k.job.x", 9000, {"ce-id": "new", COPY_OF: "1"}, b"", time=2.0))
         follow._deliver(StoredMessage("reknit.j.job.x", 9001, {"ce-id": "lost", COPY_OF: "1"}, b"", time=3.0))
         assert received == [1, 9000]
+
+
+async def test_compare_and_set_accepts_the_old_number_of_a_renumbered_event(broker: Broker) -> None:
+    async with joined(broker.endpoint) as bus:
+        first = await bus.publish("j", numbered(0), expect_last=0)
+        second = await bus.publish("j", numbered(1), expect_last=first)
+        found = await stream_info(bus._connection, STREAM, timeout=60.0)
+        await advance_sequence(bus._connection, found, 100, from_backup=False)
+        await bus.measure()
+        with pytest.raises(StaleWorld):
+            await bus.publish("j", numbered(2), expect_last=first)
+        await bus.publish("j", numbered(3), expect_last=second)
+        with pytest.raises(StaleWorld):
+            await bus.publish("j", numbered(4), expect_last=second)
+        assert numbers(await bus.backlog()) == [0, 1, 3]
 
 
 async def test_event_from_new_client_reaches_reconnecting_followers(broker: Broker) -> None:

@@ -78,7 +78,9 @@ class _Pending:
 class Checkpoints:
     """The checkpoints of one run. The methods that find, start or finish a checkpoint are collective."""
 
-    def __init__(self, group: Group, agent: socket.socket, context: WorkerContext) -> None:
+    def __init__(self, group: Group, agent: socket.socket, context: WorkerContext, event_log: str = "") -> None:
+        self.event_log = event_log
+        """The event log on whose behalf rank 0 commits. See :func:`commit`."""
         self._group, self._agent, self._context = group, agent, context
         self._results: queue.SimpleQueue[CheckpointWritten | CheckpointFailed] = queue.SimpleQueue()
         self._writer = Writer(
@@ -310,7 +312,7 @@ class Checkpoints:
             after_failure=pending.after_failure,
             measured=pending.evaluation,
         )
-        manifest = commit(root, draft)
+        manifest = commit(root, draft, self.event_log)
         if is_address(context.checkpoint_dir):
             with suppress(OSError):  # The store has the checkpoint, whatever is wrong with the local copy.
                 mark_uploaded(context.checkpoint_dir, manifest)
