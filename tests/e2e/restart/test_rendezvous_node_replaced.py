@@ -236,7 +236,7 @@ def test_resubmission_completes_while_an_old_node_is_still_terminating(
     sandbox: Sandbox, hosts: list[Host], reference: dict[str, str], mode: str
 ) -> None:
     job = Job(sandbox, hosts, mode, "c10d")
-    flags = ["--checkpoint-every-steps=10", "--grace=300"]
+    flags = ["--job=job", "--checkpoint-every-steps=10", "--grace=300"]
     first, old = job.start(0, "first", extra=flags), job.start(1, "old", extra=flags)
     job.wait_at_gate(first, old)
     old.process.terminate()
