@@ -96,6 +96,8 @@ _MEASURE_DISK_SECONDS = 5.0  # Each measurement starts a thread.
 _PREPARING_STANDBY_CHECK = 0.25
 _STANDBY_CHECK = 1.0
 _FLUSH_SECONDS = 5.0
+_RECOVERY_HEAD_START = 0.15
+"""Seconds for which a dead ring worker is neither cleaned up nor replaced, to leave the CPUs to the survivors."""
 _SLOW_LOADING = 30.0
 
 
@@ -421,7 +423,9 @@ class Agent:
         self._forked.pop(worker).imports.close()
         self._dispatch(exited)
         # Kill orphans after the exit is published and before the replacement is forked by another task.
-        self._orphan_killer.start(worker, running.handle.pid, self._pids(), self._forkserver.guard)
+        has_survivors = self._state.training_mode == "ring" and code != 0 and bool(self._running)
+        delay = _RECOVERY_HEAD_START if has_survivors and not self._is_leaving() else 0.0
+        self._orphan_killer.start(worker, running.handle.pid, self._pids(), self._forkserver.guard, delay=delay)
         self._tasks.start(self._clean_up_worker(worker, running))
 
     # ----------------------------------------------------------------------------------------------------- actions

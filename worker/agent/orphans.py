@@ -109,10 +109,11 @@ class OrphanKiller:
         self._observed = pids - self._unrelated, dict(workers), guard
         self._process_owners.observe(table, workers, guard)
 
-    def start(self, worker: str, pid: int, others: Mapping[str, int], guard: int) -> None:
-        """Kill the orphaned processes of a dead worker, and rescan in the background until none remain."""
-        self._kill(worker, pid, others, guard)
-        self._sweeps[worker] = asyncio.get_running_loop().create_task(self._sweep(worker, pid, others, guard))
+    def start(self, worker: str, pid: int, others: Mapping[str, int], guard: int, *, delay: float = 0.0) -> None:
+        """Kill the orphaned processes of a dead worker after `delay` seconds, and rescan until none remain."""
+        if not delay:
+            self._kill(worker, pid, others, guard)
+        self._sweeps[worker] = asyncio.get_running_loop().create_task(self._sweep(worker, pid, others, guard, delay))
 
     async def gone(self, worker: str | None) -> set[int]:
         """Wait for the orphaned processes of a dead worker, or with None of all dead workers, to exit.
@@ -124,7 +125,8 @@ class OrphanKiller:
             left |= await asyncio.shield(sweep)
         return left
 
-    async def _sweep(self, worker: str, pid: int, others: Mapping[str, int], guard: int) -> set[int]:
+    async def _sweep(self, worker: str, pid: int, others: Mapping[str, int], guard: int, delay: float) -> set[int]:
+        await asyncio.sleep(delay)
         loop = asyncio.get_running_loop()
         started = loop.time()
         # Require two clean scans, because a single scan misses a process that is forked during it.
