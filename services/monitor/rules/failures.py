@@ -26,7 +26,8 @@ def check_script_errors(view: View, now: float) -> Iterable[Finding]:
         failure, world = status.failure, status.world
         if failure is None or world is None or status.state in ("completed", "stopped"):
             return
-        if not status.restarted or (failure.worker in world.removed and now - status.began < RECOVERED_AFTER):
+        is_recovering = world.generation == status.restarted_in and now - status.began < RECOVERED_AFTER
+        if not status.restarted_in or (is_recovering and failure.worker in world.removed):
             yield Finding(AlertType.WORKER_FAILED, failure.worker, failure.error, details=failure.traceback)
         return
     for name, event in view.incidents.failed.items():

@@ -112,7 +112,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case NodeReady() | WorldChanged(mode="restart"):
             return _apply_restart_mode_event(status, event, now, wall) if event.run == status.run else status
         case WorkerFailed() if event.rank >= 0:
-            return change(_apply_worker_event(status, event, now), failure=event, restarted=False)
+            return change(_apply_worker_event(status, event, now), failure=event, restarted_in=0)
         case ResumeChecked() if event.run == status.run:
             return _resume_checked(status, event)
         case WorldChanged():
@@ -484,7 +484,7 @@ def _apply_restart_membership_change(status: Status, world: WorldChanged, now: f
         worlds=(*status.worlds[-MAX_MEMBERSHIP_RECORDS + 1 :], line),
         changed=now,
         began=now if world.status == "running" else status.began,
-        restarted=status.restarted or world.status == "running",
+        restarted_in=status.restarted_in or (world.generation if world.status == "running" else 0),
     )
 
 

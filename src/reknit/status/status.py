@@ -165,7 +165,7 @@ class Status:
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
     failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
-    restarted: bool = False  # Restart mode: whether the ranks have been started again since `failure`.
+    restarted_in: int = 0  # Restart mode: the first generation that started ranks after `failure`, or 0.
     resume_mismatch: ResumeChecked | None = None  # The first resume that differed. It affects all later steps.
     resume_test: ResumeChecked | None = None  # The verdict of `--test-resume`.
     terms: Terms | None = None

@@ -76,6 +76,29 @@ def test_each_failure_raises_one_alert() -> None:
     assert [alert.subject for alert in job.raised("worker-failed")] == ["a-0", "a-1"]
 
 
+def test_planned_restart_does_not_raise_the_alert_of_an_earlier_failure() -> None:
+    job = Job()
+    job.publish(WorkerFailed("a-0", job.incarnation, "killed", "", rank=0))
+    job.start(removed=("a-0",))
+    job.tick(3 * RECOVERED_AFTER)
+    job.start(removed=("a-0", "a-1"), planned=True)
+    job.tick(RECOVERED_AFTER / 2)
+    assert len(job.raised("worker-failed")) == 1
+
+
+def test_ranks_that_have_waited_for_a_node_have_not_missed_heartbeats() -> None:
+    job = Job()
+    job.change(status="paused", members=())
+    members = tuple(Member(worker=f"a-{i}", incarnation=2, node="a", pid=1, address="h:1") for i in range(2))
+    job.publish(*(WorkerStarted(member.worker, 2, "a", 1) for member in members))
+    for second in range(65):
+        if second == 60:
+            job.change(status="running", members=members)
+        job.heartbeat(NodeHeartbeat(node="a"))
+        job.tick(1.0)
+    assert not job.raised("heartbeats-missed")
+
+
 @pytest.mark.parametrize(("explicit", "alerts"), [(True, 1), (False, 0)])
 def test_restart_budget_applies_only_to_an_explicit_limit(*, explicit: bool, alerts: int) -> None:
     job = Job(stop_on_repeat=not explicit)
