@@ -73,9 +73,15 @@ def run_benchmark(args: tuple[str, ...], source: Path = BENCH_DIR.parent, within
 def compare(commit: str, names: list[str], minutes: float) -> int:
     """Print the comparison with another commit, and return the exit status."""
     headlines = {name: drift.HEADLINES[name] for name in names}
+
+    def report_of(command: tuple[str, ...], source: Path, timeout: float) -> Any:
+        report, problem = run_benchmark(command, source, timeout)
+        print(f"--- {' '.join(command)} in {source}: {problem or 'done'}", file=sys.stderr, flush=True)
+        return report
+
     with drift.checked_out(BENCH_DIR.parent, commit) as other:
         sources = {"current": BENCH_DIR.parent, "other": other}
-        ratios = drift.compare(sources, headlines, lambda *args: run_benchmark(*args)[0], 60 * minutes)
+        ratios = drift.compare(sources, headlines, report_of, 60 * minutes)
     missed = {name: why for name, sides in ratios.items() if (why := drift.verdict(sides["current"], sides["other"]))}
     print(json.dumps({"machine": machine.describe(), "other": commit, "ratios": ratios, "missed": missed}, indent=2))
     return 1 if missed else 0
@@ -87,11 +93,13 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=drift.HEADLINES, help="the ratios to compare (default: all)")
     parser.add_argument("--minutes", type=float, default=30.0, help="the time limit of the comparison")
     options = parser.parse_args()
+    if options.only and not options.compare:
+        parser.error("--only selects the ratios of a comparison, so it needs --compare")
     if options.compare:
         try:
             return compare(options.compare, options.only or list(drift.HEADLINES), options.minutes)
-        except subprocess.CalledProcessError:
-            parser.error(f"failed to check out {options.compare}; pass a commit, branch or tag of this repository")
+        except subprocess.CalledProcessError as error:
+            parser.error(f"failed to prepare {options.compare}, which must be a commit of this repository: {error}")
     document: dict[str, Any] = {"machine": machine.describe()}
     missed: dict[str, str] = {}
     for name, args in PARTS.items():

@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import RunContext
-from reknit.events import Event, Member, WorldChanged, kind_of
+from reknit.events import Event, JobSubmitted, Member, WorldChanged, kind_of
 from reknit.links import peer_connection
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_authentication import Hello
@@ -101,23 +101,31 @@ class DeathNotices:
 
 
 # ---------------------------------------------------------------------------------------------- Restoring the event log
-# Several agents restore the log concurrently. Message IDs deduplicate their events, and the membership is published
-# with compare-and-set, so that an older membership cannot follow a newer one.
+# Several agents restore the log concurrently. Message IDs deduplicate their events, and the submission and the
+# membership are published with compare-and-set, so that they cannot follow a newer one.
 
 
-_AREAS = ("job", "world")
+_AREAS = ("job", "world", "checkpoint")
 _DEADLINE = 60.0
 
 
 async def restore_event_log(bus: Bus, job: str, known: EventCache, *, leaving: bool = False) -> int:
     """Republish the run's events that are missing from the event log, and return their number."""
-    stored = [received.event for received in await bus.backlog(job=job, areas=_AREAS, deadline=_DEADLINE)]
-    missing = missing_events(known, stored, leaving=leaving)
+    while True:
+        with contextlib.suppress(StaleWorld):  # Another run has just been submitted.
+            return await _restore(bus, job, known, leaving=leaving)
+
+
+async def _restore(bus: Bus, job: str, known: EventCache, *, leaving: bool) -> int:
+    stored = await bus.backlog(job=job, areas=_AREAS, deadline=_DEADLINE)
+    missing = missing_events(known, (received.event for received in stored), leaving=leaving)
+    submitted = max((received.seq for received in stored if isinstance(received.event, JobSubmitted)), default=0)
     for event in missing:
         if isinstance(event, WorldChanged):
             await _fence(bus, job, event)
         else:
-            await bus.publish(job, event, id=_message_id(known.run, event), deadline=_DEADLINE)
+            after = submitted if isinstance(event, JobSubmitted) else None
+            await bus.publish(job, event, id=_message_id(known.run, event), expect_last=after, deadline=_DEADLINE)
     return len(missing)
 
 

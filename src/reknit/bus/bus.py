@@ -34,7 +34,7 @@ from reknit.events import (
 )
 from reknit.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_name
 from reknit.runtime import log, msgpack_codec
-from reknit.runtime.errors import ReknitError, StaleWorld, UsageError, WireError
+from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError, WireError
 
 from .connection import Connection, Listener, RequestError
 from .envelope import Received, decode_event, encode_event
@@ -206,13 +206,14 @@ class Bus:
         Without this retry, one such message would block every later compare-and-set. If all messages on `subject` after
         sequence number `after` are of those kinds, the result is the subject's latest sequence number, and otherwise 0.
         """
-        latest = 0
+        latest, copied = 0, after
         while (stored := await self._event_log.next(subject, max(after, latest) + 1, deadline)) is not None:
-            original = stored.headers.get(COPY_OF, "")
-            if not (original.isdecimal() and int(original) <= after) and _is_decodable(stored):
+            if (original := stored.headers.get(COPY_OF, "")).isdecimal():
+                copied = int(original)
+            elif _is_decodable(stored):
                 return 0
             latest = stored.seq
-        return latest
+        return latest if copied == after else 0  # The last copy must be that of the expected event.
 
     def post(
         self,
@@ -425,12 +426,17 @@ class Bus:
             follow.read_again()
 
     async def _check_event_log(self) -> None:
-        try:
-            state = await self._event_log.ensure(time.monotonic() + 30.0)
-        except ReknitError as error:
-            _log.warning("the event log is unavailable after reconnecting", reason=str(error))
-            return
-        self._update_state(state)
+        while True:
+            try:
+                state = await self._event_log.ensure(time.monotonic() + 30.0)
+            except ReknitError as error:
+                _log.warning("the event log is unavailable after reconnecting", reason=str(error))
+                if not isinstance(error, ControlPlaneUnreachable):
+                    return
+                await asyncio.sleep(1.0)
+            else:
+                self._update_state(state)
+                return
 
     def _update_state(self, state: State) -> None:
         before, self._state = self._state, state

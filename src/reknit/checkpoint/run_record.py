@@ -29,7 +29,7 @@ from .manifest import list_manifests
 from .object_store import ObjectPath, storage_path
 from .storage import StoragePath
 
-FENCED = "the job continues with another broker, which has replaced this one"
+FENCED = "the job continues with another broker, which has replaced this one; do not start this node again"
 """Why a checkpoint is not committed if `is_fenced` is true."""
 _DIRECTORY = "run-records"
 _FILE = re.compile(r"(\d{8})\.json")
@@ -54,7 +54,7 @@ async def record_start(
 
     `latest_run` reads the ID of the job's latest run from the event log. It is called after a number has been chosen.
     A later run can therefore only have that number or a higher one, and in the first case the file cannot be created.
-    A run is recorded again if it has moved to another `event_log`.
+    A run is recorded again if it has moved to another `event_log`, but not if that log is fenced.
     """
     directory = await asyncio.to_thread(_job_directory, spec, job)
     while True:
@@ -63,6 +63,8 @@ async def record_start(
             record = await asyncio.to_thread(_read, _path(directory, number))
             if record is not None and record.run == spec.run and (record.completed or record.event_log == event_log):
                 return
+        if await asyncio.to_thread(is_fenced, directory.parent, job, spec.run, event_log):
+            return
         if await latest_run() != spec.run:
             return
         record = msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
@@ -71,10 +73,11 @@ async def record_start(
 
 
 def is_fenced(root: StoragePath, job: str, run: str, event_log: str) -> bool:
-    """Return whether another event log has taken over the job, so that `event_log` must commit no more checkpoints.
+    """Return whether another event log has taken over a run, so that `event_log` must commit no more checkpoints.
 
-    A run that a new one has replaced can commit until the new run does, because its nodes may still be saving their
-    last checkpoint. An event log that no record names has succeeded a lost one, and is not fenced.
+    If the other log has resumed the run under a new ID, the old one can commit until the new one does, because its
+    nodes may still be saving their last checkpoint. Unrelated runs do not fence each other. An event log that no record
+    of the run names replaces a lost one, and is not fenced.
 
     Raises:
         CheckpointError: If the records cannot be listed.
@@ -82,11 +85,13 @@ def is_fenced(root: StoragePath, job: str, run: str, event_log: str) -> bool:
     """
     records = _readable_records(root / job)
     latest = next(records, None)
-    if latest is None or latest.event_log == event_log or not any(old.event_log == event_log for old in records):
+    if latest is None or latest.event_log == event_log:
         return False
-    return latest.run == run or any(
-        one.manifest and one.manifest.run == latest.run for one in list_manifests(root, job)
-    )
+    own = next((old for old in records if (old.run, old.event_log) == (run, event_log)), None)
+    if own is None or (own.first_run or own.run) != (latest.first_run or latest.run):
+        return False
+    saved = (one.manifest.run for one in list_manifests(root, job) if one.manifest is not None)
+    return latest.run == run or latest.run in saved
 
 
 def _readable_records(directory: StoragePath) -> Iterator[RunRecord]:

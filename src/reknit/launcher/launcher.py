@@ -223,8 +223,7 @@ class Launch:
         if self._hosts is not None:
             self._background.start(self._hosts.run(bus, self._observer, self._address))
         self._background.start(self._handle_preemption())
-        if self._plane.ours:
-            self._background.start(self._end_run_if_fenced(bus))
+        self._background.start(self._end_run_if_fenced(bus))
         await self._run_agent(bus)
         while self._observer.successor and not (self._signals or self._fatal):
             await self._adopt(bus, self._observer.successor)
@@ -249,7 +248,8 @@ class Launch:
             self._observer.over.set()
             return
         self._record_processes()
-        await self._record_start(bus)
+        if entry.needs_record:
+            await self._record_start(bus)
 
     async def _connect(self) -> Bus:
         """Start or find the broker, and connect to it."""

@@ -68,7 +68,7 @@ class Observer:
         self.agent_left: AgentLeft | None = None  # The event with which this node's agent left.
         self.has_joined = False  # Whether this node's agent has joined the job.
         self.successor = ""  # The older run to which this node's run has given way, if any.
-        self.was_removed = False  # Whether an operator has drained this node or one of its workers.
+        self.was_removed = False  # Whether an operator made the latest request to drain a part of this node.
         self.over = asyncio.Event()
         self.save_failed = asyncio.Event()  # Set by each checkpoint that fails.
         self.live = False  # False while past events are replayed, which are not displayed.
@@ -110,9 +110,8 @@ class Observer:
             return
         if isinstance(event, CheckpointFailed):
             self.save_failed.set()
-        if isinstance(event, DrainRequested) and not event.alert:
-            worker = self.status.workers.get(event.target)
-            self.was_removed |= (event.target if worker is None else worker.node) == self.node
+        if isinstance(event, DrainRequested):
+            self._on_drain(event)
         self._show_mode()
         self._moved = self._moved or isinstance(event, StepsCommitted)
         if isinstance(event, AgentJoined) and event.node == self.node:
@@ -130,6 +129,11 @@ class Observer:
         line = line_of(event, slots=self.status.slots, awaited=awaited, committed=before.committed)
         if line is not None:
             self._screen.note(*line)
+
+    def _on_drain(self, event: DrainRequested) -> None:
+        worker = self.status.workers.get(event.target)
+        if (event.target if worker is None else worker.node) == self.node:
+            self.was_removed = not (event.alert or event.replace)
 
     def _is_routine(self, event: Event, before: Status) -> bool:
         """Return whether an event occurs in every healthy run, and therefore does not need to be printed."""

@@ -149,7 +149,7 @@ async def adopt(bus: Bus, order: LaunchSpec, node: str, run: str, screen: Screen
     screen.note(f"node {node} is joining run {run}, which has continued on other nodes", "yellow")
     if warning := await asyncio.to_thread(check_shared_checkpoint_dir, run_state.spec, order.job):
         screen.note(warning, "yellow")
-    return Entry(run_state.spec, node, needs_record=True)
+    return Entry(run_state.spec, node, needs_record=not warning)
 
 
 async def latest_run(bus: Bus, job: str) -> str:

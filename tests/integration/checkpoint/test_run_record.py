@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import fsspec
+import msgspec
 import pytest
 
 from reknit.checkpoint.commit import commit
@@ -29,9 +30,11 @@ class Job:
     async def latest_run(self) -> str:
         return self.run
 
-    async def submit(self, run: str, event_log: str = "") -> None:
+    async def submit(self, run: str, event_log: str = "", *, resumes: str = "") -> None:
         self.run = run
-        await record_start(self.spec(run), "job", self.latest_run, event_log)
+        await record_start(
+            msgspec.structs.replace(self.spec(run), first_run=resumes), "job", self.latest_run, event_log
+        )
 
     def is_fenced(self, run: str, event_log: str) -> bool:
         return is_fenced(storage_path(self.checkpoint_dir), "job", run, event_log)
@@ -91,9 +94,16 @@ async def test_fenced_side_does_not_complete_the_run(job: Job) -> None:
     assert job.record() == RunRecord(run="run", script="train.py", event_log="new")
 
 
-async def test_replaced_run_can_commit_until_the_new_run_has_a_checkpoint(job: Job) -> None:
+async def test_fenced_event_log_cannot_take_the_run_back(job: Job) -> None:
+    for event_log in ("old", "new", "old"):
+        await job.submit("run", event_log)
+    assert [job.is_fenced("run", event_log) for event_log in ("old", "new")] == [True, False]
+
+
+@pytest.mark.parametrize("resumes", ["first", ""])
+async def test_run_is_fenced_only_by_a_checkpoint_of_a_run_that_resumes_it(job: Job, resumes: str) -> None:
     await job.submit("first", "old")
-    await job.submit("second", "new")
+    await job.submit("second", "new", resumes=resumes)
     assert not job.is_fenced("first", "old")
     root = storage_path(job.checkpoint_dir)
     index, chunk = (StoredFile(number=n, file=chunk_file(n, "w"), bytes=0, hash="") for n in (INDEX_NUMBER, 0))
@@ -103,7 +113,7 @@ async def test_replaced_run_can_commit_until_the_new_run_has_a_checkpoint(job: J
     for stored in draft.files:
         (directory / stored.file).write_bytes(b"")
     commit(root, draft)
-    assert job.is_fenced("first", "old")
+    assert job.is_fenced("first", "old") == bool(resumes)
 
 
 async def test_record_of_an_earlier_version_is_used_until_a_new_run_starts(job: Job) -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Mapping
 
+from reknit.checkpoint.manifest import run_of
 from reknit.events import (
+    CheckpointCommitted,
     Event,
     HostsListed,
     JobFinished,
@@ -105,16 +107,20 @@ def missing_events(known: EventCache, stored: Iterable[Event], *, leaving: bool 
     the registration, because consumers ignore an exit that precedes the registration.
 
     If another run was submitted to the empty log, it is stopped, and its launchers join this run. A node that is
-    `leaving` gives way instead, because the other run may be the resubmission that replaces it.
+    `leaving` gives way instead, because the other run may be the resubmission that replaces it. If the other run has
+    already committed a checkpoint, this node is the outdated one, and its own run is stopped.
     """
     if known.spec is None or known.over:
         return ()
     runs: dict[str, bool] = {}
+    saved: set[str] = set()
     latest = 0
     for event in stored:
         match event:
             case JobSubmitted(run=run):
                 runs.setdefault(run, True)
+            case CheckpointCommitted(checkpoint=checkpoint):
+                saved.add(run_of(checkpoint))
             case JobFinished(run=run):
                 runs[run] = False
             case WorldChanged(run=known.run, generation=generation):
@@ -124,6 +130,8 @@ def missing_events(known: EventCache, stored: Iterable[Event], *, leaving: bool 
     others = [run for run, alive in runs.items() if alive and run != known.run]
     if runs.get(known.run) is False or (others and leaving):
         return ()
+    if saved.intersection(others):
+        return (JobFinished(run=known.run, outcome="stopped", reason=f"run {others[-1]} has replaced this run"),)
     why = f"run {known.run} of this job is still active; its event log was lost"
     missing: list[Event] = [JobFinished(run=run, outcome="stopped", reason=why, successor=known.run) for run in others]
     if known.run not in runs:

@@ -152,6 +152,7 @@ def _exchange_decision(work: Reduction, requests: Sequence[StepRequests], after:
     route, own = work.route, after.to_bytes(_HASH_BYTES, "little")
     decision = None
     if route.place == route.last:
+        # `after` is part of the stored decision, which must not depend on the transport.
         decision = replace(work.decide(functools.reduce(step_agreement.merge, requests)), after=after)
     payloads = _exchange(work, 3, own if decision is None else own + step_agreement.encode(decision))
     decision = decision or decode_control(payloads[route.last][_HASH_BYTES:], StepDecision)

@@ -17,6 +17,8 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 
+import xxhash
+
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import remove_directory, remove_leftover_files
 from reknit.checkpoint.latest import candidates, read_latest_on_all_ranks
@@ -31,6 +33,7 @@ from reknit.checkpoint.manifest import (
     run_of,
 )
 from reknit.checkpoint.object_store import RETRY_TIMEOUT, storage_path
+from reknit.checkpoint.run_record import is_fenced
 from reknit.checkpoint.storage import StoragePath, is_address
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import WorkerContext
@@ -83,8 +86,10 @@ class Checkpoints:
         """The event log on whose behalf rank 0 commits. See :func:`commit`."""
         self._group, self._agent, self._context = group, agent, context
         self._results: queue.SimpleQueue[CheckpointWritten | CheckpointFailed] = queue.SimpleQueue()
+        # A run that has two event logs can give two checkpoints the same ID, so the files must have different names.
+        suffix = f"-{xxhash.xxh32_hexdigest(event_log.encode())[:4]}" if event_log else ""
         self._writer = Writer(
-            f"rank{group.rank}",
+            f"rank{group.rank}{suffix}",
             job=context.job,
             checkpoint_dir=context.checkpoint_dir,
             post=self._results.put,
@@ -330,8 +335,11 @@ class Checkpoints:
 
     def _remove_uncommitted(self, before_step: int) -> None:
         """Remove the leftover files of this run's failed or interrupted checkpoints."""
-        for path in (storage_path(self._context.checkpoint_dir) / self._context.job).iterdir():
+        root, job, run = storage_path(self._context.checkpoint_dir), self._context.job, self._context.run
+        for path in (root / job).iterdir():
             step, checkpoint = parse_directory(path.name) or (0, "")
-            if run_of(checkpoint) == self._context.run and step < before_step and not (path / MANIFEST).exists():
+            if run_of(checkpoint) == run and step < before_step and not (path / MANIFEST).exists():
+                if is_fenced(root, job, run, self.event_log):
+                    return  # The nodes that have taken over may be writing these files.
                 remove_leftover_files(path, frozenset())
                 remove_directory(path)

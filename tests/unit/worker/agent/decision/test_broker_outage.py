@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import (
+    CheckpointCommitted,
     Event,
     JobFinished,
     JobScaled,
@@ -79,3 +80,13 @@ def test_leaving_node_gives_way_to_a_resubmission() -> None:
     assert missing_events(cache_of(*LOG), [other])[0].successor == "r1"
     assert missing_events(cache_of(*LOG), [other], leaving=True) == ()
     assert missing_events(cache_of(*LOG), [], leaving=True)[0] == SPEC
+
+
+def test_run_is_stopped_if_the_run_that_replaced_it_has_a_checkpoint() -> None:
+    stored = [
+        JobSubmitted(run="r2", script="train.py"),
+        CheckpointCommitted(checkpoint="r2-1", step=5, path="", bytes=0, seconds=0),
+    ]
+    (end,) = missing_events(cache_of(*LOG), stored)
+    assert (end.run, end.outcome, end.successor) == ("r1", "stopped", "")
+    assert missing_events(cache_of(*LOG), [*stored, end]) == ()
