@@ -12,8 +12,9 @@ import pytest
 from support.agents import alive, until
 
 RUN = """
-import subprocess, sys
+import signal, subprocess, sys
 from support import sweeper
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell makes its background jobs ignore SIGINT.
 kept = sweeper.start()
 print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, flush=True)
 sys.stdin.read()
