@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from multiprocessing.context import ForkServerProcess
@@ -24,7 +25,15 @@ from reknit.bus.bus import Bus, Received
 from reknit.config import socket_directory
 from reknit.config.address import join, split
 from reknit.config.child_process_env import AGENT, AgentContext, from_env
-from reknit.events import AgentJoined, AnyHeartbeat, JobSubmitted, NodeHeartbeat, WorkerHeartbeat, WorldChanged
+from reknit.events import (
+    AgentJoined,
+    AnyHeartbeat,
+    JobSubmitted,
+    NodeHeartbeat,
+    WorkerHeartbeat,
+    WorkerRegistered,
+    WorldChanged,
+)
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 from reknit.gossip.config import PRESETS
 from reknit.gossip.dissemination import GossipEvent
@@ -254,13 +263,24 @@ class Agent:
         try:
             count = await restore_event_log(bus, self._context.job, self._event_cache, leaving=self._is_leaving())
             if not self._event_cache.over:
-                await self._announce(bus)
-                if not self._state.attempt:
-                    self._state = replace(self._state, announced=())  # Publish `node.ready` again.
+                await self._announce_again(bus)
         except ReknitError as error:
             self._report(f"failed to restore the event log: {error}")
         else:
             self._report(f"restored the event log ({count} events republished); earlier history is lost")
+
+    async def _announce_again(self, bus: Bus, registrations: Iterable[WorkerRegistered] = ()) -> None:
+        await self._announce(bus)
+        if not self._state.attempt:
+            self._state = replace(self._state, announced=())  # Publish `node.ready` again.
+        for registration in registrations:
+            bus.post(self._context.job, registration)
+
+    def _on_submitted(self, seq: int) -> None:
+        """Announce this node again if it has joined an empty event log, because the run then ignores it."""
+        if self._bus is not None and self._event_cache.spec is None and seq > self._state.joined:
+            early = [event for event in self._event_cache.registered.values() if event.worker in self._running]
+            self._tasks.start(self._announce_again(self._bus, early))
 
     def _is_leaving(self) -> bool:
         return self._state.mode not in ("starting", "running")
@@ -277,6 +297,8 @@ class Agent:
 
     def _on_event(self, received: Received) -> None:
         event = received.event
+        if isinstance(event, JobSubmitted) and event.run == self._context.run:
+            self._on_submitted(received.seq)
         self._event_cache = cache_event(self._event_cache, event)
         if isinstance(event, AgentJoined) and event.run == self._context.run and event.gossip:
             self._gossip.meet([split(event.gossip)])

@@ -67,7 +67,7 @@ from .run_spec import (
     random_name,
     take_secret,
 )
-from .submission import adopt, enter, latest_run
+from .submission import REPUBLISH_TIMEOUT, adopt, enter, latest_run
 from .user_script import find
 
 LAUNCHER = "launcher"
@@ -224,6 +224,7 @@ class Launch:
             self._background.start(self._hosts.run(bus, self._observer, self._address))
         self._background.start(self._handle_preemption())
         self._background.start(self._end_run_if_fenced(bus))
+        bus.on_loss.append(lambda: self._background.start(self._leave_unless_restored(bus)))
         await self._run_agent(bus)
         while self._observer.successor and not (self._signals or self._fatal):
             await self._adopt(bus, self._observer.successor)
@@ -392,6 +393,15 @@ class Launch:
                 root = await asyncio.to_thread(storage_path, self._spec.checkpoint_dir)
                 if await asyncio.to_thread(is_fenced, root, job, run, bus.event_log_id):
                     await bus.publish(job, JobFinished(run=run, outcome="failed", reason=FENCED), id=f"fenced/{run}")
+
+    async def _leave_unless_restored(self, bus: Bus) -> None:
+        """Stop this node if no agent restores its run after the event log was lost. Other nodes would wait for it."""
+        run = self._spec.run
+        await asyncio.sleep(REPUBLISH_TIMEOUT)
+        with contextlib.suppress(ReknitError):  # Without a broker, nothing is waiting for this node.
+            if await latest_run(bus, self._order.job) != run == self._spec.run and not self._observer.successor:
+                self._fatal = f"the broker has lost the events of run {run}, and no node has restored them"
+                self._stop_requested.set()
 
     async def _handle_preemption(self) -> None:
         """Wait for a preemption notice, and handle it like SIGTERM."""

@@ -36,7 +36,7 @@ from .run_spec import LaunchSpec, check_torch_connections
 
 _RETRY_INTERVAL = 0.2
 _LIVENESS_TIMEOUT = 3.0  # Seconds that an unfinished run's launchers have to reply before the run is replaced.
-_REPUBLISH_TIMEOUT = 60.0
+REPUBLISH_TIMEOUT = 60.0  # Seconds within which a run's nodes must restore its events after the broker has lost them.
 _FRESH_START_HINT = "add --resume never to start at step 0"
 _NOT_SHARED = (
     "this node does not share the checkpoint directory {where} with the node that submitted the job, so reknit.State "
@@ -132,7 +132,7 @@ async def adopt(bus: Bus, order: LaunchSpec, node: str, run: str, screen: Screen
     Raises:
         ControlPlaneUnreachable: If the nodes of that run do not republish it.
     """
-    deadline = time.monotonic() + _REPUBLISH_TIMEOUT
+    deadline = time.monotonic() + REPUBLISH_TIMEOUT
     while (run_state := await _read_lifecycle(bus, order.job, screen)).run != run:
         if time.monotonic() > deadline:
             raise ControlPlaneUnreachable(

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import psutil
 import pytest
 
 from reknit.checkpoint.manifest import list_manifests
@@ -254,3 +255,25 @@ def test_resubmission_completes_while_an_old_node_is_still_terminating(
     assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference[mode]]] * 2
     assert job.steps().count(0) == 2
     assert old.wait() != 0
+
+
+@pytest.mark.slow
+def test_job_continues_if_the_only_surviving_agent_has_forgotten_the_run(
+    sandbox: Sandbox, hosts: list[Host], reference: dict[str, str]
+) -> None:
+    job = Job(sandbox, hosts, "restart", "c10d")
+    flags = ["--job=job", "--checkpoint-every-steps=10"]
+    first, survivor = job.start(0, "first", extra=flags), job.start(1, "survivor", extra=flags)
+    job.wait_at_gate(first, survivor)
+    job.destroy("first")
+    (agent,) = (child for child in psutil.Process(survivor.pid).children() if "reknit.worker.agent" in child.cmdline())
+    agent.kill()
+    survivor.until("restarting it")
+    sandbox.open("gate")
+    replacement = job.start(0, "replacement", extra=flags)
+    assert survivor.wait() != 0, survivor.shown
+
+    nodes = replacement, job.start(1, "second replacement", extra=flags)
+    assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
+    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference["restart"]]] * 2
+    assert job.steps().count(0) == 2
