@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import AgentLeft, WorkerExited
+from reknit.events import AgentJoined, AgentLeft, WorkerExited, WorkerRegistered
 from reknit.launcher.embedded_broker import Broker
 from support.agents import AgentUnderTest, agent, alive, until
 
@@ -94,3 +94,12 @@ def test_agent_reports_unpublished_events_when_exiting_during_outage(broker: Bro
         node.signal(signal.SIGTERM)
         assert node.wait(20) == 0
         assert "2 events of this node were not published" in node.output()
+
+
+def test_agent_joins_again_when_its_run_is_restored_after_its_start(broker: Broker, tmp_path: Path) -> None:
+    with agent(broker.endpoint, tmp_path, FOREVER) as node:
+        node.start()
+        member = node.register(node.started())
+        node.submit()
+        assert node.event(AgentJoined, 2).again
+        assert node.event(WorkerRegistered, 2).incarnation == member.incarnation
