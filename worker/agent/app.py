@@ -137,6 +137,7 @@ class Agent:
         self._forking = asyncio.Lock()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._event_cache = EventCache(context.run)
+        self._has_lost_event_log = False
         self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
         self._liveness: asyncio.Server | None = None
         self._store: ForkServerProcess | None = None
@@ -259,6 +260,7 @@ class Agent:
 
     async def _restore_event_log(self, bus: Bus) -> None:
         """Republish the run's cached events after the broker has lost all or part of the event log."""
+        self._has_lost_event_log = True
         self._report("the broker restarted without the job's event log; restoring the log while training continues")
         try:
             count = await restore_event_log(bus, self._context.job, self._event_cache, leaving=self._is_leaving())
@@ -276,11 +278,20 @@ class Agent:
         for registration in registrations:
             bus.post(self._context.job, registration)
 
-    def _on_submitted(self, seq: int) -> None:
-        """Announce this node again if it has joined an empty event log, because the run then ignores it."""
-        if self._bus is not None and self._event_cache.spec is None and seq > self._state.joined:
+    async def _stop_other_run(self, bus: Bus) -> None:
+        with suppress(ReknitError):  # The launcher gives up if its run is not restored.
+            if await restore_event_log(bus, self._context.job, self._event_cache, leaving=self._is_leaving()):
+                await self._announce_again(bus)
+
+    def _on_submitted(self, bus: Bus, run: str, seq: int) -> None:
+        """Handle a submission that arrives out of order, because the broker has lost the event log."""
+        if run != self._context.run and self._has_lost_event_log:
+            # The other run was invisible when this one was restored, because its events were being renumbered.
+            self._tasks.start(self._stop_other_run(bus))
+        elif run == self._context.run and self._event_cache.spec is None and seq > self._state.joined:
+            # This node has joined an empty log, so the run ignores it.
             early = [event for event in self._event_cache.registered.values() if event.worker in self._running]
-            self._tasks.start(self._announce_again(self._bus, early))
+            self._tasks.start(self._announce_again(bus, early))
 
     def _is_leaving(self) -> bool:
         return self._state.mode not in ("starting", "running")
@@ -297,8 +308,8 @@ class Agent:
 
     def _on_event(self, received: Received) -> None:
         event = received.event
-        if isinstance(event, JobSubmitted) and event.run == self._context.run:
-            self._on_submitted(received.seq)
+        if isinstance(event, JobSubmitted) and self._bus is not None:
+            self._on_submitted(self._bus, event.run, received.seq)
         self._event_cache = cache_event(self._event_cache, event)
         if isinstance(event, AgentJoined) and event.run == self._context.run and event.gossip:
             self._gossip.meet([split(event.gossip)])

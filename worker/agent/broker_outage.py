@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import RunContext
-from reknit.events import Event, JobSubmitted, Member, WorldChanged, kind_of
+from reknit.events import Event, JobFinished, JobSubmitted, Member, WorldChanged, kind_of
 from reknit.links import peer_connection
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_authentication import Hello
@@ -120,28 +120,29 @@ async def _restore(bus: Bus, job: str, known: EventCache, *, leaving: bool) -> i
     stored = await bus.backlog(job=job, areas=_AREAS, deadline=_DEADLINE)
     missing = missing_events(known, (received.event for received in stored), leaving=leaving)
     submitted = max((received.seq for received in stored if isinstance(received.event, JobSubmitted)), default=0)
+    # Events that were republished before another run became visible must not count as duplicates.
+    suffix = "".join(f"/{event.run}" for event in missing if isinstance(event, JobFinished))
     for event in missing:
         if isinstance(event, WorldChanged):
-            await _fence(bus, job, event)
-        else:
-            after = submitted if isinstance(event, JobSubmitted) else None
-            await bus.publish(job, event, id=_message_id(known.run, event), expect_last=after, deadline=_DEADLINE)
+            await _fence(bus, job, event, submitted, suffix)
+            continue
+        after = submitted if isinstance(event, JobSubmitted) else None
+        name = _message_id(known.run, event) + suffix
+        seq = await bus.publish(job, event, id=name, expect_last=after, deadline=_DEADLINE)
+        submitted = seq if isinstance(event, JobSubmitted) else submitted
     return len(missing)
 
 
-async def _fence(bus: Bus, job: str, world: WorldChanged) -> None:
-    """Publish a membership unless the event log already holds the same or a later generation."""
+async def _fence(bus: Bus, job: str, world: WorldChanged, submitted: int, suffix: str) -> None:
+    """Publish a membership unless the event log already holds a later generation, or this one after the submission."""
     while True:
         last = await bus.last(job, WorldChanged, _DEADLINE)
-        latest = last.event if last is not None else None
-        if isinstance(latest, WorldChanged) and latest.generation >= world.generation:
+        latest, after = (last.event, last.seq) if last is not None else (None, 0)
+        if isinstance(latest, WorldChanged) and (latest.generation, after) > (world.generation, submitted):
             return
-        try:
-            after = last.seq if last is not None else 0
-            await bus.publish(job, world, id=f"again/{world.generation}", expect_last=after, deadline=_DEADLINE)
-        except StaleWorld:
-            continue
-        return
+        with contextlib.suppress(StaleWorld):
+            await bus.publish(job, world, id=f"again/{world.generation}{suffix}", expect_last=after, deadline=_DEADLINE)
+            return
 
 
 def _message_id(run: str, event: Event) -> str:

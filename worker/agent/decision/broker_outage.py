@@ -125,16 +125,16 @@ def missing_events(known: EventCache, stored: Iterable[Event], *, leaving: bool 
                 runs[run] = False
             case WorldChanged(run=known.run, generation=generation):
                 latest = max(latest, generation)
-    if runs.get(known.run) and (known.world is None or latest >= known.world.generation):
-        return ()
     others = [run for run, alive in runs.items() if alive and run != known.run]
+    if not others and runs.get(known.run) and (known.world is None or latest >= known.world.generation):
+        return ()
     if runs.get(known.run) is False or (others and leaving):
         return ()
     if saved.intersection(others):
         return (JobFinished(run=known.run, outcome="stopped", reason=f"run {others[-1]} has replaced this run"),)
     why = f"run {known.run} of this job is still active; its event log was lost"
     missing: list[Event] = [JobFinished(run=run, outcome="stopped", reason=why, successor=known.run) for run in others]
-    if known.run not in runs:
+    if others or known.run not in runs:  # Services that have followed another run have ignored this one.
         missing += [known.spec, *known.requests.values()]
     return (*missing, *(() if known.world is None else _membership_events(known, known.world)))
 

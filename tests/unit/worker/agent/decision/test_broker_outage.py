@@ -90,3 +90,10 @@ def test_run_is_stopped_if_the_run_that_replaced_it_has_a_checkpoint() -> None:
     (end,) = missing_events(cache_of(*LOG), stored)
     assert (end.run, end.outcome, end.successor) == ("r1", "stopped", "")
     assert missing_events(cache_of(*LOG), [*stored, end]) == ()
+
+
+def test_restored_run_is_republished_after_another_run_that_appears_later() -> None:
+    restored, other = missing_events(cache_of(*LOG), []), JobSubmitted(run="r2", script="train.py")
+    end, *again = missing_events(cache_of(*LOG), [*restored, other])
+    assert (end.run, end.successor, tuple(again)) == ("r2", "r1", restored)
+    assert missing_events(cache_of(*LOG), [*restored, other, end, *again]) == ()
