@@ -224,6 +224,7 @@ class Launch:
             self._background.start(self._hosts.run(bus, self._observer, self._address))
         self._background.start(self._handle_preemption())
         self._background.start(self._end_run_if_fenced(bus))
+        self._background.start(self._leave_unless_restored(bus))  # The log may have been lost since this node joined.
         bus.on_loss.append(lambda: self._background.start(self._leave_unless_restored(bus)))
         await self._run_agent(bus)
         while self._observer.successor and not (self._signals or self._fatal):
@@ -399,7 +400,8 @@ class Launch:
         run = self._spec.run
         await asyncio.sleep(REPUBLISH_TIMEOUT)
         with contextlib.suppress(ReknitError):  # Without a broker, nothing is waiting for this node.
-            if await latest_run(bus, self._order.job) != run == self._spec.run and not self._observer.successor:
+            is_missing = await latest_run(bus, self._order.job) != run
+            if is_missing and run == self._spec.run and not self._observer.over.is_set():
                 self._fatal = f"the broker has lost the events of run {run}, and no node has restored them"
                 self._stop_requested.set()
 

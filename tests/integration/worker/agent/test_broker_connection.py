@@ -1,6 +1,7 @@
 """Tests for an agent whose broker is missing at startup, rejects its password, or goes down during the run."""
 
 import os
+import shutil
 import signal
 import time
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ import msgspec
 import pytest
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import AgentJoined, AgentLeft, WorkerExited, WorkerRegistered
+from reknit.events import AgentJoined, AgentLeft, JobFinished, JobSubmitted, WorkerExited, WorkerRegistered
 from reknit.launcher.embedded_broker import Broker
 from support.agents import AgentUnderTest, agent, alive, until
 
@@ -103,3 +104,15 @@ def test_agent_joins_again_when_its_run_is_restored_after_its_start(broker: Brok
         node.submit()
         assert node.event(AgentJoined, 2).again
         assert node.event(WorkerRegistered, 2).incarnation == member.incarnation
+
+
+def test_agent_stops_a_run_that_appears_after_it_has_restored_its_own(broker: Broker, tmp_path: Path) -> None:
+    with agent(broker.endpoint, tmp_path, FOREVER) as node:
+        node.submit().start().started()
+        broker.kill()
+        shutil.rmtree(tmp_path / "broker" / "jetstream")
+        broker.start()
+        node.wait_for_output("restored the event log")
+        node.publish(JobSubmitted(run="other", script="train.py"))
+        assert node.event(JobSubmitted, 3).run == node.context.run
+        assert [(end.run, end.successor) for end in node.events(JobFinished)] == [("other", node.context.run)]
