@@ -73,6 +73,7 @@ from .user_script import find
 LAUNCHER = "launcher"
 _POLL_INTERVAL = 0.25  # Seconds between status checks.
 _QUIET_POLL_INTERVAL = 2.0  # Replaces it in restart mode, which has no progress bar, until a stop is requested.
+_RESTORATION_CHECK_INTERVAL = 3.0
 _STARTUP_SECONDS = 10.0  # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
 _FINISH_EVENT_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
 _LINGER = 10.0  # Seconds that the broker stays up after the job, for other nodes to exit.
@@ -398,12 +399,17 @@ class Launch:
     async def _leave_unless_restored(self, bus: Bus) -> None:
         """Stop this node if no agent restores its run after the event log was lost. Other nodes would wait for it."""
         run = self._spec.run
-        await asyncio.sleep(REPUBLISH_TIMEOUT)
-        with contextlib.suppress(ReknitError):  # Without a broker, nothing is waiting for this node.
-            is_missing = await latest_run(bus, self._order.job) != run
-            if is_missing and run == self._spec.run and not self._observer.over.is_set():
-                self._fatal = f"the broker has lost the events of run {run}, and no node has restored them"
-                self._stop_requested.set()
+        # Counting the checks gives the agents their time even if this node was frozen or disconnected in between.
+        for _ in range(round(REPUBLISH_TIMEOUT / _RESTORATION_CHECK_INTERVAL)):
+            try:
+                if await latest_run(bus, self._order.job) == run:
+                    return
+            except ReknitError:
+                return  # The check starts again if the next broker lacks the events too.
+            await asyncio.sleep(_RESTORATION_CHECK_INTERVAL)
+        if run == self._spec.run and not self._observer.over.is_set():
+            self._fatal = f"the broker has lost the events of run {run}, and no node has restored them"
+            self._stop_requested.set()
 
     async def _handle_preemption(self) -> None:
         """Wait for a preemption notice, and handle it like SIGTERM."""
