@@ -37,7 +37,7 @@ from .jetstream import (
     stream_info,
     unsupported_broker_error,
 )
-from .lost_log import MARK, LostLogState, advance_sequence, next_sequence_start, request_advance
+from .lost_log import MARK, LostLogState, advance_sequence, next_sequence_start, request_advance, wait_for_copies
 from .replay import PendingReads, is_restricted, replay
 
 MSG_ID = "Nats-Msg-Id"
@@ -128,6 +128,8 @@ class EventLog:
                 found = await advance_sequence(
                     self._connection, found, known, from_backup=found["created"] == self._created
                 )
+            if known and found["created"] != self._created:
+                found = await wait_for_copies(self._connection, found)
             self._served = True
             return self._check(found)
         except BaseException as error:

@@ -9,6 +9,7 @@ node's agent then republishes the events that the run still needs.
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any, NamedTuple, NoReturn
 
 from reknit.events.subjects import DATA, LIVE, ROOT, STREAM, STRIDE, service_subject
@@ -20,12 +21,14 @@ from .replay import replay
 
 MARK = "reknit-log"
 """Stream metadata key whose value changes each time that events are found to be missing."""
+_COPIES = "reknit-log-copies"  # Stream metadata key for the number of events that the latest repair renumbers.
 FILLER = f"{ROOT}.-.job.filler"  # Subject of the temporary empty messages that use up sequence numbers.
 COPY_OF = "Reknit-Copy-Of"
 """Header with the original sequence number of a copied event, which lets subscribers skip the duplicate."""
 MAX_COPIED_EVENTS = 5_000
 """Maximum number of events to copy to higher sequence numbers. Larger streams are advanced with filler messages."""
 _REPLY_TIMEOUT = 5.0
+_COPY_TIMEOUT = 10.0  # Seconds after which the client that renumbers events is assumed to have died.
 _FILLER_BATCH = 2_000  # Maximum number of filler messages in flight.
 _PURGE_SETTLE_TIME = 0.1  # Seconds to wait for the broker to republish the messages stored before a purge.
 
@@ -76,9 +79,11 @@ async def advance_sequence(
     config, state = stream_info["config"], stream_info["state"]
     _log.error("the broker has lost events that it had stored", has=state["last_seq"], had=latest)
     first = next_sequence_start(latest)
+    renumbers = not from_backup and int(state["messages"]) <= MAX_COPIED_EVENTS
     metadata = {**(config.get("metadata") or {}), MARK: str(first)}  # Equal for concurrent callers.
+    metadata[_COPIES] = str(state["messages"] if renumbers else 0)
     await call(connection, f"STREAM.UPDATE.{STREAM}", {**config, "metadata": metadata}, timeout=_REPLY_TIMEOUT)
-    if not from_backup and int(state["messages"]) <= MAX_COPIED_EVENTS:
+    if renumbers:
         await _store_above(connection, first)
         return await _info(connection)
     info = await _info(connection)
@@ -90,6 +95,20 @@ async def advance_sequence(
         info = await _info(connection)
     await call(connection, f"STREAM.PURGE.{STREAM}", {"filter": FILLER}, timeout=_REPLY_TIMEOUT)
     return info
+
+
+async def wait_for_copies(connection: Connection, stream_info: dict[str, Any]) -> dict[str, Any]:
+    """Wait until another client has finished renumbering the event log, and return the updated stream info.
+
+    In the meantime, the log appears to be empty. An agent would then restore its run beside one that it cannot see.
+    """
+    deadline = time.monotonic() + _COPY_TIMEOUT
+    while time.monotonic() < deadline:
+        if int(stream_info["state"]["messages"]) >= int((stream_info["config"].get("metadata") or {}).get(_COPIES, 0)):
+            break
+        await asyncio.sleep(_PURGE_SETTLE_TIME / 4)
+        stream_info = await _info(connection)
+    return stream_info
 
 
 async def _store_above(connection: Connection, first: int) -> None:

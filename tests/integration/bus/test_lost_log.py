@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 
 import pytest
 
+from reknit.bus import lost_log
 from reknit.bus.bus import Received
 from reknit.bus.follow import LogSubscription
 from reknit.bus.jetstream import StoredMessage, stream_info
@@ -98,6 +100,25 @@ async def test_copy_is_not_mistaken_for_lost_event_with_same_number(broker: Brok
         follow._deliver(StoredMessage("reknit.k.job.x", 9000, {"ce-id": "new", COPY_OF: "1"}, b"", time=2.0))
         follow._deliver(StoredMessage("reknit.j.job.x", 9001, {"ce-id": "lost", COPY_OF: "1"}, b"", time=3.0))
         assert received == [1, 9000]
+
+
+async def test_client_does_not_see_an_empty_log_while_another_one_renumbers_it(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lost_log, "_PURGE_SETTLE_TIME", 1.0)
+    async with joined(broker.endpoint) as late, joined(broker.endpoint) as other:
+        await other.publish("j", numbered(0))
+        late._event_log.note(1)
+        late._event_log._created = "the time at which an earlier log was created"
+        found = await stream_info(other._connection, STREAM, timeout=60.0)
+        renumbering = asyncio.create_task(advance_sequence(other._connection, found, 100, from_backup=False))
+        while (
+            not renumbering.done() and (await stream_info(late._connection, STREAM, timeout=60.0))["state"]["messages"]
+        ):
+            pass
+        await late.measure(60.0)
+        assert numbers(await late.backlog()) == [0]
+        await renumbering
 
 
 async def test_compare_and_set_accepts_the_old_number_of_a_renumbered_event(broker: Broker) -> None:
