@@ -254,7 +254,7 @@ def test_resubmission_completes_while_an_old_node_is_still_terminating(
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in (*nodes, old))
     assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference[mode]]] * 2
     assert job.steps().count(0) == 2
-    assert old.wait() != 0
+    assert not any("weights" in line for line in old.out)
 
 
 @pytest.mark.slow
