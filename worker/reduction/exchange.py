@@ -188,9 +188,19 @@ class ServerExchange:
         self._publish(choice, frozenset(self._agreed))
         return failed_anywhere
 
+    def confirm(self, transfer: Transfer) -> bool:
+        """Return whether a transfer has succeeded for all workers, and no worker's connections have changed.
+
+        All workers call this together. If it returns True, they can omit `agree`, whose messages are much larger.
+        """
+        assert self._group is not None
+        changes = self._group[0].all_gather(bool(transfer.failed) or self.is_outdated, bool)
+        self._in_flight = False
+        return not any(changes)
+
     def split(self, shape: Shape) -> list[Chunk]:
         """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""
-        size = plan.chunk_size(shape.gradient_bytes, self.shares)
+        size = plan.chunk_size(shape.gradient_bytes, [self._measured[server].rate for server in self.shares])
         return [chunk for chunk in shape.chunks(size) if chunk.end <= shape.gradient_bytes]
 
     def start(self, chunks: Sequence[Chunk], blocks: Blocks, result: Buffer) -> Transfer:
@@ -289,7 +299,7 @@ class ServerExchange:
 
     def _probe_server(self, server: str, size: int) -> bool:
         zeros = np.zeros(size, np.uint8)  # They are both the terms and the sums.
-        chunks = Shape((Section("f4", 0, size),)).chunks(plan.chunk_size(size, [server]))
+        chunks = Shape((Section("f4", 0, size),)).chunks(plan.chunk_size(size, [math.inf]))
         transfer = self._start(chunks, {server: 1.0}, plan.probe_roles(self._offers), 1, zeros, probe=True)
         for chunk in chunks:
             transfer.upload(chunk, [zeros[chunk.start : chunk.end] for _ in transfer.role.uploads])

@@ -23,7 +23,10 @@ _LATENCY = 0.001
 _MIN_SPEEDUP = 1.1  # A smaller predicted gain is within the error of the measurements.
 _CHUNKS_PER_SERVER = 32  # The first sum returns only after the first chunk was uploaded, so a share needs many chunks.
 _MIN_CHUNK, _MAX_CHUNK = 64 << 10, 256 << 10  # Smaller chunks cost too much CPU time.
-_MIN_WINDOW = 4  # In chunks.
+_CHUNK_SECONDS = 0.002  # The longest time for which a chunk should occupy the link of a server.
+_MIN_SLOW_CHUNK = 16 << 10  # A slow link carries few chunks per second, so small ones cost little CPU time there.
+_MIN_WINDOW = 2  # One chunk is uploaded while the sum of the previous one returns.
+_PROBE_WINDOW = 4  # In chunks, while the bandwidth is unknown.
 _WINDOW_SECONDS = 0.01  # Several round trips in a data center.
 
 
@@ -207,10 +210,16 @@ def _load_without_servers(offers: Sequence[Offer], workload: Workload) -> float:
     return all_to_all + (size - 1) / size  # The all-gather follows.
 
 
-def chunk_size(gradient_bytes: int, servers: Collection[str]) -> int:
-    """Return the size of a chunk in bytes. It is a power of two."""
-    wanted = gradient_bytes // (_CHUNKS_PER_SERVER * len(servers))
-    return 1 << (min(max(wanted, _MIN_CHUNK), _MAX_CHUNK).bit_length() - 1)
+def chunk_size(gradient_bytes: int, rates: Collection[float]) -> int:
+    """Return the size of a chunk in bytes. It is a power of two.
+
+    Args:
+        rates: The bandwidth of each server in bytes per second, or infinity if it is unknown. On a slow link, even the
+            smallest `window` of large chunks would fill the queues of the network.
+    """
+    wanted = max(gradient_bytes // (_CHUNKS_PER_SERVER * len(rates)), _MIN_CHUNK)
+    limit = max(_CHUNK_SECONDS * max(rates), _MIN_SLOW_CHUNK)
+    return 1 << (int(min(wanted, limit, _MAX_CHUNK)).bit_length() - 1)
 
 
 def window(chunk_bytes: int, measured: Measurement | None) -> int:
@@ -219,7 +228,9 @@ def window(chunk_bytes: int, measured: Measurement | None) -> int:
     Without a limit, a worker's connections fill the queues of the network and advance at different speeds, which
     delays the all-reduce.
     """
-    in_flight = 0.0 if measured is None else _WINDOW_SECONDS * measured.rate / measured.nodes
+    if measured is None:
+        return _PROBE_WINDOW
+    in_flight = _WINDOW_SECONDS * measured.rate / measured.nodes
     return max(_MIN_WINDOW, int(in_flight / chunk_bytes))
 
 

@@ -134,6 +134,8 @@ class ServerTransport:
             transfer = exchange.start(missing, work.blocks, work.result)
             _upload(work, transfer)
             _download(work, transfer)
+            if exchange.confirm(transfer):
+                return True
             failed = exchange.agree(slots, workload, failed | transfer.failed)
             missing = transfer.chunks_of(failed)
         return not missing

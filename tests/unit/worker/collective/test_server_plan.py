@@ -103,7 +103,12 @@ def test_shares_follow_the_bandwidth_of_each_machine() -> None:
 
 def test_window_grows_with_the_bandwidth_of_a_connection() -> None:
     rates = (None, Measurement(GBIT, 4, "x"), Measurement(100 * GBIT, 4, "x"))
-    assert [plan.window(256 << 10, measured) for measured in rates] == [4, 4, 119]
+    assert [plan.window(256 << 10, measured) for measured in rates] == [4, 2, 119]
+
+
+@pytest.mark.parametrize(("gbits", "kib"), [([0.01], 16), ([0.2] * 4, 32), ([1], 128), ([0.01, 10], 256)])
+def test_chunks_are_smaller_on_slow_links(gbits: list[float], kib: int) -> None:
+    assert plan.chunk_size(1 << 30, [GBIT * rate for rate in gbits]) == kib << 10
 
 
 def test_auto_ignores_servers_on_the_workers_machines() -> None:
