@@ -47,7 +47,7 @@ def reinstall_handler() -> None:
     Has no effect outside the main thread or without `reknit run`.
     """
     global _script_handler  # noqa: PLW0603 - Signal handlers are process-wide.
-    if _leave is None or _stdlib_compat.is_signal_handler(signal.SIGTERM, _handle):
+    if _leave is None or _stdlib_compat.signal_handler(signal.SIGTERM) is _handle:
         return
     now = signal.getsignal(signal.SIGTERM)
     if now is None:  # Native code installed the handler, so it cannot be chained.

@@ -162,9 +162,10 @@ def thread_stack(thread_id: int) -> list[tuple[FrameType, int]]:
             gc.enable()
 
 
-def is_signal_handler(number: int, handler: Callable[..., object]) -> bool:
-    """Return whether a function is the handler of a signal.
+def signal_handler(number: int) -> Callable[..., object] | None:
+    """Return the Python function that handles a signal, or None if there is none.
 
     ``signal.getsignal`` is slower, because it raises and catches an exception internally.
     """
-    return _signal.getsignal(number) is handler
+    handler = _signal.getsignal(number)
+    return handler if callable(handler) else None

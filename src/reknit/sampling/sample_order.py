@@ -166,10 +166,11 @@ class SampleSchedule:
         if self.batches:
             first = (step % self.steps_per_epoch) * self.slots
             return first, min(first + self.slots, self.batches)
-        left = self.steps_per_epoch - 1 - step % self.steps_per_epoch
-        first = (step % self.steps_per_epoch) * self.batch
-        end = min(first + self.batch, self.taken)
-        if self.taken % self.batch == 1 and self.taken > self.batch > 2 and self.micro_batch > 1:
+        steps, batch, taken = self.steps_per_epoch, self.batch, self.taken
+        left = steps - 1 - step % steps
+        first = (step % steps) * batch
+        end = min(first + batch, taken)
+        if taken % batch == 1 and taken > batch > 2 and self.micro_batch > 1:
             return first - (left == 0), end - (left == 1)
         return first, end
 

@@ -161,13 +161,13 @@ def test_thread_stack_does_not_crash_when_a_collection_releases_the_gil() -> Non
     subprocess.run([sys.executable, "-c", SAMPLER], check=True, timeout=TIMEOUT)
 
 
-def test_is_signal_handler_recognizes_the_installed_handler() -> None:
+def test_signal_handler_returns_the_installed_handler() -> None:
     def handler(*_: object) -> None: ...
 
-    assert not _stdlib_compat.is_signal_handler(signal.SIGUSR2, handler)
+    assert _stdlib_compat.signal_handler(signal.SIGUSR2) is None
     previous = signal.signal(signal.SIGUSR2, handler)
     try:
-        assert _stdlib_compat.is_signal_handler(signal.SIGUSR2, handler)
+        assert _stdlib_compat.signal_handler(signal.SIGUSR2) is handler
     finally:
         signal.signal(signal.SIGUSR2, previous)
 

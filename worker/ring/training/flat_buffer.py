@@ -257,7 +257,7 @@ class FlatLayout:
 
     def sections(self, gradients: torch.Tensor) -> list[torch.Tensor]:
         """Return the values in the bytes of each gradient section, omitting an empty section."""
-        bounds = ((0, self._first_bytes, self._first_dtype), (self._end4, len(gradients), torch.float64))
+        bounds = ((0, self._first_bytes, self._first_dtype), (self._end4, gradients.numel(), torch.float64))
         return [gradients[start:end].view(dtype) for start, end, dtype in bounds if end > start]
 
     def views(self, gradients: torch.Tensor) -> list[torch.Tensor]:
@@ -312,19 +312,24 @@ class FlatLayout:
         summaries = (part if part.device == HOST else accelerator.checksum(part) for part in parts)
         return accelerator.hash_bytes(itertools.chain([missing], summaries))
 
-    def check_finite(self, downloads: Downloads) -> Callable[[], bool]:
-        """Start to check the gradients for NaN and Inf. The function returns the result after the downloads."""
+    def check_finite(self, sums: torch.Tensor, downloads: Downloads) -> Callable[[], bool]:
+        """Start to check the gradients for NaN and Inf. The function returns the result after the downloads.
+
+        ``sums`` has the bytes of gradient sections to which the gradients were added. If those are finite, so are the
+        gradients, which takes one operation instead of one per parameter.
+        """
+        if sums.is_cpu and all(math.isfinite(values.sum()) for values in self.sections(sums)):
+            return lambda: True
         gradients = [grad for grad in self._current_gradients() if grad is not None and grad.numel()]
-        on_devices = [grad for grad in gradients if grad.device != HOST]
-        # A sum is the fastest check on a CPU. It can overflow, so a non-finite sum is confirmed elementwise.
-        finite = all(math.isfinite(grad.sum()) or grad.isfinite().all() for grad in gradients if grad.device == HOST)
+        on_devices = [grad for grad in gradients if not grad.is_cpu]
+        finite = all(grad.isfinite().all() for grad in gradients if grad.is_cpu)
         if not on_devices:
             return lambda: finite
         largest = downloads.start(torch.nn.utils.get_total_norm(on_devices, math.inf))
         return lambda: finite and math.isfinite(largest)
 
     def copy_gradients(self, views: Sequence[torch.Tensor], scale: float, copied: Sequence[bool] = ()) -> None:
-        """Write the gradients, multiplied by ``scale``, to the views of a flat buffer, and clear ``.grad``.
+        """Write the gradients, multiplied by ``scale``, to the views of a flat buffer.
 
         ``copied`` tells for each gradient whether it is in its view already, without the factor.
         """
@@ -341,14 +346,12 @@ class FlatLayout:
             _torch_compat.copy_all(targets, sources)
         for view in views if scale != 1.0 else ():
             view.mul_(scale)
-        self.drop_gradients()
 
     def add_gradients(self, views: Sequence[torch.Tensor], scale: float) -> None:
-        """Add what :meth:`copy_gradients` would write to the views of a flat buffer, and clear ``.grad``."""
+        """Add what :meth:`copy_gradients` would write to the views of a flat buffer."""
         for view, grad in zip(views, self._current_gradients(), strict=True):
             # Adding 0 is not redundant, because it turns -0 into 0. `alpha` would not round the product first.
             view.add_(0.0 if grad is None else _scaled(grad, view.dtype, scale).to(view.device))
-        self.drop_gradients()
 
     def has_gradients(self) -> list[bool]:
         """Return whether each parameter has a gradient, in the order of the layout."""
@@ -437,6 +440,7 @@ class FlatLayout:
 
     def commit_buffers(self) -> None:
         """Save the current values of the module buffers as the values that every micro-batch starts from."""
+        self._tracked.structure()
         self.buffers.commit()
         if self.buffers.version != self._buffers_version:
             self._build_layout(self._trained)

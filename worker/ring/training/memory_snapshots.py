@@ -186,10 +186,7 @@ class MemorySnapshots:
             snapshot = copying.result()
             if problem := check(snapshot):
                 _log.debug("skipped an in-memory snapshot", step=snapshot.step, reason=problem)
-            cpu_start = time.thread_time()
-            ledger = self._export_ledger()  # This can serialize hundreds of records while it holds the GIL.
-            self._stall += time.thread_time() - cpu_start
-            rest = msgpack_codec.pack([snapshot.layout.encode(), script, ledger])
+            rest = msgpack_codec.pack([snapshot.layout.encode(), script, self._export_ledger()])
             with self._lock:
                 if self._pending is not None and self._pending[1] is copying and self._target is not None:
                     if not problem:
@@ -201,7 +198,9 @@ class MemorySnapshots:
                             size=snapshot.layout.total,
                             rest=rest,
                         )
-                    self._next_at = self._started_at + snapshot_interval(self._stall + snapshot.seconds)
+                    # This thread has done nothing else. Without a free CPU, all of its time is taken from training.
+                    cost = self._stall + snapshot.seconds + time.thread_time()
+                    self._next_at = self._started_at + snapshot_interval(cost)
                     self._pending = None
         except Exception as error:  # noqa: BLE001 - Training continues without snapshots.
             self._disable(error)

@@ -123,7 +123,10 @@ class BufferEntry:
 
 
 class ModuleBuffers:
-    """The module buffers that are part of the training state. Only the training thread uses this object."""
+    """The module buffers that are part of the training state. Only the training thread uses this object.
+
+    :attr:`outdated` and :meth:`commit` see the modules that the script has added only after ``Tracked.structure``.
+    """
 
     def __init__(self, tracked: Tracked, slots: int) -> None:
         self._tracked = tracked
@@ -144,6 +147,7 @@ class ModuleBuffers:
             UnsupportedInRingMode: If a micro-batch changed the shape of a persistent buffer.
         """
         self.version += 1
+        self._tracked.structure()
         before = {entry.name: entry.committed for entry in self.entries}
         seen: set[int] = set()
         self.entries = []
@@ -185,6 +189,7 @@ class ModuleBuffers:
         before = {entry.name: entry.committed for entry in self.entries}
         self.entries = []
         self.version += 1
+        self._tracked.structure()
         for item in items:
             module, attribute = self._tracked.owner(item.name)
             form = parse_dtype(item.dtype), item.shape

@@ -13,7 +13,7 @@ import torch
 
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, WorkerContext
-from reknit.runtime import telemetry
+from reknit.runtime import _stdlib_compat, telemetry
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.accelerator import Downloads
@@ -352,7 +352,7 @@ class Session:
 
 def _script_handles_signals() -> bool:
     """Return whether a common signal runs Python code that is not reknit's, such as that which raises on Ctrl-C."""
-    return sigterm.has_script_handler() or any(callable(signal.getsignal(number)) for number in _SCRIPT_SIGNALS)
+    return sigterm.has_script_handler() or any(map(_stdlib_compat.signal_handler, _SCRIPT_SIGNALS))
 
 
 def _shared_buffers() -> SharedBuffers | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import bisect
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 
@@ -83,13 +83,16 @@ class SlotSums:
         *,
         into: GradientBuffer | None = None,
         copied: Sequence[bool] = (),
-    ) -> None:
+    ) -> Callable[[], bool]:
         """Move the parameters' gradients, multiplied by ``scale``, into the sums, and clear ``.grad``.
 
         Args:
             slot: The micro-batch that produced the gradients. :meth:`set_trailer` must be called for it too.
             into: The buffer into which some gradients were copied during the backward pass, if any.
             copied: For each parameter, whether its gradient is in that buffer.
+
+        Returns:
+            A function that returns, after the downloads, whether the gradients were free of NaN and Inf.
         """
         sums, slots = self._sums, range(slot, slot + 1)
         place = bisect.bisect(sums, slot, key=lambda item: item.slots.start)  # A recovery can add earlier slots.
@@ -103,6 +106,8 @@ class SlotSums:
                     self._move_to_host(item, shape)
             sums.insert(place, _Sum(slots, into or self.allocate(shape)))
             self._flat.copy_gradients(sums[place].buffer.views, scale, copied)
+        is_finite = self._flat.check_finite(sums[place].buffer.gradients, self._downloads)
+        self._flat.drop_gradients()
         if into is None and place and blocks.can_merge(sums[place - 1].slots, sums[place].slots):
             total, block = sums[place - 1], sums.pop(place)
             sections = self._flat.sections(total.buffer.gradients), self._flat.sections(block.buffer.gradients)
@@ -110,6 +115,7 @@ class SlotSums:
                 left.add_(right)
             total.slots = range(total.slots.start, block.slots.stop)
             self.release(block.buffer)
+        return is_finite
 
     def _move_to_host(self, item: _Sum, shape: Shape) -> None:
         """Start to download a complete sum and free its device memory, unless the all-reduce can read it in place."""

@@ -483,10 +483,10 @@ class StepLoop:
     ) -> None:
         """Move a micro-batch's gradients into the sums. Its trailer and its note are completed after the downloads."""
         flat, slot, samples = self._flat, note.slot, self.samples
-        has_gradients, is_finite = flat.has_gradients(), flat.check_finite(self.downloads)
+        has_gradients = flat.has_gradients()
         scale, shape = recorder.scale / self._micro_batch, self.driver.state.slot_shape
         self._sums_step = index
-        self._sums.add(slot, self._blocks(index), shape, scale, into=buffer, copied=copied)
+        is_finite = self._sums.add(slot, self._blocks(index), shape, scale, into=buffer, copied=copied)
         values = flat.buffers.download(self.downloads)
 
         def complete() -> None:

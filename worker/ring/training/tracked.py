@@ -113,7 +113,6 @@ class Tracked:
         self.built = InitialSetup({}, {})  # The trainable parameters and optimizer groups before the first step.
         self._merges: list[tuple[str, Merge | None]] = []
         self._walked: list[torch.nn.Module] = []
-        self._seen: list[int] = []
         self._kept: list[object] = []
         # The parameters that a module has had. An optimizer may keep one after its layer was replaced.
         self._ever: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
@@ -177,11 +176,10 @@ class Tracked:
 
     def structure(self) -> int:
         """Return a version counter that increases when tracked modules or parameters are added, removed or replaced."""
-        seen = list(map(id, self._held()))
-        if seen != self._seen or not self._walked:
+        held = list(self._held())
+        if len(held) != len(self._kept) or any(map(operator.is_not, held, self._kept)) or not self._walked:
             self._walked = [part for root in self.modules.values() for part in root.modules()]
             self._kept = list(self._held())
-            self._seen = [id(x) for x in self._kept]
             self._ever.update({id(x): x for x in self._kept if isinstance(x, torch.Tensor)})
             self._structure += 1
         return self._structure
@@ -194,14 +192,12 @@ class Tracked:
         held = itertools.chain(
             map(_torch_compat.own_modules, self._walked), map(_torch_compat.own_parameters, self._walked)
         )
-        return itertools.chain.from_iterable(map(_VALUES, held))
+        return itertools.chain.from_iterable(map(_VALUES, filter(None, held)))
 
     def buffer_count(self) -> int:
-        """Return the total number of buffers in the tracked modules."""
-        self.structure()
-        return sum(
-            buffer is not None for module in self._walked for buffer in _torch_compat.own_buffers(module).values()
-        )
+        """Return the total number of buffers in the modules that the latest call of `structure` has found."""
+        owned = filter(None, map(_torch_compat.own_buffers, self._walked))
+        return sum(buffer is not None for buffers in owned for buffer in buffers.values())
 
     def submodules(self) -> dict[str, torch.nn.Module]:
         """Return the tracked modules and all their submodules by name."""

@@ -1,7 +1,8 @@
-"""Tests that the memory for a worker's gradients does not grow with its number of micro-batches."""
+"""Tests that the memory for a worker's gradients does not grow with its micro-batches, and the check for NaN."""
 
 from __future__ import annotations
 
+import math
 import threading
 import weakref
 from unittest import mock
@@ -59,3 +60,15 @@ def test_open_block_is_continued_when_a_recovery_adds_earlier_slots() -> None:
     (total,) = sums.finish(blocks, flat.shape)
     assert total.slots == range(8)
     assert (total.buffer[: flat.shape.gradient_bytes].view("f4") == 8).all()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+@pytest.mark.parametrize("values", [(1.0, math.nan, 1.0), (-math.inf, 1.0, math.inf), (3e38, 3e38, 1.0)])
+def test_only_a_slot_with_a_nonfinite_gradient_is_reported(dtype: torch.dtype, values: tuple[float, ...]) -> None:
+    model = torch.nn.Linear(4, 4, dtype=dtype)
+    flat = FlatLayout(Tracked(model=model))
+    sums = SlotSums(flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False)
+    for slot, value in enumerate(values):
+        model.bias.grad = torch.full_like(model.bias, value)
+        is_finite = sums.add(slot, Blocks(), flat.shape, 1.0)
+        assert is_finite() == math.isfinite(value)
