@@ -141,7 +141,8 @@ def _next_actions(state: CheckpointState, now: float) -> tuple[tuple[Publication
         return (*refusals, publication), (), reason
     fault = _fault(state, pending, now)
     if fault:
-        failure = _failure(pending.checkpoint, fault, pending, superseded=_is_superseded(state, pending))
+        superseded = pending.obsolete or _is_superseded(state, pending)
+        failure = _failure(pending.checkpoint, fault, pending, superseded=superseded)
         return (*refusals, failure), (), f"aborted checkpoint {pending.checkpoint}: {fault}"
     if is_complete(pending) and is_covered_by_ledger(pending, state.ledger):
         return (

@@ -237,9 +237,10 @@ def _is_member_since(state: CheckpointState, worker: str, generation: int) -> bo
 
 
 def _restored(state: CheckpointState, event: CheckpointRestored, now: float) -> CheckpointState:
-    fault = f"all workers were lost; resuming from step {event.step}"
+    # A heartbeat with the restored step can overtake this event, so a request may be pending after an ordinary resume.
+    fault = f"the workers are resuming from step {event.step}"
     pending, last = (
-        dataclasses.replace(candidate, fault=fault)
+        dataclasses.replace(candidate, fault=fault, obsolete=candidate.step < 0)
         if candidate is not None and not 0 <= candidate.step <= event.step
         else candidate
         for candidate in (state.pending, state.last)

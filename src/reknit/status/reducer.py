@@ -307,7 +307,7 @@ def _saving(
             return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
         case CheckpointFailed():
             in_flight = "" if saving.in_flight == event.checkpoint else saving.in_flight
-            # A checkpoint that the final checkpoint superseded does not count as a failure.
+            # A request that is no longer needed does not count as a failure.
             counts = not event.superseded
             return dataclasses.replace(
                 saving,

@@ -41,7 +41,7 @@ def completed(step):
 
 if sys.argv[2] == "ring":
     with reknit.join(state) as ring:
-        for step in ring.steps(data, micro_batch=1, slots=2, steps={STEPS}):
+        for step in ring.steps(torch.utils.data.DataLoader(data), slots=2, steps={STEPS}):
             for (x,) in step:
                 step.backward(model(x).square().mean())
             optimizer.step()
@@ -55,7 +55,7 @@ else:
         optimizer.step()
         completed(step)
     torch.distributed.destroy_process_group()
-print("weights", hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest())
+print("weights " + hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest())
 """
 # Each node gets an empty directory of its own at the same path.
 PRIVATE = ("unshare", "-m", "sh", "-c", 'mount -t tmpfs none "$PWD/checkpoints" && exec "$@"', "sh")
@@ -76,16 +76,13 @@ def hosts(network: Hosts) -> list[Host]:
 
 
 @pytest.fixture(scope="module")
-def reference(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The weights under torchrun for restart mode, and in a single process for ring mode."""
+def reference(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The weights of DDP under torchrun, without `State`'s loop. With two slots, ring mode computes the same."""
     directory = tmp_path_factory.mktemp("reference")
-    (directory / "train.py").write_text(SCRIPT.replace("time.sleep(0.1)", "pass"))
+    (directory / "train.py").write_text(SCRIPT.replace("time.sleep(0.1)", "pass").replace("state.loop", "iter"))
     (directory / "gate").touch()
-    launchers = {"restart": ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"], "ring": []}
-    return {
-        mode: subprocess.check_output([sys.executable, *flags, "train.py", ".", mode], cwd=directory, text=True)[:72]
-        for mode, flags in launchers.items()
-    }
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    return subprocess.check_output([*torchrun, "train.py", ".", "restart"], cwd=directory, text=True)[:72]
 
 
 class Job:
@@ -150,7 +147,7 @@ def _environment(pid: int) -> bytes:
 @pytest.mark.parametrize("form", ["static", "c10d"])
 @pytest.mark.parametrize("mode", ["restart", "ring"])
 def test_replacement_joins_the_run_of_the_survivor(
-    sandbox: Sandbox, hosts: list[Host], reference: dict[str, str], mode: str, form: str, shared: bool
+    sandbox: Sandbox, hosts: list[Host], reference: str, mode: str, form: str, shared: bool
 ) -> None:
     job = Job(sandbox, hosts, mode, form, shared=shared)
     first, survivor = job.start(0, "first"), job.start(1, "survivor")
@@ -169,7 +166,7 @@ def test_replacement_joins_the_run_of_the_survivor(
     nodes = replacement, survivor
     until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job", 120)
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
-    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference[mode]]] * 2
+    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
     steps = job.steps()
     assert min(steps[2 * (LOST_AT + 1) :]) > LOST_AT - 2 * SNAPSHOT_EVERY
 
@@ -234,7 +231,7 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["restart", "ring"])
 def test_resubmission_completes_while_an_old_node_is_still_terminating(
-    sandbox: Sandbox, hosts: list[Host], reference: dict[str, str], mode: str
+    sandbox: Sandbox, hosts: list[Host], reference: str, mode: str
 ) -> None:
     job = Job(sandbox, hosts, mode, "c10d")
     flags = ["--job=job", "--checkpoint-every-steps=10", "--grace=300"]
@@ -252,14 +249,15 @@ def test_resubmission_completes_while_an_old_node_is_still_terminating(
 
     until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job", 120)
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in (*nodes, old))
-    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference[mode]]] * 2
+    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
     assert job.steps().count(0) == 2
     assert not any("weights" in line for line in old.out)
+    assert not any("checkpoint-failed" in node.shown for node in nodes), "\n\n".join(node.shown for node in nodes)
 
 
 @pytest.mark.slow
 def test_job_continues_if_the_only_surviving_agent_has_forgotten_the_run(
-    sandbox: Sandbox, hosts: list[Host], reference: dict[str, str]
+    sandbox: Sandbox, hosts: list[Host], reference: str
 ) -> None:
     job = Job(sandbox, hosts, "restart", "c10d")
     flags = ["--job=job", "--checkpoint-every-steps=10"]
@@ -275,5 +273,5 @@ def test_job_continues_if_the_only_surviving_agent_has_forgotten_the_run(
 
     nodes = replacement, job.start(1, "second replacement", extra=flags)
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
-    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference["restart"]]] * 2
+    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
     assert job.steps().count(0) == 2
