@@ -24,6 +24,7 @@ from reknit.events import (
     JobSubmitted,
     Logged,
     Mode,
+    WorldChanged,
 )
 from reknit.runtime.errors import Unauthorized, UsageError
 
@@ -256,6 +257,13 @@ def decide_join(
     if not like_torchrun and not (run_state.mode == "restart" and spec.max_nodes > 1):  # Otherwise it waits as a spare.
         _check_capacity(job, spec, alive)
     return JoinDecision(spec, node, interrupted, wanted if newer else 0)
+
+
+def nodes_outside_ring(run_state: RunState, world: WorldChanged | None) -> set[str]:
+    """Return the nodes that the run trains without, given the job's latest membership. They have not left the run."""
+    if world is None or world.run != run_state.run or world.status != "running":
+        return set()
+    return set(run_state.nodes) - {member.node for member in world.members}
 
 
 def check_adoption(job: str, run_state: RunState, joining: JoiningNode) -> None:
