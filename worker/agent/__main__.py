@@ -8,11 +8,7 @@ if not sys.flags.safe_path and sys.path:
     # `-m` searches the working directory first, where a user's queue.py would shadow the standard library.
     del sys.path[0]
 
-from reknit.runtime.startup import import_nats_without_websockets
-
-import_nats_without_websockets()
-
-from .app import main
+from .startup import main
 
 if __name__ == "__main__":
     main()

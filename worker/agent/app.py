@@ -1,4 +1,4 @@
-"""The agent process: its entry point and its event loop.
+"""The event loop of the agent process.
 
 `Agent` turns events, signals and process exits into inputs of `decision.decide`, and carries out the resulting
 actions.
@@ -11,7 +11,6 @@ import functools
 import os
 import signal
 import socket
-import sys
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
@@ -22,9 +21,8 @@ from typing import Any
 import psutil
 
 from reknit.bus.bus import Bus, Received
-from reknit.config import socket_directory
 from reknit.config.address import join, split
-from reknit.config.child_process_env import AGENT, AgentContext, from_env
+from reknit.config.child_process_env import AgentContext
 from reknit.events import (
     AgentJoined,
     AnyHeartbeat,
@@ -37,14 +35,10 @@ from reknit.events import (
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 from reknit.gossip.config import PRESETS
 from reknit.gossip.dissemination import GossipEvent
-from reknit.runtime import _stdlib_compat, log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError, UsageError
-from reknit.runtime.formatting import format_names
 from reknit.runtime.periodic import until_next_period
-from reknit.runtime.prctl import adopt_orphans
 from reknit.worker.process import agent_channel, liveness_lock
-from reknit.worker.process.environment import choose_threads, foreign_variables
 from reknit.worker.process.memory import total_memory
 from reknit.worker.process.preloading import channel as import_channel
 from reknit.worker.process.preloading.record import TORCH
@@ -86,7 +80,6 @@ from .decision.state import (
 from .forkserver import Forkserver
 from .gossip_transport import GossipTransport
 from .health_check import HealthCheck
-from .last_will import LastWill
 from .node_resources import Disk, available_memory, measure_resources, worker_capacity
 from .orphans import OrphanKiller
 from .output import Console, Log, SeenTracebacks
@@ -95,9 +88,6 @@ from .snapshot_store import SnapshotStore
 from .standbys import Host, Role, Standbys
 from .tracing import TracingPublisher
 from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerProcess, worker_spec
-
-# ------------------------------------------------------------------------------------------------------- The event loop
-
 
 _OBSERVE_SECONDS = 1.0
 """Seconds between two scans of the process table and of the node's free resources."""
@@ -703,81 +693,7 @@ async def _readable(connection: socket.socket) -> None:
         loop.remove_reader(connection)
 
 
-# ------------------------------------------------------------------------------------------------------ The entry point
-
-
-def main() -> None:
-    """Run the agent in this process and exit with its exit code."""
-    try:
-        context = from_env(AGENT, AgentContext)
-        code = _run_agent(context)
-    except ReknitError as error:
-        print(f"reknit agent: {error}" + (f"\n  {error.hint}" if error.hint else ""), file=sys.stderr)  # noqa: T201
-        code = error.exit_code
-    sys.stdout.flush()
-    sys.stderr.flush()
-    # At interpreter exit, multiprocessing would wait forever for a child process that is stuck in the kernel.
-    os._exit(code)
-
-
-def _run_agent(context: AgentContext) -> int:
-    os.environ.pop(AGENT, None)
-    log.setup("agent", node=context.node)
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    display = Console()
-    threads = _prepare_environment(context, display)
-    adopt_orphans()
-    _stdlib_compat.set_temp_dir(socket_directory.make())
-    forkserver = Forkserver(
-        LastWill.write(context.endpoint, context.job, context.node), preload_torch=context.mode == "ring"
-    )
-    # The forkserver imports torch while the agent connects to the broker.
-    forkserver.ensure_running()
-    telemetry.setup("reknit-agent", instance=context.node, job=context.job, run=context.run, node=context.node)
-    try:
-        return asyncio.run(_supervise(context, forkserver, display, threads))
-    finally:
-        forkserver.stop(2.0)
-        telemetry.flush()
-        display.close(2.0)
-
-
-def _prepare_environment(context: AgentContext, display: Console) -> int:
-    """Set up the environment that all workers inherit, and return the number of threads per worker."""
-    if context.mode != "ring":
-        return _prepare_rank_environment(context)
-    found = foreign_variables(os.environ)
-    for name in found:
-        del os.environ[name]
-    if found:
-        display.report(
-            context.node,
-            f"removed another launcher's variables from the workers' environment: {format_names(found, 8)}",
-        )
-    threads = choose_threads(context.threads, os.environ)
-    # The libraries read these variables once, when the forkserver imports them.
-    os.environ["OMP_NUM_THREADS"] = str(threads.number)
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    # Request transparent huge pages, because every step traverses all weights and gradients.
-    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
-    display.report(
-        context.node, f"{threads.number} intra-op thread{'s' * (threads.number > 1)} per worker ({threads.why})"
-    )
-    return threads.number
-
-
-def _prepare_rank_environment(context: AgentContext) -> int:
-    """Set `OMP_NUM_THREADS` as torchrun does, and return the number of threads per rank."""
-    threads = choose_threads(context.threads, os.environ).number
-    if context.threads:
-        os.environ["OMP_NUM_THREADS"] = str(threads)
-    elif context.nproc > 1:
-        os.environ.setdefault("OMP_NUM_THREADS", "1")
-    os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(signal.Signals(n).name for n in context.ranks.stop_signals)
-    return threads
-
-
-async def _supervise(context: AgentContext, forkserver: Forkserver, display: Console, threads: int) -> int:
+async def supervise(context: AgentContext, forkserver: Forkserver, display: Console, threads: int) -> int:
     """Run an agent until its node leaves the job, and return its exit code.
 
     Raises:

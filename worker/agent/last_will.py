@@ -13,17 +13,19 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import suppress
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 import msgspec
 
-from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint
 from reknit.events import AgentLeft
 from reknit.runtime.errors import ReknitError, Unauthorized
 from reknit.worker.process.liveness_lock import LivenessLock
 
 from . import procfs
+
+if TYPE_CHECKING:
+    from reknit.bus.bus_thread import BusThread
 
 
 class WillMessage(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,6 +127,8 @@ class WillPublisher:
 
     def _connect(self) -> BusThread | None:
         """Connect to the broker with retries. Returns None if access is denied or the agent dies first."""
+        from reknit.bus.bus_thread import BusThread  # noqa: PLC0415 - It would delay the start of the forkserver.
+
         pause = 0.0
         while not self._line.broken(pause):
             bus = BusThread(self._will.endpoint, source=f"guard/{self._will.node}")

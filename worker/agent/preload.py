@@ -52,7 +52,6 @@ def _enter() -> None:
     for name in WARM if override is None else override.replace(",", " ").split():
         _preload_module(name)
     # Freeze the imported objects, so that garbage collection in workers does not trigger copy-on-write.
-    gc.collect()
     gc.freeze()
     gc.enable()
     threads = len(os.listdir("/proc/self/task"))  # noqa: PTH208

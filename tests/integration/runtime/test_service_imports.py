@@ -14,3 +14,9 @@ print(*sorted({"numpy", "torch"} & set(sys.modules)))
 def test_services_and_agent_import_neither_numpy_nor_torch() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     assert done.stdout == "\n"
+
+
+def test_agent_imports_neither_its_event_loop_nor_the_broker_client_before_it_starts_the_forkserver() -> None:
+    program = "import sys, reknit.worker.agent.startup; print(*{'asyncio', 'nats'} & set(sys.modules))"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout == "\n"

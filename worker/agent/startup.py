@@ -1,0 +1,103 @@
+"""Starts the agent process.
+
+A node cannot train before its forkserver has imported torch. The agent therefore starts the forkserver first, and
+imports its event loop and the broker client while the forkserver loads.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+
+from reknit.config import socket_directory
+from reknit.config.child_process_env import AGENT, AgentContext, from_env
+from reknit.runtime import _stdlib_compat, log
+from reknit.runtime.errors import ReknitError
+from reknit.runtime.formatting import format_names
+from reknit.runtime.prctl import adopt_orphans
+from reknit.runtime.startup import import_nats_without_websockets
+from reknit.worker.process.environment import choose_threads, foreign_variables
+
+from .forkserver import Forkserver
+from .last_will import LastWill
+from .output import Console
+
+
+def main() -> None:
+    """Run the agent in this process and exit with its exit code."""
+    try:
+        context = from_env(AGENT, AgentContext)
+        code = _run_agent(context)
+    except ReknitError as error:
+        print(f"reknit agent: {error}" + (f"\n  {error.hint}" if error.hint else ""), file=sys.stderr)  # noqa: T201
+        code = error.exit_code
+    sys.stdout.flush()
+    sys.stderr.flush()
+    # At interpreter exit, multiprocessing would wait forever for a child process that is stuck in the kernel.
+    os._exit(code)
+
+
+def _run_agent(context: AgentContext) -> int:
+    os.environ.pop(AGENT, None)
+    log.setup("agent", node=context.node)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    display = Console()
+    threads = _prepare_environment(context, display)
+    adopt_orphans()
+    _stdlib_compat.set_temp_dir(socket_directory.make())
+    forkserver = Forkserver(
+        LastWill.write(context.endpoint, context.job, context.node), preload_torch=context.mode == "ring"
+    )
+    forkserver.ensure_running()
+    import_nats_without_websockets()
+    import asyncio
+
+    from reknit.runtime import telemetry
+
+    from .app import supervise
+
+    telemetry.setup("reknit-agent", instance=context.node, job=context.job, run=context.run, node=context.node)
+    try:
+        return asyncio.run(supervise(context, forkserver, display, threads))
+    finally:
+        forkserver.stop(2.0)
+        telemetry.flush()
+        display.close(2.0)
+
+
+def _prepare_environment(context: AgentContext, display: Console) -> int:
+    """Set up the environment that all workers inherit, and return the number of threads per worker."""
+    if context.mode != "ring":
+        return _prepare_rank_environment(context)
+    found = foreign_variables(os.environ)
+    for name in found:
+        del os.environ[name]
+    if found:
+        display.report(
+            context.node,
+            f"removed another launcher's variables from the workers' environment: {format_names(found, 8)}",
+        )
+    threads = choose_threads(context.threads, os.environ)
+    # The libraries read these variables once, when the forkserver imports them.
+    os.environ["OMP_NUM_THREADS"] = str(threads.number)
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    # Request transparent huge pages, because every step traverses all weights and gradients.
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
+    display.report(
+        context.node, f"{threads.number} intra-op thread{'s' * (threads.number > 1)} per worker ({threads.why})"
+    )
+    return threads.number
+
+
+def _prepare_rank_environment(context: AgentContext) -> int:
+    """Set `OMP_NUM_THREADS` as torchrun does, and return the number of threads per rank."""
+    threads = choose_threads(context.threads, os.environ).number
+    if context.threads:
+        os.environ["OMP_NUM_THREADS"] = str(threads)
+    elif context.nproc > 1:
+        os.environ.setdefault("OMP_NUM_THREADS", "1")
+    os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(signal.Signals(n).name for n in context.ranks.stop_signals)
+    return threads
