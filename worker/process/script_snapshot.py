@@ -113,6 +113,8 @@ def _current_source(file: str) -> bytes | None:
 @functools.cache
 def is_user_file(file: str) -> bool:
     """Return whether a file is the user's code, rather than part of the standard library or an installed package."""
+    if "/site-packages/" in file:  # This covers the thousands of modules of torch without parsing their paths.
+        return False
     path = Path(file).absolute()
     inside = any(path.is_relative_to(directory) for directory in _INSTALLED_DIRS)
     return (

@@ -16,6 +16,7 @@ import torch
 import xxhash
 
 _PLAIN = (type(None), bool, int, float, complex, str, range, slice, enum.Enum, torch.dtype, torch.device)
+_NUMPY_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64, torch.uint8})
 _MAX_DEPTH = 12
 """Maximum nesting depth. A more deeply nested value is assumed to contain a reference cycle."""
 
@@ -38,6 +39,8 @@ def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
     if depth > _MAX_DEPTH:
         raise OpaqueValueError("the value is nested too deeply")
     match value:
+        case _ if type(value) in (tuple, list):  # Most samples are of these types, and the checks below are slow.
+            _sequence(hasher, value, depth + 1)
         case torch.Tensor():
             _tensor(hasher, value)
         case np.ndarray() | np.generic() if not value.dtype.hasobject:
@@ -48,8 +51,10 @@ def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
         case bytes() | bytearray():
             _header(hasher, "bytes", len(value))
             hasher.update(value)
-        case np.ndarray() | Mapping() | Set() | Sequence():
+        case np.ndarray() | Mapping() | Set():
             _container(hasher, value, depth + 1)
+        case Sequence():
+            _sequence(hasher, value, depth + 1)
         case _:
             _other(hasher, value, depth + 1)
 
@@ -62,13 +67,16 @@ def _container(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
         case Mapping():
             _header(hasher, "mapping", len(value))
             items = [part for pair in value.items() for part in pair]
-        case Set():
+        case _:
             _header(hasher, "set", *sorted(_separate_digest(item, depth) for item in value))
             items = []
-        case _:
-            _header(hasher, "sequence", len(value))
-            items = list(value)
     for item in items:
+        _update(hasher, item, depth)
+
+
+def _sequence(hasher: xxhash.xxh3_64, value: Sequence[Any], depth: int) -> None:
+    _header(hasher, "sequence", len(value))
+    for item in list(value):
         _update(hasher, item, depth)
 
 
@@ -77,6 +85,12 @@ def _header(hasher: xxhash.xxh3_64, *items_to_hash: object) -> None:
 
 
 def _tensor(hasher: xxhash.xxh3_64, tensor: torch.Tensor) -> None:
+    if type(tensor) is torch.Tensor and tensor.dtype in _NUMPY_DTYPES and tensor.layout is torch.strided:
+        # The result is the same as below, where the calls into torch take longer than hashing a typical sample.
+        array = tensor.numpy(force=True)
+        hasher.update(f"tensor\0{tensor.dtype}\0{array.shape}\n".encode())
+        hasher.update(np.ascontiguousarray(array).data)
+        return
     plain = tensor.detach()
     if plain.layout is not torch.strided:
         plain = plain.to_dense()

@@ -11,11 +11,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
-
 from reknit.events import Content
 from reknit.sampling.dataset_content import FEW, TIERS, combine
-from reknit.sampling.permutation import permute
+from reknit.sampling.permutation import shuffled
 from reknit.sampling.sample_order import slot_seed
 from reknit.worker.state import content_digest
 
@@ -48,8 +46,7 @@ def compute(
     sums: dict[str, tuple[int, ...]] = {}
     sizes = sorted({*(size for size in TIERS if size < samples), samples})
     for begin in range(0, samples, _CHUNK):
-        places = np.arange(begin, min(begin + _CHUNK, samples), dtype=np.uint64)
-        for sample in map(int, permute(places, samples, 0, 0)):
+        for sample in shuffled(begin, min(begin + _CHUNK, samples), samples, 0, 0).tolist():
             # Seeding for every sample would take longer than fetching it.
             if len(digests) < FEW or len(digests) == begin:
                 seed(slot_seed(0, sample, 0))

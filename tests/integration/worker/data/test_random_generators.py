@@ -144,6 +144,14 @@ def test_digests_do_not_depend_on_the_process() -> None:
     assert len(set(first)) == len(first)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.int64, torch.uint8, torch.bfloat16])
+def test_plain_tensor_has_the_same_digest_as_a_subclass(dtype: torch.dtype) -> None:
+    """Only plain tensors are hashed through NumPy. Checkpoints store digests, so both methods must agree."""
+    matrix = torch.arange(6).reshape(2, 3).to(dtype)
+    for tensor in (matrix, matrix.T, matrix[1, 1], matrix[:0], matrix[:, 1], matrix[0].expand(2, 3)):
+        assert content_digest.digest(tensor) == content_digest.digest(torch.nn.Parameter(tensor, False)) != 0
+
+
 def test_opaque_values_have_no_digest() -> None:
     assert content_digest.digest([1, iter([])]) == 0
     assert content_digest.digest({"f": print}) == 0
