@@ -64,21 +64,22 @@ class SlicedTransport:
         self._buffers = buffers
         self._cpus = usable_cores()
         self._link: Link | None = None  # It identifies the current ring.
-        self._steps = 0  # The number of all-reduces in that ring.
         self._memories: dict[str, Buffer] = {}  # Those of all workers by name, or empty if some are unreachable.
+        self._retired: dict[str, Buffer] = {}  # Those of the previous ring, during the first step of this one.
 
     @property
     def needs_complete_slots(self) -> bool:
         """Whether the next all-reduce of the same ring cannot start before all of this worker's slots are computed."""
-        return self._link is None or (self._steps > 1 and bool(self._memories))
+        return self._link is None or bool(self._memories)
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
-        self._steps = self._steps + 1 if work.previous is self._link else 1
-        self._link = work.previous
-        if self._steps == 2:  # The first step ends a recovery, so it does not wait for memory to be mapped or freed.
+        if work.previous is self._link:
+            self._retired = {}
+        else:  # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
+            self._link, self._retired = work.previous, self._memories
             self._memories = {} if work.previous is None else self._agree(work)
-        if self._steps == 1 or not self._memories or work.route.last == 0:
+        if not self._memories or work.route.last == 0:
             return work.run()
         assert work.previous is not None
         offer = self._offer(work)
@@ -92,7 +93,7 @@ class SlicedTransport:
 
     def close(self) -> None:
         """Unmap the buffers of the other workers."""
-        self._memories = {}
+        self._memories, self._retired = {}, {}
 
     def _agree(self, work: Reduction) -> dict[str, Buffer]:
         """Map the buffers of all workers, and return them if every worker has succeeded."""
@@ -105,7 +106,11 @@ class SlicedTransport:
         addresses = msgspec.convert(items, list[Address])
         found = {a.name: self._memories[a.name] if a.name in self._memories else map_peer(a) for a in addresses}
         memories = {name: memory for name, memory in found.items() if memory is not None}
-        return memories if all(gather(len(memories) == len(addresses))) else {}
+        layouts = gather(xxhash.xxh3_128_digest(work.shape.encode()) if len(memories) == len(addresses) else None)
+        if None in layouts:
+            return {}
+        work.announce_shape &= len(set(layouts)) > 1  # A layout that all workers know needs no announcement.
+        return memories
 
     def _offer(self, work: Reduction) -> _Offer:
         buffers = self._buffers

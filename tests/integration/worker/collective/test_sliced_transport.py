@@ -71,9 +71,23 @@ def test_training_threads_compute_the_ordered_sum(rings: Rings, hooks: list[Hook
     )
     start(rings, names)
     assert_reference_weights(rings, names)
-    # The first step uses the ring, and the ring threads agree on shared memory in the second. Spares have no slots.
-    expected = {(name, step, step > 1 and name in names[:SLOTS]) for name in names for step in range(1, TOTAL)}
+    # The ring threads agree on shared memory in the first step. Spares have no slots.
+    expected = {(name, step, step > 0 and name in names[:SLOTS]) for name in names for step in range(TOTAL)}
     assert calls == expected
+
+
+def test_survivors_finish_the_interrupted_step_in_shared_memory(rings: Rings, hooks: list[Hook]) -> None:
+    calls = []
+    hooks.append(lambda *call: calls.append(call))
+    for name in "abc":
+        rings.add(FakeWorker(name, slots=SLOTS, total=TOTAL, sliced=True))
+    rings.workers["c"].pause_at(5)
+    rings.world("abc")
+    wait_until(lambda: ("a", 5, "offer") in calls and ("b", 5, "offer") in calls)
+    rings.workers["c"].kill()
+    rings.world("ab")
+    assert_reference_weights(rings, "ab")
+    assert {("a", 5, "commit"), ("b", 5, "commit")} <= set(calls)
 
 
 def test_workers_without_samples_add_nothing(rings: Rings) -> None:
