@@ -37,6 +37,8 @@ _MAX_BACKOFF = 30.0
 _BACKOFF_RESET = 60.0
 """Seconds after which a restart of the catch-up no longer increases the backoff delay."""
 _POLL_INTERVAL = 0.05
+_STEP_BUFFERS = 3
+"""The number of buffers that every active worker uses in a step: the previous result, one sum and the new result."""
 _log = log.get("candidate")
 
 
@@ -162,6 +164,9 @@ class CatchUpClient:
 
     def _run(self) -> None:
         lower_thread_priority()
+        if self._driver.state.training_step is None:  # After the admission, the ring would wait for these page faults.
+            with contextlib.suppress(MemoryError):  # The thread that needs a buffer reports the error.
+                self._driver.pool.preallocate(_STEP_BUFFERS)
         failed = gaps = 0
         while (task := self._next_task(failed)) is not None:
             order, generation, ending = task
