@@ -240,7 +240,7 @@ def _restored(state: CheckpointState, event: CheckpointRestored, now: float) -> 
     # A heartbeat with the restored step can overtake this event, so a request may be pending after an ordinary resume.
     fault = f"the workers are resuming from step {event.step}"
     pending, last = (
-        dataclasses.replace(candidate, fault=fault, obsolete=candidate.step < 0)
+        dataclasses.replace(candidate, fault=fault, obsolete=candidate.step < 0 and not candidate.gone)
         if candidate is not None and not 0 <= candidate.step <= event.step
         else candidate
         for candidate in (state.pending, state.last)

@@ -113,13 +113,11 @@ def _current_source(file: str) -> bytes | None:
 @functools.cache
 def is_user_file(file: str) -> bool:
     """Return whether a file is the user's code, rather than part of the standard library or an installed package."""
-    if "/site-packages/" in file:  # This covers the thousands of modules of torch without parsing their paths.
+    if "/site-packages/" in os.path.abspath(file):  # noqa: PTH100 - pathlib is slow for the many modules of torch.
         return False
     path = Path(file).absolute()
     inside = any(path.is_relative_to(directory) for directory in _INSTALLED_DIRS)
-    return (
-        not inside and "site-packages" not in path.parts and not any(map(path.resolve().is_relative_to, _REKNIT_DIRS))
-    )
+    return not inside and not any(map(path.resolve().is_relative_to, _REKNIT_DIRS))
 
 
 def _opener(before: Callable[[str], IO[bytes]], texts: Mapping[str, bytes]) -> Callable[[str], IO[bytes]]:

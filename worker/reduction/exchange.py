@@ -4,7 +4,7 @@
     transfer = exchange.start(chunks, blocks, result)   # If `exchange.shares` is not empty.
     transfer.upload(chunk, terms)                       # For each chunk, in order.
     transfer.wait(chunk)
-    failed = exchange.agree(slots, workload, transfer.failed)
+    failed = exchange.agree(slots, workload, transfer.failed)   # Unless `exchange.confirm` returns True.
 
 The caller then adds `transfer.chunks_of(failed)` again, through the remaining servers or without any.
 """
@@ -188,15 +188,15 @@ class ServerExchange:
         self._publish(choice, frozenset(self._agreed))
         return failed_anywhere
 
-    def confirm(self, transfer: Transfer) -> bool:
-        """Return whether a transfer has succeeded for all workers, and no worker's connections have changed.
+    def confirm(self, transfer: Transfer, workload: Workload) -> bool:
+        """Return whether a transfer has succeeded for all workers, and the latest agreement is still valid.
 
         All workers call this together. If it returns True, they can omit `agree`, whose messages are much larger.
         """
         assert self._group is not None
         changes = self._group[0].all_gather(bool(transfer.failed) or self.is_outdated, bool)
         self._in_flight = False
-        return not any(changes)
+        return not any(changes) and workload == self._workload
 
     def split(self, shape: Shape) -> list[Chunk]:
         """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""

@@ -88,7 +88,7 @@ def _tensor(hasher: xxhash.xxh3_64, tensor: torch.Tensor) -> None:
     if type(tensor) is torch.Tensor and tensor.dtype in _NUMPY_DTYPES and tensor.layout is torch.strided:
         # The result is the same as below, where the calls into torch take longer than hashing a typical sample.
         array = tensor.numpy(force=True)
-        hasher.update(f"tensor\0{tensor.dtype}\0{array.shape}\n".encode())
+        _header(hasher, "tensor", tensor.dtype, array.shape)
         hasher.update(np.ascontiguousarray(array).data)
         return
     plain = tensor.detach()

@@ -70,7 +70,7 @@ class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
     reason: str
     step: int = -1
     worker: str = ""
-    superseded: bool = False  # The job has stopped or resumed before any worker started to save this checkpoint.
+    superseded: bool = False  # The job has stopped or resumed before any worker reported on this checkpoint.
     lost: tuple[str, ...] = ()  # The writers that were lost, if that is why the checkpoint failed.
 
 

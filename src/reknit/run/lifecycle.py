@@ -260,7 +260,7 @@ def decide_join(
 
 
 def nodes_outside_ring(run_state: RunState, world: WorldChanged | None) -> set[str]:
-    """Return the nodes that the run trains without, given the job's latest membership. They have not left the run."""
+    """Return the nodes that belong to the run but have no worker in its latest membership."""
     if world is None or world.run != run_state.run or world.status != "running":
         return set()
     return set(run_state.nodes) - {member.node for member in world.members}

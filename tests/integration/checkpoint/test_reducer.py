@@ -227,14 +227,21 @@ def test_worker_loss_after_last_file_does_not_fail_checkpoint() -> None:
     assert len(harness.commits()) == 1
 
 
-def test_request_is_withdrawn_when_the_run_resumes_before_the_snapshot() -> None:
+def test_checkpoint_fails_when_all_workers_are_lost_before_snapshot() -> None:
     harness = service()
     harness.publish(steps(0, 19))
     harness.publish(world(2, status="paused"), world(3, member("d")))
     harness.publish(CheckpointRestored(run="r1", checkpoint="", step=0, worker="d", generation=3))
     assert "resuming from step 0" in harness.failures()[0].reason
-    assert harness.failures()[0].superseded
+    assert not harness.failures()[0].superseded
     assert harness.state.step == 0
+
+
+def test_request_that_overtakes_a_resume_is_not_a_failure() -> None:
+    harness = service()
+    harness.publish(steps(0, 19))
+    harness.publish(CheckpointRestored(run="r1", checkpoint="r0-7", step=20, worker="a", generation=1))
+    assert [failure.superseded for failure in harness.failures()] == [True]
 
 
 def test_checkpoint_that_is_being_written_fails_when_the_run_resumes_from_an_earlier_step() -> None:

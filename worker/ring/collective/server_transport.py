@@ -67,7 +67,7 @@ class ServerTransport:
     Args:
         exchange: The connections to the servers and the agreement on them.
         interrupted: Returns whether the membership has changed.
-        ring: Runs the all-reduce while no servers are selected.
+        ring: Runs the all-reduce while no servers are selected. It must remain usable after `close`.
     """
 
     def __init__(
@@ -101,6 +101,7 @@ class ServerTransport:
             exchange.cancel()
             raise
         if is_complete:
+            self._ring.close()  # Its mappings could keep the memory of a dead worker allocated.
             digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
             digest.update(work.result[: work.shape.gradient_bytes].data)
             decision, chain = work.conclude(digest, sent=b"", received=b"")
@@ -134,7 +135,7 @@ class ServerTransport:
             transfer = exchange.start(missing, work.blocks, work.result)
             _upload(work, transfer)
             _download(work, transfer)
-            if exchange.confirm(transfer):
+            if exchange.confirm(transfer, workload):
                 return True
             failed = exchange.agree(slots, workload, failed | transfer.failed)
             missing = transfer.chunks_of(failed)

@@ -65,7 +65,7 @@ class SlicedTransport:
         self._cpus = usable_cores()
         self._link: Link | None = None  # It identifies the current ring.
         self._memories: dict[str, Buffer] = {}  # Those of all workers by name, or empty if some are unreachable.
-        self._retired: dict[str, Buffer] = {}  # Those of the previous ring, during the first step of this one.
+        self._retired: dict[str, Buffer] = {}  # The mappings of the previous ring are kept until the second step.
 
     @property
     def needs_complete_slots(self) -> bool:
@@ -92,8 +92,8 @@ class SlicedTransport:
         return work.run()  # The ring announces the new layout, or reports that the workers' layouts differ.
 
     def close(self) -> None:
-        """Unmap the buffers of the other workers."""
-        self._memories, self._retired = {}, {}
+        """Unmap the buffers of the other workers. If all workers do so, the next all-reduce maps them again."""
+        self._link, self._memories, self._retired = None, {}, {}
 
     def _agree(self, work: Reduction) -> dict[str, Buffer]:
         """Map the buffers of all workers, and return them if every worker has succeeded."""

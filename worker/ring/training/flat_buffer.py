@@ -315,8 +315,8 @@ class FlatLayout:
     def check_finite(self, sums: torch.Tensor, downloads: Downloads) -> Callable[[], bool]:
         """Start to check the gradients for NaN and Inf. The function returns the result after the downloads.
 
-        ``sums`` has the bytes of gradient sections to which the gradients were added. If those are finite, so are the
-        gradients, which takes one operation instead of one per parameter.
+        ``sums`` is the buffer to which the gradients were added. A finite sum implies finite gradients, so one check
+        per section is usually enough on the CPU.
         """
         if sums.is_cpu and all(math.isfinite(values.sum()) for values in self.sections(sums)):
             return lambda: True

@@ -198,7 +198,7 @@ class MemorySnapshots:
                             size=snapshot.layout.total,
                             rest=rest,
                         )
-                    # This thread has done nothing else. Without a free CPU, all of its time is taken from training.
+                    # This thread handles only this snapshot. Its CPU time delays training if no CPU is idle.
                     cost = self._stall + snapshot.seconds + time.thread_time()
                     self._next_at = self._started_at + snapshot_interval(cost)
                     self._pending = None

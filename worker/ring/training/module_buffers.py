@@ -125,7 +125,7 @@ class BufferEntry:
 class ModuleBuffers:
     """The module buffers that are part of the training state. Only the training thread uses this object.
 
-    :attr:`outdated` and :meth:`commit` see the modules that the script has added only after ``Tracked.structure``.
+    Call ``Tracked.structure`` before :attr:`outdated` or :meth:`commit`, so that both include newly added modules.
     """
 
     def __init__(self, tracked: Tracked, slots: int) -> None:

@@ -1,4 +1,4 @@
-"""Tests that the memory for a worker's gradients does not grow with its micro-batches, and the check for NaN."""
+"""Tests the memory usage and the NaN check of `SlotSums`."""
 
 from __future__ import annotations
 

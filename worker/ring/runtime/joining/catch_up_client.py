@@ -164,9 +164,8 @@ class CatchUpClient:
 
     def _run(self) -> None:
         lower_thread_priority()
-        if self._driver.state.training_step is None:  # After the admission, the ring would wait for these page faults.
-            with contextlib.suppress(MemoryError):  # The thread that needs a buffer reports the error.
-                self._driver.pool.preallocate(_STEP_BUFFERS)
+        if self._driver.state.training_step is None:
+            self._preallocate()
         failed = gaps = 0
         while (task := self._next_task(failed)) is not None:
             order, generation, ending = task
@@ -192,6 +191,13 @@ class CatchUpClient:
                     self._restart("the received state does not match the results from the catch-up source")
                 elif failed % len(order) == 0:
                     self._pause(_RETRY_DELAY)
+
+    def _preallocate(self) -> None:
+        """Allocate the buffers of a step, because the ring would wait for their page faults after the admission."""
+        with contextlib.suppress(MemoryError, RuntimeError):  # The thread that needs a buffer reports the error.
+            for count in range(1, _STEP_BUFFERS + 1):
+                if self._running:  # `stop` waits for this thread.
+                    self._driver.pool.preallocate(count)
 
     def _next_task(self, failed: int) -> tuple[list[Member], int, bool] | None:
         """Wait until this worker needs to request all-reduce results from a peer in order to catch up.
