@@ -91,12 +91,12 @@ def test_workers_with_different_data_or_arithmetic_are_evicted(sandbox: Sandbox,
     }
 
 
-def test_unseeded_generator_is_named_and_no_worker_is_evicted(sandbox: Sandbox) -> None:
+def test_unseeded_generator_is_reported_and_no_worker_is_evicted(sandbox: Sandbox) -> None:
     sandbox.open("gate")
     finish(start_ring(sandbox, 2, "train.py", FAULTS='{"n-0": "unseeded", "n-1": "unseeded"}'))
     inexact = sandbox.json("status", "--job", JOB)["inexact"]
     assert inexact.keys() == {""}, "a worker was blamed"
-    assert "system_generator" in inexact[""]
+    assert "its own random generator" in inexact[""]
     assert not JobEvents(sandbox, JOB).of("world.refused")
 
 
