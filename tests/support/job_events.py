@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from support.agents import until
-from support.launchers import Sandbox
-from support.timeouts import TIMEOUT
+from support.launchers import Sandbox, until_or_exit
 
 
 class JobEvents:
@@ -31,7 +29,8 @@ class JobEvents:
     def wait_for(self, kind: str, count: int = 1, **fields: Any) -> dict[str, Any]:
         """Wait for ``count`` matching events, and return the last of them."""
         try:
-            until(lambda: len(self.of(kind, **fields)) >= count, f"{count} x {kind} with {fields}", TIMEOUT, 0.1)
+            followers = [self._follower] if self._follower else []
+            until_or_exit(followers, lambda: len(self.of(kind, **fields)) >= count, f"{count} x {kind} with {fields}")
         except AssertionError as error:
             logs = ["\n".join(command.err) for command in self._place.commands]
             raise AssertionError("\n".join([str(error), *logs])) from None

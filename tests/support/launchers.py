@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -85,6 +86,21 @@ class Command:
 
     def signal(self, number: int) -> None:
         self.process.send_signal(number)
+
+
+def until_or_exit(
+    commands: Collection[Command], condition: Callable[[], object], what: str, every: float = 0.05
+) -> None:
+    """Poll until a condition holds. Fail as soon as all of the commands that could fulfill it have exited."""
+
+    def holds() -> object:
+        if any(command.process.poll() is None for command in commands):
+            return condition()
+        outcomes = [f"exit code {command.wait()}:\n{command.shown}" for command in commands]
+        assert condition(), "\n".join([f"all commands exited while the test was waiting for: {what}", *outcomes])
+        return True
+
+    until(holds, what, TIMEOUT, every)
 
 
 class Sandbox:

@@ -6,8 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from support.agents import until
-from support.launchers import Command, Sandbox
+from support.launchers import Command, Sandbox, until_or_exit
 from support.timeouts import TIMEOUT
 
 SCRIPT = Path(__file__).parent / "scripts" / "scripted_rank.py"
@@ -18,7 +17,8 @@ READY = "ready for fast restarts"
 
 def wait_for_worker_process(sandbox: Sandbox, job: str, worker: str) -> None:
     """Wait until a node has joined the job and forked the process of a worker."""
-    until(lambda: sandbox.pids(f"reknit worker {job}/{worker}"), f"the process of {worker}", TIMEOUT, 0.2)
+    title = f"reknit worker {job}/{worker}"
+    until_or_exit(sandbox.commands, lambda: sandbox.pids(title), f"the process of {worker}", 0.2)
 
 
 class RestartJob:
@@ -34,7 +34,8 @@ class RestartJob:
         """Wait until all ranks of an attempt have started, and return and delete what they recorded."""
         files = [self.sandbox.directory / f"started-{restarts}-{size}-{rank}.json" for rank in range(size)]
         try:
-            until(lambda: all(file.exists() for file in files), f"{size} ranks after {restarts} restarts", TIMEOUT)
+            what = f"{size} ranks after {restarts} restarts"
+            until_or_exit(self.sandbox.commands, lambda: all(file.exists() for file in files), what)
         except AssertionError as error:
             raise AssertionError("\n".join([str(error), *(c.shown for c in self.sandbox.commands)])) from None
         records = [json.loads(file.read_text()) for file in files]

@@ -21,8 +21,7 @@ from typing import Any
 
 import psutil
 
-from support.agents import until
-from support.launchers import Command, Sandbox
+from support.launchers import Command, Sandbox, until_or_exit
 from support.runs.step_notes import SCRIPT, STEPS_PER_EPOCH, Step, StepLog, baseline_digests
 from support.timeouts import TIMEOUT
 
@@ -103,7 +102,7 @@ class Job:
             return stepped >= set(workers) and computing >= set(workers if slots is None else slots)
 
         with self._with_diagnostics():
-            until(lambda: bool(self.steps()) and is_training(), f"{sorted(workers)} train", TIMEOUT)
+            until_or_exit(self.sandbox.commands, lambda: self.steps() and is_training(), f"{sorted(workers)} train")
 
     def pid(self, worker: str) -> int:
         """Return the pid of the process that completed the worker's latest step."""

@@ -11,6 +11,7 @@ import msgspec
 import psutil
 
 from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
+from reknit.checkpoint.run_record import FENCED
 from reknit.config import child_process_env
 from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.probes import (
@@ -138,8 +139,8 @@ def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoi
     assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
 
 
-def test_simultaneous_launches_write_and_resume_separate_runs(sandbox: Sandbox) -> None:
-    """The second launch resumes the first one's run while that is still training. The first one commits last."""
+def test_second_launch_of_a_job_keeps_the_first_from_committing(sandbox: Sandbox) -> None:
+    """The second launch resumes the first one's run while that is still training."""
     sandbox.script("train.py", TRAINING)
 
     def launch(home: str) -> tuple[Command, str]:
@@ -155,12 +156,13 @@ def test_simultaneous_launches_write_and_resume_separate_runs(sandbox: Sandbox) 
     assert not events(sandbox, "t", "checkpoint.restored")
     second, second_run = launch("-b")
     assert second_run != first_run == record(sandbox)["resume_run"]
-    for command in (second, first):
-        command.signal(signal.SIGINT)
-        assert command.wait(TIMEOUT) == 130, command.shown
-    assert manifests(sandbox)[0].run == first_run
+    assert first.wait(TIMEOUT) == 1, first.shown
+    assert FENCED in first.shown
+    second.signal(signal.SIGINT)
+    assert second.wait(TIMEOUT) == 130, second.shown
 
-    latest = next(manifest for manifest in manifests(sandbox) if manifest.run == second_run)
+    latest = manifests(sandbox)[0]
+    assert latest.run == second_run
     third, _ = launch("-c")
     assert latest.checkpoint in third.shown
 

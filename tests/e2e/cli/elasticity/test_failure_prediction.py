@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from support.agents import until
-from support.launchers import Sandbox
+from support.launchers import Sandbox, until_or_exit
 from support.runs.jobs import Job
 from support.runs.step_notes import SCRIPT
 from support.timeouts import TIMEOUT
@@ -26,7 +26,7 @@ def leak(ring):
         if pages * os.sysconf("SC_PAGE_SIZE") > {LIMIT_MIB} << 20:
             os.kill(os.getpid(), signal.SIGKILL)
 '''
-LEAKY = SCRIPT.replace("\nstate = reknit.State(", f"{LEAK}\n\nstate = reknit.State(").replace(
+LEAKY = SCRIPT.replace("\nwith reknit.join(", f"{LEAK}\n\nwith reknit.join(").replace(
     "        optimizer.step()\n", "        optimizer.step()\n        leak(ring)\n"
 )
 
@@ -36,7 +36,7 @@ def test_leaking_worker_is_replaced_without_interrupting_a_step(sandbox: Sandbox
     job.up()
     for node in "ab":
         job.node(node, "--ring", "--nnodes", "2", "--predict-failures", "act", "--memory", str(LIMIT_MIB))
-    until(lambda: any(step.worker == "a-1" for step in job.steps()), "the replacement", TIMEOUT, every=0.5)
+    until_or_exit(sandbox.commands, lambda: any(step.worker == "a-1" for step in job.steps()), "the replacement")
     job.wait_until_training({"a-1", "b-0"})
     (drain,) = job.events("job.drain")
     assert (drain["target"], drain["replace"], drain["alert"]) == ("a-0", True, "memory-low/a-0/1")
