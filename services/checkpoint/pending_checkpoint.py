@@ -43,7 +43,7 @@ class PendingCheckpoint:
     costs: Mapping[str, float] = dataclasses.field(default_factory=dict)
     """Seconds for which the checkpoint blocked training on each worker."""
     fault: str = ""  # Why the checkpoint cannot be completed; empty if it can.
-    obsolete: bool = False  # The run has restored a state before any worker reported on it or was lost.
+    obsolete: bool = False  # The run resumed before any worker reported on this checkpoint or was lost.
 
 
 def mark_workers_unavailable(

@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import dataclasses
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from reknit.bus.bus import Bus, Received
@@ -93,32 +93,25 @@ def run_service(job: str) -> str:
     return f"run-{job}"
 
 
-async def responding_nodes(
-    bus: Bus, job: str, nodes: Sequence[str], *, within: float = _REPLY_TIMEOUT, once: Collection[str] = ()
-) -> set[str]:
-    """Return the subset of `nodes` on which `reknit run` responds to a ping in time. See `ping_all` for `once`."""
-    return await ping_all(bus, {node: (run_service(job), node) for node in nodes}, within, once=once)
+async def responding_nodes(bus: Bus, job: str, nodes: Sequence[str], *, within: float = _REPLY_TIMEOUT) -> set[str]:
+    """Return the subset of `nodes` on which `reknit run` responds to a ping in time."""
+    return await ping_all(bus, {node: (run_service(job), node) for node in nodes}, within)
 
 
-async def ping_all(
-    bus: Bus, requests: Mapping[str, tuple[str, str]], within: float, *, once: Collection[str] = ()
-) -> set[str]:
+async def ping_all(bus: Bus, requests: Mapping[str, tuple[str, str]], within: float) -> set[str]:
     """Ping several services concurrently, and return the keys of those that reply in time.
 
-    Each value of `requests` is a pair of a service name and an endpoint name. While a service is not subscribed, its
-    ping is repeated, unless its key is in `once`.
+    Each value of `requests` is a pair of a service name and an endpoint name.
     """
 
-    async def replies_to(key: str, service: str, request_name: str) -> bool:
+    async def replies_to(service: str, request_name: str) -> bool:
         try:
-            if key in once:
-                return await bus.ask(service, request_name, timeout=within) is not None
             await bus.request(service, request_name, timeout=within)
         except ControlPlaneUnreachable:
             return False
         return True
 
-    replies = await asyncio.gather(*(replies_to(key, *how) for key, how in requests.items()))
+    replies = await asyncio.gather(*(replies_to(*how) for how in requests.values()))
     return {name for name, replied in zip(requests, replies, strict=True) if replied}
 
 

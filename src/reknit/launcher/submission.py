@@ -20,7 +20,7 @@ from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.run_record import is_marked, mark_directory, read_record
 from reknit.config.home import JobDirectory
-from reknit.events import JobFinished, JobScaled, JobSubmitted, WorldChanged
+from reknit.events import JobFinished, JobScaled, JobSubmitted
 from reknit.run import lifecycle, resume
 from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.run.resume import RunRecord
@@ -78,7 +78,7 @@ async def enter(
             or run_state.mode == "ring"
             or await has_live_launcher(bus, order.job, order.node, run_state)
         )
-        others = await live_nodes(bus, order.job, run_state) if run_state.open else set()
+        others = await responding_nodes(bus, order.job, run_state.nodes) if run_state.open else set()
         decision = await _decide(order, run_state, joining, others | directory.claimed(), attended=attended)
         if isinstance(decision, ExitDecision):
             assert run_state.spec is not None
@@ -169,17 +169,6 @@ async def _decide(
     if interrupted and same_directory and resume.is_outdated(run_state, await asyncio.to_thread(_record, order)):
         return StartDecision(order.spec, run_state.seq, gives_up=run_state.run)
     return lifecycle.decide_join(order.job, run_state, joining, alive, attended=attended)
-
-
-async def live_nodes(bus: Bus, job: str, run_state: lifecycle.RunState) -> set[str]:
-    """Return the nodes of an unfinished run whose launchers reply.
-
-    A launcher that is not subscribed may be reconnecting to the broker, so its ping is repeated until a timeout. A node
-    that the ring trains without is pinged only once. Otherwise each lost node would delay its own replacement.
-    """
-    latest = await bus.last(job, WorldChanged) if run_state.mode == "ring" else None
-    world = latest.event if latest is not None and isinstance(latest.event, WorldChanged) else None
-    return await responding_nodes(bus, job, run_state.nodes, once=lifecycle.nodes_outside_ring(run_state, world))
 
 
 async def has_live_launcher(bus: Bus, job: str, node: str, run_state: lifecycle.RunState) -> bool:

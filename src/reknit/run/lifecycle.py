@@ -24,7 +24,6 @@ from reknit.events import (
     JobSubmitted,
     Logged,
     Mode,
-    WorldChanged,
 )
 from reknit.runtime.errors import Unauthorized, UsageError
 
@@ -257,13 +256,6 @@ def decide_join(
     if not like_torchrun and not (run_state.mode == "restart" and spec.max_nodes > 1):  # Otherwise it waits as a spare.
         _check_capacity(job, spec, alive)
     return JoinDecision(spec, node, interrupted, wanted if newer else 0)
-
-
-def nodes_outside_ring(run_state: RunState, world: WorldChanged | None) -> set[str]:
-    """Return the nodes that belong to the run but have no worker in its latest membership."""
-    if world is None or world.run != run_state.run or world.status != "running":
-        return set()
-    return set(run_state.nodes) - {member.node for member in world.members}
 
 
 def check_adoption(job: str, run_state: RunState, joining: JoiningNode) -> None:

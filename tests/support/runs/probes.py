@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from support.agents import until
-from support.launchers import Command, Sandbox
+from support.launchers import Command, Sandbox, until_or_exit
 from support.timeouts import TIMEOUT
 
 T = TypeVar("T")
@@ -100,5 +100,5 @@ def wait_for_steps(run: Command, count: int = 1) -> None:
 
 def _wait_for_output(run: Command, condition: Callable[[], bool]) -> None:
     with contextlib.suppress(AssertionError):
-        until(lambda: condition() or run.process.poll() is not None, "the script's output", TIMEOUT, every=0.05)
+        until_or_exit([run], condition, "the script's output")
     assert condition(), run.shown

@@ -41,11 +41,11 @@ class BufferPool:
         with self._lock:
             self._free += (buffer for buffer in buffers if buffer.nbytes == self._shape.nbytes)
 
-    def preallocate(self, count: int = _RESERVE) -> None:
-        """Allocate and touch buffers until `count` are free, so that the training thread incurs no page faults."""
-        for _ in range(count):
+    def preallocate(self) -> None:
+        """Allocate and touch spare buffers in advance, so that the training thread incurs no page faults."""
+        for _ in range(_RESERVE):
             with self._lock:
-                if len(self._free) >= count:
+                if len(self._free) >= _RESERVE:
                     return
             buffer = self._allocate()
             torch.from_numpy(buffer).zero_()  # This releases the GIL.

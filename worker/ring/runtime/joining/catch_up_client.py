@@ -37,8 +37,6 @@ _MAX_BACKOFF = 30.0
 _BACKOFF_RESET = 60.0
 """Seconds after which a restart of the catch-up no longer increases the backoff delay."""
 _POLL_INTERVAL = 0.05
-_STEP_BUFFERS = 3
-"""The number of buffers that every active worker uses in a step: the previous result, one sum and the new result."""
 _log = log.get("candidate")
 
 
@@ -164,8 +162,6 @@ class CatchUpClient:
 
     def _run(self) -> None:
         lower_thread_priority()
-        if self._driver.state.training_step is None:
-            self._preallocate()
         failed = gaps = 0
         while (task := self._next_task(failed)) is not None:
             order, generation, ending = task
@@ -191,13 +187,6 @@ class CatchUpClient:
                     self._restart("the received state does not match the results from the catch-up source")
                 elif failed % len(order) == 0:
                     self._pause(_RETRY_DELAY)
-
-    def _preallocate(self) -> None:
-        """Allocate the buffers of a step, because the ring would wait for their page faults after the admission."""
-        with contextlib.suppress(MemoryError, RuntimeError):  # The thread that needs a buffer reports the error.
-            for count in range(1, _STEP_BUFFERS + 1):
-                if self._running:  # `stop` waits for this thread.
-                    self._driver.pool.preallocate(count)
 
     def _next_task(self, failed: int) -> tuple[list[Member], int, bool] | None:
         """Wait until this worker needs to request all-reduce results from a peer in order to catch up.

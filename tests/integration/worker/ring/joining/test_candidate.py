@@ -62,14 +62,6 @@ def test_concurrent_joining_workers_catch_up_from_different_sources(fake_run):
     assert len({c.client.source for c in several}) > 1
 
 
-def test_joining_worker_has_the_buffers_of_a_step_when_it_has_caught_up(fake_run):
-    fake_run.advance(3)
-    c = fake_run.add_joining()
-    fake_run.follow(c)
-    fake_run.caught_up(c)
-    assert len(c.driver.pool._free) == 3
-
-
 def test_joining_worker_catches_up_with_paused_job(fake_run):
     fake_run.advance(3)
     c = fake_run.add_joining()
