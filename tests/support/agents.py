@@ -30,6 +30,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.runtime.errors import ControlPlaneUnreachable
+from support import background
 from support.timeouts import TIMEOUT
 
 E = TypeVar("E")
@@ -38,12 +39,16 @@ PRELOAD_DIRECTORY = Path(__file__).with_name("agent_preload")
 
 
 def until(condition: Callable[[], E | None], what: str, seconds: float = TIMEOUT, every: float = 0.01) -> E:
-    """Poll until the condition returns a truthy value, and return that value."""
+    """Poll until the condition returns a truthy value, and return that value.
+
+    The wait fails as soon as all programs in the background have exited.
+    """
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
-        value = condition()
-        if value:
+        outcomes = background.outcomes_if_all_exited()  # The condition must see everything that they did.
+        if value := condition():
             return value
+        assert not outcomes, "\n".join([f"all programs exited while the test was waiting for: {what}", *outcomes])
         time.sleep(every)
     raise AssertionError(f"timed out after {seconds:g} s waiting for: {what}")
 
@@ -131,8 +136,21 @@ class AgentUnderTest:
         """Return the agent's stdout followed by its stderr."""
         return self.out.read_text(errors="replace") + self.err.read_text(errors="replace")
 
+    def _until(self, condition: Callable[[], E | None], what: str, seconds: float) -> E:
+        def holds() -> E | None:
+            code = None if self.process is None else self.process.poll()
+            value = condition()
+            # After a kill, another process still reports the agent's death.
+            assert value or code is None or code < 0, f"the agent exited with code {code} before {what}"
+            return value
+
+        try:
+            return until(holds, what, seconds)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.output()}") from None
+
     def wait_for_output(self, text: str, seconds: float = TIMEOUT) -> None:
-        until(lambda: text in self.output(), f"{text!r} in the agent's output", seconds)
+        self._until(lambda: text in self.output(), f"{text!r} in the agent's output", seconds)
 
     def log(self, worker: str = "w0-0") -> str:
         return (self.directory / "logs" / f"{worker}.log").read_text(errors="replace")
@@ -166,12 +184,9 @@ class AgentUnderTest:
 
     def event(self, kind: type[E], number: int = 1, seconds: float = TIMEOUT) -> E:
         """Wait until `number` events of the given type exist, and return the last of them."""
-        try:
-            return until(
-                lambda: (self.events(kind) + [None] * number)[number - 1], f"{number} {kind.__name__}", seconds
-            )
-        except AssertionError as error:
-            raise AssertionError(f"{error}\n{self.output()}") from None
+        return self._until(
+            lambda: (self.events(kind) + [None] * number)[number - 1], f"{number} {kind.__name__}", seconds
+        )
 
     def started(self, number: int = 1) -> WorkerStarted:
         return self.event(WorkerStarted, number)

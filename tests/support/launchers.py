@@ -16,6 +16,7 @@ from typing import Any
 
 import psutil
 
+from support import background
 from support.agents import until
 from support.timeouts import TIMEOUT
 
@@ -51,6 +52,15 @@ class Command:
         ]
         for thread in self._threads:
             thread.start()
+        self._sandbox = sandbox
+        background.unawaited.add(self._outcome)
+        sandbox.cleanup.callback(background.unawaited.discard, self._outcome)
+
+    def _outcome(self) -> str | None:
+        if self.process.poll() is None or self._sandbox.processes():
+            return None
+        self._settle(2.0)
+        return f"exit code {self.process.returncode}:\n{self.shown}"
 
     def _read(self, stream: Any, lines: list[str]) -> None:
         for line in stream:
@@ -77,6 +87,7 @@ class Command:
             code = self.process.wait(within)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"still running after {within} s:\n{self.shown}") from None
+        background.unawaited.discard(self._outcome)
         self._settle(2.0)
         return code
 
@@ -112,6 +123,7 @@ class Sandbox:
         self.env = {k: v for k, v in os.environ.items() if not k.startswith(("REKNIT_", "PET_"))}
         self.env |= {"REKNIT_HOME": str(self.home), "NO_COLOR": "1"}
         self.commands: list[Command] = []
+        self.cleanup = contextlib.ExitStack()
 
     def script(self, name: str, text: str) -> Path:
         file = self.directory / name
@@ -164,6 +176,7 @@ class Sandbox:
         assert not self.processes(), "processes are still running"
 
     def clean(self) -> None:
+        self.cleanup.close()
         deadline = time.monotonic() + 10.0
         while (left := self.processes()) and time.monotonic() < deadline:
             for pid in left:

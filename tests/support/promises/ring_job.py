@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 import psutil
 
+from support import background
 from support.launchers import Command, Sandbox
 from support.promises.plain_loop import PlainLoop
 from support.promises.workload import ENDLESS
@@ -146,9 +147,11 @@ class RingJob:
         assert not self._timed_out, "an earlier test of this job timed out"
         deadline = time.monotonic() + TIMEOUT
         while time.monotonic() < deadline:
+            outcomes = background.outcomes_if_all_exited()
             self._refresh()
             if value := condition():
                 return value
+            assert not outcomes, "\n".join([f"all programs exited while the test was waiting for: {what}", *outcomes])
             completed = max((record["step"] + 1 for record in self.steps()), default=0)
             os.truncate(self._gate, max(completed + 1, self._gate.stat().st_size))
             time.sleep(0.12)
