@@ -69,6 +69,11 @@ class BusThread:
         return self._bus.client_id if self._bus is not None else 0
 
     @property
+    def event_log_id(self) -> str:
+        """The `Bus.event_log_id` of the latest connection. It remains available while the broker is unreachable."""
+        return self._bus.event_log_id if self._bus is not None else ""
+
+    @property
     def connected(self) -> bool:
         """Whether the client is currently connected to the broker."""
         return self._bus is not None and self._bus.connected

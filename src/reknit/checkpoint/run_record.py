@@ -15,7 +15,7 @@ import contextlib
 import json
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -59,12 +59,13 @@ async def record_start(
     directory = await asyncio.to_thread(_job_directory, spec, job)
     while True:
         number = await asyncio.to_thread(_latest_number, directory)
-        with contextlib.suppress(CheckpointError):  # The new record supersedes a damaged one.
+        with contextlib.suppress(CheckpointError):  # The new record supersedes a damaged or unreadable one.
             record = await asyncio.to_thread(_read, _path(directory, number))
             if record is not None and record.run == spec.run and (record.completed or record.event_log == event_log):
                 return
-        if await asyncio.to_thread(is_fenced, directory.parent, job, spec.run, event_log):
-            return
+        with contextlib.suppress(CheckpointError):
+            if await asyncio.to_thread(is_fenced, directory.parent, job, spec.run, event_log):
+                return
         if await latest_run() != spec.run:
             return
         record = msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
@@ -80,26 +81,36 @@ def is_fenced(root: StoragePath, job: str, run: str, event_log: str) -> bool:
     of the run names replaces a lost one, and is not fenced.
 
     Raises:
-        CheckpointError: If the records cannot be listed.
+        CheckpointError: If the records cannot be read.
         StoreUnreachable: If the object store is unreachable.
     """
-    records = _readable_records(root / job)
-    latest = next(records, None)
-    if latest is None or latest.event_log == event_log:
+    successors = _successors(_undamaged_records(root / job), run, event_log)
+    if not successors:
         return False
-    own = next((old for old in records if (old.run, old.event_log) == (run, event_log)), None)
-    if own is None or (own.first_run or own.run) != (latest.first_run or latest.run):
-        return False
-    saved = (one.manifest.run for one in list_manifests(root, job) if one.manifest is not None)
-    return latest.run == run or latest.run in saved
+    return run in successors or any(
+        one.manifest.run in successors for one in list_manifests(root, job) if one.manifest is not None
+    )
 
 
-def _readable_records(directory: StoragePath) -> Iterator[RunRecord]:
+def _successors(latest_first: Iterable[RunRecord], run: str, event_log: str) -> set[str]:
+    """Return the runs of the same lineage that other event logs have recorded since `event_log` recorded `run`."""
+    later: list[RunRecord] = []
+    for record in latest_first:
+        if record.event_log != event_log:
+            later.append(record)
+        elif record.run == run:
+            return {one.run for one in later if (one.first_run or one.run) == (record.first_run or record.run)}
+    return set()
+
+
+def _undamaged_records(directory: StoragePath) -> Iterator[RunRecord]:
     """Yield the numbered records of a job that are not damaged, starting with the latest."""
     for number in range(_latest_number(directory), 0, -1):
         try:
             record = _read(_path(directory, number))
-        except CheckpointError:
+        except CheckpointError as error:
+            if isinstance(error.__cause__, OSError):
+                raise  # The record may be the one that fences the caller.
             continue
         if record is not None:
             yield record

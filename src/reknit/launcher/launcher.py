@@ -400,12 +400,13 @@ class Launch:
         """Stop this node if no agent restores its run after the event log was lost. Other nodes would wait for it."""
         run = self._spec.run
         # Counting the checks gives the agents their time even if this node was frozen or disconnected in between.
-        for _ in range(round(REPUBLISH_TIMEOUT / _RESTORATION_CHECK_INTERVAL)):
-            try:
-                if await latest_run(bus, self._order.job) == run:
+        checks, event_log = round(REPUBLISH_TIMEOUT / _RESTORATION_CHECK_INTERVAL), bus.event_log_id
+        while checks:
+            with contextlib.suppress(ReknitError):
+                # The loss of another event log starts its own check.
+                if await latest_run(bus, self._order.job) == run or bus.event_log_id != event_log:
                     return
-            except ReknitError:
-                return  # The check starts again if the next broker lacks the events too.
+                checks -= 1
             await asyncio.sleep(_RESTORATION_CHECK_INTERVAL)
         if run == self._spec.run and not self._observer.over.is_set():
             self._fatal = f"the broker has lost the events of run {run}, and no node has restored them"
@@ -518,11 +519,10 @@ class Launch:
         self._screen.status("")
         seen, seconds = self._observer, time.monotonic() - self._started
         ending = RunSummary(outcome, reason, seconds, seen.status, seen.failures, proof, self._agent_code, self._fatal)
-        for text, color in [
-            *final_summary(ending),
-            *next_steps(seen.status, outcome),
-            *goodput_line(seen.timeline, seen.status),
-        ]:
+        summary = [*final_summary(ending), *next_steps(seen.status, outcome)]
+        goodput = goodput_line(seen.timeline, seen.status)
+        # People and schedulers look for the cause of a failure at the end of the output.
+        for text, color in [*goodput, *summary] if outcome == "failed" else [*summary, *goodput]:
             self._screen.note(text, color)
 
     async def _wait_for_other_nodes(self, bus: Bus, outcome: str) -> None:

@@ -133,7 +133,7 @@ async def adopt(bus: Bus, order: LaunchSpec, node: str, run: str, screen: Screen
         ControlPlaneUnreachable: If the nodes of that run do not republish it.
     """
     deadline = time.monotonic() + REPUBLISH_TIMEOUT
-    while (run_state := await _read_lifecycle(bus, order.job, screen)).run != run:
+    while (run_state := lifecycle.run_state_of(await bus.backlog(job=order.job, areas=["job", "node"]))).run != run:
         if time.monotonic() > deadline:
             raise ControlPlaneUnreachable(
                 f"the nodes of run {run} did not restore its events", hint="run the command again"
@@ -145,7 +145,7 @@ async def adopt(bus: Bus, order: LaunchSpec, node: str, run: str, screen: Screen
     joining = JoiningNode(order.spec, node, True, order.identity, order.rendezvous)
     lifecycle.check_adoption(order.job, run_state, joining)
     others = await responding_nodes(bus, order.job, [other for other in run_state.nodes if other != node])
-    lifecycle.decide_join(order.job, run_state, joining, others)  # This checks the secret, the arguments and the size.
+    lifecycle.decide_join(order.job, run_state, joining, others)  # The checks for any joining node also apply.
     screen.note(f"node {node} is joining run {run}, which has continued on other nodes", "yellow")
     if warning := await asyncio.to_thread(check_shared_checkpoint_dir, run_state.spec, order.job):
         screen.note(warning, "yellow")

@@ -15,6 +15,7 @@ from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import is_fenced, read_record, record_completion, record_start
 from reknit.events import JobSubmitted
 from reknit.run.resume import RunRecord
+from reknit.runtime.errors import CheckpointError
 
 
 class Job:
@@ -85,6 +86,20 @@ async def test_event_log_is_fenced_once_its_run_has_moved_to_another_one(job: Jo
     assert not job.is_fenced("run", "old")
     await job.submit("run", "new")
     assert [job.is_fenced("run", event_log) for event_log in ("old", "new", "recreated")] == [True, False, False]
+
+
+async def test_unrelated_run_does_not_lift_the_fence(job: Job) -> None:
+    for run, event_log in (("run", "old"), ("run", "new"), ("unrelated", "third")):
+        await job.submit(run, event_log)
+    assert [job.is_fenced("run", event_log) for event_log in ("old", "new")] == [True, False]
+
+
+async def test_read_error_does_not_lift_the_fence(tmp_path: Path) -> None:
+    job = Job(str(tmp_path))
+    await job.submit("run", "old")
+    (tmp_path / "job/run-records/00000002.json").mkdir()
+    with pytest.raises(CheckpointError, match="Is a directory"):
+        job.is_fenced("run", "old")
 
 
 async def test_fenced_side_does_not_complete_the_run(job: Job) -> None:

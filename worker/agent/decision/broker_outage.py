@@ -114,11 +114,14 @@ def missing_events(known: EventCache, stored: Iterable[Event], *, leaving: bool 
         return ()
     runs: dict[str, bool] = {}
     saved: set[str] = set()
+    successors: set[str] = set()
     latest = 0
     for event in stored:
         match event:
             case JobSubmitted(run=run):
                 runs.setdefault(run, True)
+                if event.resume_run == known.run:
+                    successors.add(run)
             case CheckpointCommitted(checkpoint=checkpoint):
                 saved.add(run_of(checkpoint))
             case JobFinished(run=run):
@@ -130,8 +133,8 @@ def missing_events(known: EventCache, stored: Iterable[Event], *, leaving: bool 
         return ()
     if runs.get(known.run) is False or (others and leaving):
         return ()
-    if saved.intersection(others):
-        return (JobFinished(run=known.run, outcome="stopped", reason=f"run {others[-1]} has replaced this run"),)
+    if newer := [run for run in runs if run in saved and (run in others or run in successors)]:
+        return (JobFinished(run=known.run, outcome="stopped", reason=f"run {newer[-1]} has replaced this run"),)
     why = f"run {known.run} of this job is still active; its event log was lost"
     missing: list[Event] = [JobFinished(run=run, outcome="stopped", reason=why, successor=known.run) for run in others]
     if others or known.run not in runs:  # Services that have followed another run have ignored this one.

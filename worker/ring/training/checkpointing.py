@@ -84,6 +84,7 @@ class Checkpointer:
         digests: The digests that a copy must match, or None if the workers do not compare their weights.
         export_script: Returns the serialized ``ScriptState``.
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
+        event_log: Returns the ID of the event log, which fences the commits that bypass the broker.
         done: The number of completed steps in a state that the script has loaded itself.
 
     Attributes:
@@ -102,6 +103,7 @@ class Checkpointer:
         *,
         export_script: Callable[[], bytes] = bytes,
         export_ledger: Callable[[], bytes] = bytes,
+        event_log: Callable[[], str] = str,
         done: int = 0,
     ) -> None:
         context = driver.context
@@ -115,7 +117,7 @@ class Checkpointer:
         self._agreed_digests: tuple[int, int, int] = (-1, 0, 0)
         self._worker = context.worker
         self._driver = driver
-        self._offline = OfflineCommitter(driver, done)
+        self._offline = OfflineCommitter(driver, done, event_log)
         self._post = self._offline.report
         self._tracked = tracked
         self._snapshotter = snapshotter
@@ -483,8 +485,9 @@ _log = log.get("checkpoint")
 class OfflineCommitter:
     """Commits the checkpoints that are written without the broker, and publishes the progress of all others."""
 
-    def __init__(self, driver: RingDriver, done: int) -> None:
+    def __init__(self, driver: RingDriver, done: int, event_log: Callable[[], str]) -> None:
         self._driver = driver
+        self._event_log = event_log
         self._done = done  # The steps in a state that the script has loaded itself have no ledger records.
         self._files: dict[str, dict[int, CheckpointWritten]] = {}
 
@@ -521,7 +524,7 @@ class OfflineCommitter:
         listed = list_manifests(root, context.job)
         lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
         parent = next((item.manifest for item in lineage if item.manifest is not None), None)
-        manifest = commit(root, self._draft(files, parent))
+        manifest = commit(root, self._draft(files, parent), self._event_log())
         print_notice(
             f"checkpoint of step {manifest.step} written without the broker: {root / context.job / manifest.directory}"
         )

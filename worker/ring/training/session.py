@@ -215,6 +215,7 @@ class Session:
             (digests.weights, digests.optimizers) if context.verify_weights else None,
             export_script=script_state.export,
             export_ledger=driver.ledger.export,
+            event_log=lambda: "" if bus is None else bus.event_log_id,
             done=done,
         )
         restorer = Restorer(driver, tracked, flat, schedule, memory_snapshots=checkpointer.memory, bus=bus, done=done)

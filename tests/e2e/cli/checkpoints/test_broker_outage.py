@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import signal
 
 from reknit.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests, verify
+from reknit.checkpoint.run_record import FENCED
 from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TRAINING, poll, steps_done, wait_for_steps
 from support.timeouts import TIMEOUT
@@ -46,3 +48,18 @@ def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:
     assert last.step >= steps, first.shown + second.shown
     assert last.parent == previous.checkpoint
     verify(root / "t" / last.directory)
+
+
+def test_workers_without_a_broker_stop_committing_when_another_broker_takes_over(sandbox: Sandbox) -> None:
+    root = sandbox.directory / "saved"
+    sandbox.script("train.py", TRAINING)
+    sandbox.call("up")
+    flags = ("--checkpoint-dir", str(root), "--checkpoint-every-seconds", "2")
+    run = sandbox.start("run", "--ring", "--job", "t", *flags, "train.py")
+    wait_for_steps(run)
+    kill_control_plane(sandbox)
+    run.until("written without the broker")
+
+    record = root / "t/run-records/00000001.json"
+    record.with_stem("00000002").write_text(json.dumps(json.loads(record.read_text()) | {"event_log": "another"}))
+    run.until(FENCED)

@@ -92,6 +92,16 @@ def test_run_is_stopped_if_the_run_that_replaced_it_has_a_checkpoint() -> None:
     assert missing_events(cache_of(*LOG), [*stored, end]) == ()
 
 
+def test_run_is_not_restored_after_the_run_that_resumed_it_has_completed() -> None:
+    stored = [
+        JobSubmitted(run="r2", script="train.py", resume=True, resume_run="r1"),
+        CheckpointCommitted(checkpoint="r2-1", step=5, path="", bytes=0, seconds=0),
+        JobFinished(run="r2", outcome="completed", reason=""),
+    ]
+    (end,) = missing_events(cache_of(*LOG), stored)
+    assert (end.run, end.outcome) == ("r1", "stopped")
+
+
 def test_restored_run_is_republished_after_another_run_that_appears_later() -> None:
     restored, other = missing_events(cache_of(*LOG), []), JobSubmitted(run="r2", script="train.py")
     end, *again = missing_events(cache_of(*LOG), [*restored, other])
