@@ -209,6 +209,9 @@ class Standbys:
         return record.standby_imports(recorded, shared=self.shared_modules, packages=packages, failed=self._failed)
 
     def _publish(self) -> None:
+        # All nodes keep only what the published records have in common, so an incomplete one would last for the run.
+        if not self._roles or not all(self._recordings[worker].has_started_up for worker in self._roles):
+            return
         if self._publishes and not self._has_published and (common := self._common_record()) is not None:
             self._has_published = True
             self._host.publish(ImportsRecorded(run=self._context.run, imports=msgpack_codec.encode(common)))
