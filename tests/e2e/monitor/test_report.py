@@ -64,7 +64,7 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
         return sandbox.start("run", *flags, str(SCRIPT), mode, env=sandbox.env | WITH_TORCH)
 
     first = start("a")
-    first.until(f"{mode} mode")
+    train(sandbox, first, 1)  # The script's timestamps cannot show an incident before the first step.
     second = start("b")
     pids = train(sandbox, first, 2)
     for _ in range(2):

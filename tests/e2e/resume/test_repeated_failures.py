@@ -46,6 +46,6 @@ channel.send(channel.to_agent(), channel.ResumeCompared(event))
 """,
     )
     job = sandbox.call("run", "--job", JOB, "train.py")
-    assert "resume differs after step 40" in job.err[-1]
+    assert "resume differs after step 40" in job.err[-2]  # The goodput follows.
     assert sandbox.json("status", "--job", JOB)["resume"]["mismatch"]["step"] == 40
     assert "resume-differs" in sandbox.call("alerts", "--all", "--job", JOB).shown

@@ -21,6 +21,7 @@ from reknit.links.peer_authentication import Hello, Refused
 from reknit.security.key_file import key_path, read_key
 from reknit.worker.state.snapshots import transfer
 from support.agents import until
+from support.job_events import JobEvents
 from support.keys import permission_violations
 from support.launchers import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
@@ -151,6 +152,9 @@ def assert_requires_tls(sandbox: Sandbox, agent: int) -> None:
     """Check that the agent rejects a snapshot request without TLS on every port, even with the job's secret."""
     key = read_key(str(key_path(sandbox.home / "secure")))
     addresses = [one.laddr for one in psutil.Process(agent).net_connections("tcp") if one.status == psutil.CONN_LISTEN]
+    [joined] = JobEvents(sandbox, "t").of("node.joined", node="a")
+    # The liveness port closes each connection without reading from it.
+    addresses = [address for address in addresses if f"{address.ip}:{address.port}" != joined["liveness"]]
     assert addresses
     hello = Hello("t", transfer.PURPOSE, 0, "b", 0, "a")
     for address in addresses:

@@ -157,9 +157,9 @@ def test_dashboard_rejects_requests_without_the_token_or_from_other_sites(job: S
 def test_rejected_peers_do_not_disturb_the_ring(job: SecuredJob) -> None:
     events = job.events()
     assert not [event for event in events if isinstance(event, RingBroken)]
-    # The processes start as ranks and then form one ring, which never changes.
+    # The workers form one ring, which never changes.
     modes = [event.mode for event in events if isinstance(event, WorldChanged) and event.status == "running"]
-    assert modes == ["restart", "ring"]
+    assert modes == ["ring"]
 
 
 def test_job_leaks_no_secret(job: SecuredJob) -> None:

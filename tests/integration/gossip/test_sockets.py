@@ -49,9 +49,11 @@ def abort(node: GossipTransport) -> None:
         node._alarm.cancel()
 
 
-@pytest.mark.parametrize("size", [100])
 @pytest.mark.slow
-def test_nodes_discover_each_other_and_remove_failed_nodes(size: int) -> None:
+def test_nodes_discover_each_other_and_remove_failed_nodes() -> None:
+    # A node suspends its timeouts while its timers are late, so the nodes must not saturate their common thread.
+    size = 20
+
     async def scenario() -> None:
         nodes = await start_nodes(size, FAST)
         try:

@@ -4,7 +4,7 @@ The argument is a JSON object that maps a name to a script's path and its enviro
 the directory of that name, where `stdout-RANK` receives its output. The scripts share the first script's process group,
 because a second group would read the first one's addresses from the launcher's store.
 """
-import contextlib, json, os, runpy, sys
+import atexit, contextlib, json, os, runpy, sys
 from pathlib import Path
 from unittest import mock
 import torch.distributed as dist
@@ -23,3 +23,6 @@ with mock.patch.multiple(dist, init_process_group=init_once, destroy_process_gro
             runpy.run_path(script, run_name="__main__")
         dist.barrier()
 dist.destroy_process_group()
+# The scripts' models keep the group's threads alive. If one releases a tensor while Python finalizes, torch aborts.
+atexit._run_exitfuncs()
+os._exit(0)
