@@ -10,6 +10,7 @@ from __future__ import annotations
 import datetime
 import functools
 import importlib
+import inspect
 import itertools
 import json
 import operator
@@ -417,7 +418,10 @@ def numa_query(mode: str, gpu: int) -> functools.partial[set[int]]:
     """Return the call that :func:`numa_cpus` makes, so that a probe can check it without a GPU."""
     binding = importlib.import_module("torch.numa.binding")
     options = binding.NumaOptions(affinity_mode=binding.AffinityMode(mode))
-    return functools.partial(binding._get_logical_cpus_to_bind_to, gpu_index=gpu, numa_options=options)
+    query = binding._get_logical_cpus_to_bind_to
+    # torch 2.14 has renamed the parameter.
+    name = "gpu_index" if "gpu_index" in inspect.signature(query).parameters else "device_index"
+    return functools.partial(query, numa_options=options, **{name: gpu})
 
 
 # ------------------------------------------------------------------------------------------------------------ Backends
