@@ -135,7 +135,7 @@ def _started(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
     members = set(world.members)
     used = {node for node, report in attempts.ready.items() if members.issuperset(report.members)}
     # If a node's processes changed while this event was being published, its agent does not start them.
-    outdated = {m.node: "its processes changed during the start" for m in members if m.node not in used}
+    outdated = {m.node: f"the processes on {m.node} have changed" for m in members if m.node not in used}
     planned = next(iter(outdated.values()), "")
     attempt = Attempt(
         world.generation,

@@ -251,7 +251,7 @@ class Agent:
     async def _restore_event_log(self, bus: Bus) -> None:
         """Republish the run's cached events after the broker has lost all or part of the event log."""
         self._has_lost_event_log = True
-        self._report("the broker restarted without the job's event log; restoring the log while training continues")
+        self._report("the broker restarted without the job's event log; restoring the log")
         try:
             count = await restore_event_log(bus, self._context.job, self._event_cache, leaving=self._is_leaving())
             if not self._event_cache.over:

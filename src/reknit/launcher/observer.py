@@ -101,7 +101,7 @@ class Observer:
         event, before = received.event, self.status
         self.status = apply_event(self.status, event, time.monotonic(), received.time, received.seq)
         self.failures.observe(event)
-        self.timeline = report_reducer.apply_event(self.timeline, event, self.status, received.stored)
+        self.timeline = report_reducer.apply_event(self.timeline, event, self.status, received.stored, received.source)
         if self.status.finished is not None and self.status.run == self.spec.run:
             self.over.set()
         if isinstance(event, JobFinished) and event.run == self.spec.run and event.successor:

@@ -310,7 +310,9 @@ def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
 
 
 def goodput_line(timeline: Timeline, status: Status) -> list[tuple[str, Color]]:
-    """Return the last line of `reknit run`, unless the job has not trained."""
+    """Return the goodput for the summary of `reknit run`, unless the job has not trained."""
+    if timeline.has_lost_events:
+        return [("  goodput: unknown, because the event log was lost during the job", "")]
     report = summarize(timeline, status)
     if not report["goodput"]:
         return []

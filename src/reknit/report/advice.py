@@ -24,6 +24,11 @@ def advise(report: dict[str, Any], incidents: Sequence[dict[str, Any]], *, node_
         node_count: The number of nodes that have taken part in the latest run.
     """
     advice = []
+    if report["has_lost_events"]:
+        advice.append(
+            "This report is incomplete, because the broker has lost its event log. It omits that outage, and may omit "
+            "everything before it. A separate control plane with a persistent disk keeps the history."
+        )
     if differing := [incident["number"] for incident in incidents if incident["resume"] == "differs"]:
         advice.append(
             f"The steps after incident {differing[0]} differed from the original ones, so State is probably "

@@ -3,7 +3,7 @@
 status, timeline = Status(job), Timeline()
 for r in await bus.backlog(job=job):
     status = reknit.status.reducer.apply_event(status, r.event, now=0.0)
-    timeline = apply_event(timeline, r.event, status, r.stored)
+    timeline = apply_event(timeline, r.event, status, r.stored, r.source)
 summarize(timeline, status)  # From report.summary.
 """
 
@@ -19,7 +19,7 @@ from .incident import FAILURES, Incident
 from .timeline import Timeline
 
 
-def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
+def apply_event(timeline: Timeline, event: Event, status: Status, at: float, source: str = "") -> Timeline:
     """Return the timeline after one event.
 
     Args:
@@ -27,6 +27,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
         event: The next event of the job.
         status: The status of the job after the event.
         at: The Unix time at which the broker stored the event.
+        source: The publisher of the event. An agent publishes a submission only to restore a lost event log.
     """
     if isinstance(event, JobSubmitted) and status.spec is event:
         timeline = _submitted(timeline, event, at)
@@ -36,6 +37,8 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
         timeline = _finished(timeline, event, status, at)
     else:
         timeline = (ring_mode if status.mode == "ring" else restart_mode).apply_event(timeline, event, status, at)
+    if isinstance(event, JobSubmitted) and source.startswith("agent/"):
+        timeline = dataclasses.replace(timeline, has_lost_events=True)
     # Services and users also publish events about a job that has no nodes.
     is_external = isinstance(event, Alert | AlertSilenced) or (isinstance(event, AgentLeft) and event.arrival > 0)
     return timeline if is_external else dataclasses.replace(timeline, latest=at)

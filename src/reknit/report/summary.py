@@ -70,6 +70,7 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
         "wall_seconds": wall,
         "goodput": seconds["training"] / wall if wall > 0 and not status.ringless else None,
         "goodput_is_upper_bound": not timeline.counts_steps,
+        "has_lost_events": timeline.has_lost_events,
         "seconds_without_nodes": sum(span.seconds for _, spans in divided for span in spans if not span.has_nodes),
         "phases": [
             {

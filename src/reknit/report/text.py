@@ -19,6 +19,8 @@ def explain_goodput(report: dict[str, Any]) -> str:
     text, queued = describe_goodput(report), report["seconds_without_nodes"]
     if report["goodput"] is None:
         return text
+    if report["has_lost_events"]:
+        return f"{text} for a part of the job, because the event log was lost"
     if 0 < queued < report["wall_seconds"]:
         share = report["goodput"] * report["wall_seconds"] / (report["wall_seconds"] - queued)
         text += f", or {share:.1%} without the {format_duration(queued)} in which the job had no nodes"

@@ -169,6 +169,7 @@ def test_replacement_joins_the_run_of_the_survivor(
     assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
     steps = job.steps()
     assert min(steps[2 * (LOST_AT + 1) :]) > LOST_AT - 2 * SNAPSHOT_EVERY
+    assert all("goodput: unknown" in node.shown for node in nodes), "\n\n".join(node.shown for node in nodes)
 
 
 @pytest.mark.slow

@@ -212,3 +212,11 @@ def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_kille
     assert (incident["kind"], incident["repeated_steps"]) == ("preemption", 20)
     assert seconds(incident)["repeated_steps"] == 20
     assert (report["seconds_without_nodes"], seconds(report)["training"]) == (401, 110)
+
+
+def test_report_says_that_it_is_incomplete_after_an_agent_has_restored_the_run() -> None:
+    job = Job()
+    assert not summarize(job.timeline, job.status)["has_lost_events"]
+    report = summarize(reducer.apply_event(Timeline(), job.status.spec, job.status, 1000, "agent/a"), job.status)
+    assert report["has_lost_events"]
+    assert "incomplete" in report["advice"][0]

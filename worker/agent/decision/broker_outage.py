@@ -48,8 +48,8 @@ class OutageReporter:
             return ""
         self._reported = True
         return (
-            "no connection to the broker: training and checkpoints continue, even if a worker dies; "
-            "if a node is lost, this node waits until the broker is back"
+            "no connection to the broker: training and checkpoints continue, but after the loss of a node (or, in "
+            "restart mode, of a rank) this node waits until the broker is back"
         )
 
 
