@@ -270,7 +270,23 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
         return failure or JobFinished(run=log_state.run, outcome="completed", reason="all ranks exited with code 0")
     if log_state.stop is not None:
         return JobFinished(run=log_state.run, outcome="stopped", reason=log_state.stop.reason or "a stop was requested")
-    return _start(state, now)
+    return _stop_unsupervised_ranks(state, now) or _start(state, now)
+
+
+def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged | None:
+    """Return an event that stops ranks which count as lost, but may still be running on a live node.
+
+    An attempt that agents have restored to an empty event log has such ranks. If one of them is blocked in a
+    collective, its node would never become ready again.
+    """
+    attempts = state.log_state.attempts
+    attempt = attempts.latest
+    if attempt is None or attempt.stopping or not attempt.planned:
+        return None
+    busy = {member.node for member in attempt.members if member.worker not in attempt.exits} - attempts.ready.keys()
+    if busy.isdisjoint(_live_nodes(state.log_state, state.local, now)):
+        return None
+    return _world(state, "paused", attempt.planned, planned=True)
 
 
 def _give_up(state: MembershipState, attempt: Attempt, failure: WorkerFailed, now: float) -> Proposal | None:

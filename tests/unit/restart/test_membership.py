@@ -158,6 +158,21 @@ def test_fixed_size_job_waits_for_a_replacement_and_keeps_ranks_on_their_nodes()
     assert cluster.layout == "ddbbcc"
 
 
+def test_blocked_ranks_are_stopped_when_their_attempt_is_restored_to_an_empty_event_log() -> None:
+    """All nodes are present at once, so no announcement of a missing node stops the ranks."""
+    restored = Cluster("ab").attempts[-1]
+    cluster = Cluster("", min_nodes=2, max_nodes=2)
+    cluster.desk.publish(restored)
+    cluster.desk.publish(AgentJoined(node="b", run="r", host="b", pid=1, nproc=2, again=5))
+    cluster.alive.append("b")
+    cluster.join("c")
+    cluster.wait(5)
+    assert [world.status for world in cluster.desk.events(WorldChanged)] == ["running", "paused"]
+    cluster.stop_others(0, 1)
+    cluster.ready("b")
+    assert (cluster.layout, cluster.failures) == ("ccbb", [])
+
+
 def test_attempt_is_not_completed_when_a_lost_node_returns_and_stops_its_ranks() -> None:
     cluster = Cluster("ab")
     cluster.desk.publish(AgentLeft(node="b", reason="no heartbeat"))
