@@ -63,6 +63,7 @@ class Resources:
         """Return a machine's processes, without those that may not have imported torch yet.
 
         In restart mode, a rank and the `TCPStore` process import torch only when all nodes are ready, at any age.
+        The agent opens the descriptors of its forkservers, standbys and snapshots only after that.
         A ring worker loads the S3 client only after it has reached the broker, which faults can delay.
         """
         cluster = self._cluster
@@ -72,7 +73,8 @@ class Resources:
             return machine.pids()
         if cluster.mode == "ring":
             return sorted(set(machine.pids()).difference(cluster.workers(machine)))
-        return [pid for pid, role in self._roles(machine).items() if role != "worker"]
+        starting = {"worker"} if cluster.observer.records.pids[machine.name] else {"worker", "agent"}
+        return [pid for pid, role in self._roles(machine).items() if role not in starting]
 
     def _roles(self, machine: Machine) -> dict[int, str]:
         assert machine.process is not None
