@@ -9,8 +9,8 @@ The systems alternate, each time in new processes and excluding warmup. Each run
 the CPU use of other processes. A ratio is the median over the undisturbed rounds, or over all rounds if fewer than two
 were undisturbed.
 
-The warmup excludes the preparation of reknit's standby processes, and the frequent redundant computations of the first
-steps.
+The warmup excludes the preparation of reknit's standby processes, and most redundant computations of the first steps.
+The transformer's steps are so long that its measurement includes some of them, such as those of steps 32 and 64.
 
     ratio_vs_ddp    For each worker count, reknit's samples per second divided by DDP's, with one micro-batch per
                     worker. This is the lowest ratio over all measured models.

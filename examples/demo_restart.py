@@ -17,8 +17,11 @@ from pathlib import Path
 import psutil
 
 SCRIPT = str(Path(__file__).resolve().with_name("level2_state.py"))
-REKNIT = [sys.executable, "-m", "reknit.cli", "run"]
-TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
+REKNIT = [sys.executable, "-m", "reknit.cli", "run", "--nproc-per-node=3"]
+# A thread of gloo occasionally aborts a rank while Python shuts down, which would fail the finished reference run.
+RUN_AND_EXIT = "import os, runpy, sys; variables = runpy.run_path(sys.argv[1], run_name='__main__'); os._exit(0)"
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=3", "--no-python"]
+REFERENCE = [*TORCHRUN, sys.executable, "-u", "-c", RUN_AND_EXIT]
 
 
 def kill_a_rank(launcher: int) -> None:
@@ -33,7 +36,7 @@ def train(launcher: list[str], home: str, *, kill: bool) -> str:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("REKNIT_", "PET_"))}
     environment |= {"REKNIT_HOME": home, "OMP_NUM_THREADS": "1"}
     lines = []
-    command = [*launcher, "--nproc-per-node", "3", SCRIPT]
+    command = [*launcher, SCRIPT]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as run:
         try:
             must_kill = kill
@@ -60,7 +63,7 @@ def main() -> int:
         print("Restart mode: a DDP script with reknit.State loses one of its three ranks.\n", flush=True)
         actual = train(REKNIT, home, kill=True)
         print("\nThe same script runs under torchrun, without failures.", flush=True)
-        expected = train(TORCHRUN, home, kill=False)
+        expected = train(REFERENCE, home, kill=False)
     print(f"\n  reknit, one kill      {actual}\n  torchrun, no failure  {expected}")
     print(f"  {'bitwise identical' if actual == expected else 'DIFFERENT'} ({time.monotonic() - start:.0f} s)\n")
     return 0 if actual == expected else 1
