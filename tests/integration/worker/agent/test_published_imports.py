@@ -1,4 +1,4 @@
-"""A node tells the others what the script imports only after the script has finished its imports."""
+"""An agent publishes the import record only after the script has finished its imports."""
 
 from __future__ import annotations
 
