@@ -55,17 +55,20 @@ async def record_start(
     `latest_run` reads the ID of the job's latest run from the event log. It is called after a number has been chosen.
     A later run can therefore only have that number or a higher one, and in the first case the file cannot be created.
     A run is recorded again if it has moved to another `event_log`, but not if that log is fenced.
+
+    Raises:
+        CheckpointError: If a record cannot be read or written.
+        StoreUnreachable: If the object store is unreachable.
     """
     directory = await asyncio.to_thread(_job_directory, spec, job)
     while True:
         number = await asyncio.to_thread(_latest_number, directory)
-        with contextlib.suppress(CheckpointError):  # The new record supersedes a damaged or unreadable one.
+        with contextlib.suppress(CheckpointError):  # The new record supersedes a damaged one.
             record = await asyncio.to_thread(_read, _path(directory, number))
             if record is not None and record.run == spec.run and (record.completed or record.event_log == event_log):
                 return
-        with contextlib.suppress(CheckpointError):
-            if await asyncio.to_thread(is_fenced, directory.parent, job, spec.run, event_log):
-                return
+        if await asyncio.to_thread(is_fenced, directory.parent, job, spec.run, event_log):
+            return
         if await latest_run() != spec.run:
             return
         record = msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
@@ -173,7 +176,12 @@ def _read(path: StoragePath) -> RunRecord | None:
         return msgspec.convert(json.loads(path.read_bytes()), RunRecord)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, msgspec.ValidationError) as error:
+    except OSError as error:
+        raise CheckpointError(
+            f"failed to read the record of a run, {path}: {error.strerror or error}",
+            hint="make the file readable, and repeat the command",
+        ) from error
+    except (ValueError, msgspec.ValidationError) as error:
         raise CheckpointError(
             f"failed to read the record of the job's latest run, {path}: {error}",
             hint="add --resume latest to resume from the latest checkpoint, or --resume never to start at step 0",

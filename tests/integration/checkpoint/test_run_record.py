@@ -100,6 +100,9 @@ async def test_read_error_does_not_lift_the_fence(tmp_path: Path) -> None:
     (tmp_path / "job/run-records/00000002.json").mkdir()
     with pytest.raises(CheckpointError, match="Is a directory"):
         job.is_fenced("run", "old")
+    with pytest.raises(CheckpointError, match="Is a directory"):
+        await job.submit("run", "old")
+    assert not (tmp_path / "job/run-records/00000003.json").exists()
 
 
 async def test_fenced_side_does_not_complete_the_run(job: Job) -> None:
