@@ -189,7 +189,7 @@ def _add_reduction_servers(metrics: MetricSet, job: str, summary: dict[str, Any]
 
 
 def _add_goodput(metrics: MetricSet, job: str, job_report: dict[str, Any]) -> None:
-    if job_report["goodput"] is None:
+    if job_report["goodput"] is None or job_report["has_lost_events"]:
         return
     help_text = "Share of the wall time that was training, from 0 to 1, over a run and the runs that it resumes."
     metrics.gauge("goodput_ratio", job_report["goodput"], help_text, job_name=job)

@@ -125,6 +125,14 @@ def test_goodput_and_lost_seconds_end_at_the_latest_heartbeat() -> None:
     assert samples(scrape(job))["reknit_goodput_ratio"] == found["reknit_goodput_ratio"]
 
 
+def test_goodput_is_omitted_after_the_event_log_was_lost() -> None:
+    job = MonitoredJob("w1-0", mode="ring")
+    job.advance(5)
+    assert "reknit_goodput_ratio" in samples(scrape(job))
+    job.state = dataclasses.replace(job.state, timeline=dataclasses.replace(job.state.timeline, has_lost_events=True))
+    assert not [name for name in samples(scrape(job)) if name.startswith(("reknit_goodput", "reknit_lost_seconds"))]
+
+
 def test_unknown_lost_seconds_are_omitted() -> None:
     job = MonitoredJob("w1-0", mode="restart")
     job.advance(5, commit=False)
