@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import signal
@@ -41,8 +42,10 @@ def test_ranks_and_standbys_are_bound_before_their_imports(sandbox: Sandbox, mon
     gpu = SimpleNamespace(pci_domain_id=0, pci_bus_id=0, pci_device_id=0)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: gpu)
+    cpus_of = binding._exclusive_get_logical_cpus_to_bind_to
+    (keyword,) = inspect.signature(cpus_of).parameters  # torch 2.14 renamed `gpu_index` to `device_index`.
     try:
-        expected = [sorted(binding._exclusive_get_logical_cpus_to_bind_to(gpu_index=index)) for index in range(2)]
+        expected = [sorted(cpus_of(**{keyword: index})) for index in range(2)]
     except (OSError, RuntimeError) as error:
         pytest.skip(f"needs two cores and a PCI device 0: {error}")
     (installed := sandbox.directory / "site-packages").mkdir()

@@ -13,6 +13,13 @@ def init_once(*args, init=dist.init_process_group, **kwargs):
     if not dist.is_initialized():
         init(*args, **kwargs)
 
+@atexit.register  # It runs after the exit handlers that the scripts register.
+def skip_finalization():
+    """gloo's threads can outlive the group. If one releases a tensor while Python finalizes, torch aborts."""
+    if has_finished:
+        os._exit(0)
+
+has_finished = False
 root, outputs = Path.cwd(), []  # The outputs stay open, because logging handlers keep references to them.
 with mock.patch.multiple(dist, init_process_group=init_once, destroy_process_group=lambda *_: None):
     for name, (script, variables) in json.loads(sys.argv[1]).items():
@@ -23,6 +30,4 @@ with mock.patch.multiple(dist, init_process_group=init_once, destroy_process_gro
             runpy.run_path(script, run_name="__main__")
         dist.barrier()
 dist.destroy_process_group()
-# The scripts' models keep the group's threads alive. If one releases a tensor while Python finalizes, torch aborts.
-atexit._run_exitfuncs()
-os._exit(0)
+has_finished = True
