@@ -473,6 +473,8 @@ class Launch:
             if code == 1:
                 await self._wait_for_agent_left()
             return finished.outcome, finished.reason
+        if others and self._fatal:
+            return "failed", f"{self._fatal}; the job may continue on {', '.join(sorted(others))}"
         if others:
             return ("drained" if code == 0 else "failed"), f"the job continues on {', '.join(sorted(others))}"
         end = finish_event(

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import socket
 from collections.abc import Iterator
 
+import psutil
 import pytest
 
 from support.agents import until
@@ -160,6 +162,24 @@ def test_node_fails_when_host_does_not_return(sandbox: Sandbox, port: int) -> No
     host.signal(signal.SIGKILL)
     assert other.wait(120) == 1, other.shown
     assert f":{port}" in "\n".join(other.err[-5:]), other.shown
+
+
+@pytest.mark.slow
+def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(sandbox: Sandbox, port: int) -> None:
+    on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=1", "--node=host")
+    other = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0", "--node=other", home="-b")
+    other.until("of 2 gate")
+
+    def kill_agent() -> bool:
+        for child in psutil.Process(other.process.pid).children():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if "reknit.worker.agent" in child.cmdline():
+                    child.kill()
+        return other.process.poll() is not None
+
+    until(kill_agent, "the launcher's exit")
+    assert other.wait() == 1, other.shown
+    assert any("agent" in line and "may continue on host" in line for line in other.err), other.shown
 
 
 def test_occupied_port_is_reported(sandbox: Sandbox, port: int) -> None:
