@@ -171,10 +171,10 @@ def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(
     other.until("of 2 gate")
 
     def kill_agent() -> bool:
-        for child in psutil.Process(other.process.pid).children():
+        for process in psutil.process_iter():
             with contextlib.suppress(psutil.NoSuchProcess):
-                if "reknit.worker.agent" in child.cmdline():
-                    child.kill()
+                if process.ppid() == other.process.pid and "reknit.worker.agent" in process.cmdline():
+                    process.kill()
         return other.process.poll() is not None
 
     until(kill_agent, "the launcher's exit")

@@ -146,7 +146,8 @@ def test_read_restores_missing_replica(cluster: Cluster) -> None:
     wait_until(
         lambda: all(cluster.nodes[owner].server._disk.find(name) for owner in owners), "both owners have the file"
     )
-    shutil.rmtree(cluster.nodes[owners[1]].directory)
+    # The node may still be writing to its directory, so the removal must be atomic.
+    cluster.nodes[owners[1]].directory.rename(cluster.directory / "lost")
     reader = next(node for node in (a, b, c) if node.context.node not in owners)
     shutil.rmtree(reader.directory, ignore_errors=True)
     reader.read(address)
