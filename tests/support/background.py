@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 
 Outcome = Callable[[], str | None]
 """Returns a program's exit code and output, or None while the program or one of its descendants is running."""
 
 unawaited: set[Outcome] = set()
 """The programs whose exit no test has awaited. A program is removed when its test or fixture cleans up."""
+
+
+@contextlib.contextmanager
+def tracking(outcome: Outcome) -> Iterator[None]:
+    """Track a program while the context is active."""
+    unawaited.add(outcome)
+    try:
+        yield
+    finally:
+        unawaited.discard(outcome)
 
 
 def outcomes_if_all_exited() -> list[str]:

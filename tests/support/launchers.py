@@ -53,8 +53,7 @@ class Command:
         for thread in self._threads:
             thread.start()
         self._sandbox = sandbox
-        background.unawaited.add(self._outcome)
-        sandbox.cleanup.callback(background.unawaited.discard, self._outcome)
+        sandbox.cleanup.enter_context(background.tracking(self._outcome))
 
     def _outcome(self) -> str | None:
         if self.process.poll() is None or self._sandbox.processes():

@@ -23,6 +23,8 @@ def start() -> subprocess.Popen[bytes]:
     sweeper = subprocess.Popen(
         [sys.executable, "-I", __file__, mark], stdin=subprocess.PIPE, env={}, start_new_session=True
     )
+    # A forked child that outlives its test must not keep the pipe open.
+    os.register_at_fork(after_in_child=sweeper.stdin.close)
     os.environ[_VARIABLE] = mark
     return sweeper
 

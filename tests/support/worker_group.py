@@ -36,14 +36,6 @@ from reknit.events import Event, JobSubmitted, Member, WorkerCaughtUp, WorkerHea
 from support.timeouts import TIMEOUT
 
 
-def until(condition: Callable[[], object], what: Callable[[], str], within: float = TIMEOUT) -> None:
-    """Poll until `condition()` is truthy. On a timeout, fail with the description that `what` returns."""
-    end = time.monotonic() + within
-    while not condition():
-        assert time.monotonic() < end, f"timed out after {within:g} s waiting for: {what()}"
-        time.sleep(0.003)
-
-
 class Gate:
     """Lets a test block a training script at chosen points. It uses files, so it works across processes.
 
@@ -116,6 +108,21 @@ class WorkerGroup:
         if isinstance(heartbeat, WorkerHeartbeat):
             self.heartbeats[heartbeat.worker] = heartbeat
 
+    def until(self, condition: Callable[[], object], within: float = TIMEOUT) -> None:
+        """Poll until `condition()` is truthy. Fail as soon as all workers have exited and their events have arrived."""
+        deadline = time.monotonic() + within
+        while not condition():
+            if not any(process.is_alive() for process in self.processes.values()) and self._has_all_events():
+                assert condition(), f"all workers exited while the test was waiting\n{self.diagnostics()}"
+                return
+            assert time.monotonic() < deadline, f"timed out after {within:g} s\n{self.diagnostics()}"
+            time.sleep(0.003)
+
+    def _has_all_events(self) -> bool:
+        stored: list[Received] = []
+        self.bus.call(lambda bus: bus.read(stored.append, job=self.job))
+        return len(self.events) >= len(stored)
+
     # Workers
 
     def start(self, *names: str, hold: dict[str, tuple[int, int]] | None = None, **options: Any) -> None:
@@ -146,7 +153,7 @@ class WorkerGroup:
             )
             process.start()
             self.processes[name] = process
-        until(lambda: all(self.registered(n) for n in names), lambda: f"{names} registered\n{self.diagnostics()}")
+        self.until(lambda: all(self.registered(n) for n in names))
 
     def registered(self, name: str) -> WorkerRegistered | None:
         """Return the latest registration of the worker's current incarnation, or None."""
@@ -167,9 +174,7 @@ class WorkerGroup:
     def held(self, *names: str, point: str = "gate") -> None:
         """Wait until these workers are blocked at the named point."""
         files = [self.directory / f"{point}.{name}.held" for name in names]
-        until(
-            lambda: self._alive(names) and all(f.exists() for f in files), lambda: f"{names} held\n{self.diagnostics()}"
-        )
+        self.until(lambda: self._alive(names) and all(f.exists() for f in files))
 
     def go(self, *names: str, point: str = "gate") -> None:
         """Release the workers that are blocked at the named point."""
@@ -189,7 +194,7 @@ class WorkerGroup:
                 self._alive([name])
             return all(self._result(name).exists() for name in names)
 
-        until(done, lambda: f"{names} done\n{self.diagnostics()}", within)
+        self.until(done, within)
         return {name: json.loads(self._result(name).read_text()) for name in names}
 
     def failure(self, name: str) -> str:
@@ -245,7 +250,7 @@ class WorkerGroup:
         """Start a worker, wait until it has synced, and publish a generation of `others` followed by that worker."""
         self.start(name, **more)
         process = self.processes[name]
-        until(lambda: self.caught_up(name) or not process.is_alive(), lambda: f"{name} caught up\n{self.diagnostics()}")
+        self.until(lambda: self.caught_up(name) or not process.is_alive())
         assert self.caught_up(name), f"{name} exited before it had caught up\n{self.diagnostics()}"
         self.world(*others, name, planned=True)
 

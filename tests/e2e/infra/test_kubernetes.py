@@ -17,10 +17,9 @@ from reknit.services.monitor.providers.provider import ProviderRequest
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
-from support.servers.kubernetes import SPACE, Kubernetes, cluster, is_ready
+from support.servers.kubernetes import JOBS, SPACE, Kubernetes, cluster, is_ready
 
 INFRA = Path(__file__).parents[3] / "infra"
-JOBS = "/apis/batch/v1/namespaces/reknit/jobs"
 
 
 @pytest.fixture
@@ -47,7 +46,7 @@ def apply(kube: Kubernetes, epochs: int, job: dict[str, Any] | None = None) -> S
 
 def assert_completes(kube: Kubernetes, notes: StepLog) -> None:
     (kube.directory / "steps" / "go").touch()
-    kube.kubectl("wait", "--for=condition=Complete", "job", "--all", "--timeout=240s")
+    assert until(kube.outcome, "the end of the Job", 240, 0.3) == "Complete"
     assert_matches_baseline(notes, kube.directory)
 
 

@@ -49,6 +49,12 @@ def assert_only_graceful_changes(slurm: Slurm) -> None:
     assert sum(e["computed_again"] for e in events(slurm, "shards.committed")) == 0
 
 
+def test_wait_fails_as_soon_as_all_jobs_have_ended(slurm: Slurm) -> None:
+    slurm("sbatch", "--wrap=false")
+    with pytest.raises(AssertionError, match=r"(?s)all programs exited.*FAILED"):
+        until(lambda: False, "a step", every=0.5)
+
+
 def test_preempted_node_leaves_gracefully_and_rejoins(slurm: Slurm, tmp_path: Path) -> None:
     notes, train = script(slurm, 100_000)
     slurm("reknit", "up", "--host", ADDRESS)

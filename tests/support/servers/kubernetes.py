@@ -24,11 +24,13 @@ import httpx
 import pytest
 
 from reknit.launcher.embedded_broker import binary
+from support import background
 from support.agents import until
 from support.clusters import free_ports
 from support.launchers import Sandbox
 
 SPACE = "/api/v1/namespaces/reknit"
+JOBS = "/apis/batch/v1/namespaces/reknit/jobs"
 CONTROLLERS = "job,deployment,replicaset,statefulset,disruption,serviceaccount"
 
 
@@ -88,6 +90,14 @@ class Kubernetes:
 
     def pods(self, selector: str = "") -> list[dict[str, Any]]:
         return self.api.get(f"{SPACE}/pods", params={"labelSelector": selector}).json()["items"]
+
+    def outcome(self) -> str | None:
+        """Return "Complete" or "Failed" if the test's Job has ended. Until then, its pods are replaced if they exit."""
+        for job in self.api.get(JOBS).json()["items"]:
+            for condition in job["status"].get("conditions", []):
+                if condition["type"] in ("Complete", "Failed") and condition["status"] == "True":
+                    return condition["type"]
+        return None
 
     def _spawn(self, name: str, command: list[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
         with (self.directory / f"{name}.log").open("ab") as log:
@@ -176,7 +186,8 @@ def cluster(sandbox: Sandbox) -> Iterator[Kubernetes]:
     try:
         kubernetes.start()
         kubelet.start()
-        yield kubernetes
+        with background.tracking(kubernetes.outcome):
+            yield kubernetes
     finally:
         kubernetes.over.set()
         if kubelet.ident is not None:

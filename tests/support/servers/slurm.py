@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from support import background
 from support.agents import until
 
 ADDRESS = "10.77.0.1"
@@ -83,6 +84,11 @@ class Slurm:
         """Return the states of all jobs with the given name, including finished jobs."""
         return sorted(self("squeue", "-hr", "-tall", f"--name={name}", "-o%T").split())
 
+    def outcome(self) -> str | None:
+        """Return the states of the jobs if all have ended, and None otherwise."""
+        states = self("squeue", "-hr", "-tall", "-o%T").split()
+        return f"Slurm jobs: {states}" if states and set(states) <= {"COMPLETED", "FAILED", "CANCELLED"} else None
+
 
 @contextlib.contextmanager
 def cluster() -> Iterator[Slurm]:
@@ -102,7 +108,8 @@ def cluster() -> Iterator[Slurm]:
                 assert first.stdout.readline() == b"up\n"
                 slurm = Slurm(directory, first.pid, env)
                 until(lambda: slurm("sinfo", "-h", "-plow", "-o%D %T").strip() == "3 idle", "three idle nodes")
-                yield slurm
+                with background.tracking(slurm.outcome):
+                    yield slurm
             finally:
                 # pytest shows this output if the test fails.
                 for log in sorted([*directory.glob("*.out"), *directory.glob("ctld.log")]):

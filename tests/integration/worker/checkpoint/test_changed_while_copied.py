@@ -13,7 +13,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointFailed, CheckpointRequested, CheckpointWritten
 from reknit.launcher.embedded_broker import Broker
 from support.scripts.changing import fade
-from support.worker_group import WorkerGroup, until
+from support.worker_group import WorkerGroup
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,7 @@ def test_checkpoint_is_consistent_when_weights_change_during_copy(endpoint: Endp
 
         for name in ("run-1-c1", "run-1-c2", "run-1-c3"):
             group.publish(CheckpointRequested(checkpoint=name, at_step=1, reason="test"))
-            until(lambda name=name: has_finished(name), group.diagnostics)
+            group.until(lambda name=name: has_finished(name))
         failed = {e.checkpoint: e.reason for e in group.of(CheckpointFailed)}
         found = {}
         for file in (group.directory / "checkpoints").rglob("chunk*.safetensors"):

@@ -12,7 +12,7 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.events import RingLinked
 from support.scripts.on_device import plain_loop
-from support.worker_group import WorkerGroup, until
+from support.worker_group import WorkerGroup
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +86,7 @@ def test_result_is_resent_when_a_peer_fails_before_forwarding_the_control_messag
     fail_and_evict(group, "w0", fault)
     assert_matches_plain_loop(group, others("w0"))
     resent = f"w2 resends the result of step {STEP} to w1"
-    until(lambda: any(resent in event.decision for event in group.of(RingLinked)), group.diagnostics)
+    group.until(lambda: any(resent in event.decision for event in group.of(RingLinked)))
 
 
 def transfer_bucket_during_backward(group: WorkerGroup) -> None:

@@ -13,7 +13,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerDiverged
 from reknit.ledger.exactly_once import verify
 from support.loader_datasets import START_METHODS
-from support.worker_group import WorkerGroup, alone, until
+from support.worker_group import WorkerGroup, alone
 
 SCRIPT = "support.scripts.loaders:train"
 
@@ -32,7 +32,7 @@ def test_loader_processes_give_identical_weights_when_workers_die_and_join(
         assert all(psutil.pid_exists(pid) for pid in loaders)
         group.kill("w1")
         group.world("w0", "w2")
-        until(lambda: not any(map(psutil.pid_exists, loaders)), lambda: f"{loaders} have ended")
+        group.until(lambda: not any(map(psutil.pid_exists, loaders)))
         group.held("w0")
         group.start("w3")
         group.go("w0")
@@ -48,9 +48,9 @@ def test_worker_is_evicted_when_its_sampler_order_differs(endpoint: Endpoint, tm
     with WorkerGroup(endpoint, tmp_path, SCRIPT, lies="w2") as group:
         group.start("w0", "w1", "w2")
         group.world("w0", "w1", "w2")
-        until(lambda: group.failure("w2"), group.diagnostics)
+        group.until(lambda: group.failure("w2"))
         assert "sampler" in group.failure("w2")
-        until(lambda: group.of(WorkerDiverged), group.diagnostics)
+        group.until(lambda: group.of(WorkerDiverged))
         assert group.of(WorkerDiverged)[0].worker == "w2"
         group.world("w0", "w1")
         assert group.finish("w0", "w1") == dict.fromkeys(("w0", "w1"), expected)

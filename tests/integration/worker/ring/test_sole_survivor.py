@@ -12,7 +12,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointRequested, CheckpointRestored, CheckpointWritten
 from support.cases import SEED
 from support.checkpoints import manifest_of
-from support.worker_group import WorkerGroup, alone, until
+from support.worker_group import WorkerGroup, alone
 
 SCRIPT, CASE = "support.cases:train", "many"
 SAVED = 6  # Number of steps in the checkpoint.
@@ -25,7 +25,7 @@ def commit(group: WorkerGroup, checkpoint: str) -> None:
         there = group.of(CheckpointWritten)
         return bool(there) and {e.chunk for e in there} == set(file_numbers(there[0].chunks))
 
-    until(whole, group.diagnostics)
+    group.until(whole)
     made = manifest_of(group.directory, group.of(CheckpointWritten), run=group.run)
     directory = group.directory / "checkpoints" / group.job / directory_name(SAVED, checkpoint)
     write_manifest(directory, msgspec.structs.replace(made, job=group.job, seed=SEED))
@@ -44,15 +44,15 @@ def test_run_resumes_from_latest_checkpoint(endpoint: Endpoint, tmp_path: Path, 
         commit(group, "run-1-1")
         if syncing:  # w0 is inside a micro-batch, so it cannot copy its state.
             group.go("w1")
-            until(lambda: group.heartbeats["w1"].phase == "sync", group.diagnostics)
+            group.until(lambda: group.heartbeats["w1"].phase == "sync")
             group.kill("w0")
         else:
             group.kill("w0")
             group.pause()
             group.go("w1")
-        until(lambda: group.registered("w1").incarnation == 2, group.diagnostics)
+        group.until(lambda: group.registered("w1").incarnation == 2)
         group.world("w1")
-        until(lambda: group.processes["w1"].exitcode is not None, group.diagnostics, 20.0)
+        group.until(lambda: group.processes["w1"].exitcode is not None)
         assert "in the middle of step 2" in group.failure("w1")
         group._incarnations["w1"] = 2
         group.start("w1")  # Restart the worker, as its agent would.

@@ -20,7 +20,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointRequested, CheckpointWritten, StepsCommitted, WorkerCaughtUp
 from reknit.ledger.exactly_once import verify
 from reknit.runtime.errors import UsageError
-from support.worker_group import WorkerGroup, alone, until
+from support.worker_group import WorkerGroup, alone
 
 SCRIPT = "support.scripts.growing:train"
 X = torch.randn(44, 5, generator=torch.Generator().manual_seed(1))
@@ -205,7 +205,7 @@ def test_noise_based_batch_size_is_unaffected_by_deaths_and_joins(endpoint: Endp
         group.world("w0", "w2")
         group.held("w2")
         group.start("w3")
-        until(lambda: group.caught_up("w3"), group.diagnostics)
+        group.until(lambda: group.caught_up("w3"))
         group.kill("w2")
         group.world("w0", "w3")
         results = group.finish("w0", "w3")

@@ -11,7 +11,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFailed
 from reknit.launcher.embedded_broker import Broker
 from support.scripts.catching import count_skipped, train
-from support.worker_group import WorkerGroup, alone, until
+from support.worker_group import WorkerGroup, alone
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 
@@ -30,7 +30,7 @@ def test_micro_batch_is_skipped_only_if_all_workers_raise(endpoint: Endpoint, tm
     with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
         group.start("w0", "w1", "w2")
         group.world("w0", "w1", "w2")
-        until(lambda: group.of(WorkerFailed), group.diagnostics)
+        group.until(lambda: group.of(WorkerFailed))
         (failed,) = group.of(WorkerFailed)
         assert failed.worker == "w1"
         assert "skipped a micro-batch that w" in failed.error

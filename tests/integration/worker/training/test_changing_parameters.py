@@ -22,7 +22,7 @@ from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from reknit.worker.ring.training.module_buffers import UndeclaredBufferError
 from support.scripts.changing import CHANGES, train
-from support.worker_group import WorkerGroup, alone, until
+from support.worker_group import WorkerGroup, alone
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 
@@ -57,13 +57,13 @@ def test_result_matches_single_worker_after_death_and_join(case: str, endpoint: 
         group.start("w3")
         group.world("w0", "w2")
         if case in REFUSED:
-            until(lambda: group.of(WorkerRefused), group.diagnostics)
+            group.until(lambda: group.of(WorkerRefused))
             (refused,) = group.of(WorkerRefused)
             assert refused.worker == "w3"
             assert re.search(REFUSED[case], refused.reason)
             assert group.finish("w0", "w2") == {"w0": expected, "w2": expected}
             return
-        until(lambda: group.caught_up("w3"), group.diagnostics)
+        group.until(lambda: group.caught_up("w3"))
         group.world("w0", "w2", "w3", planned=True)
         assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
@@ -79,7 +79,7 @@ def test_worker_fails_if_it_joins_in_step_that_adds_parameter_group_too_early(
         group.world("w0", "w1")
         group.held("w1")
         group.start("w2")
-        until(lambda: group.of(WorkerFailed), group.diagnostics)
+        group.until(lambda: group.of(WorkerFailed))
         (failed,) = group.of(WorkerFailed)
         assert failed.worker == "w2"
         assert "more than one parameter group" in failed.error

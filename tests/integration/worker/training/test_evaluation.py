@@ -27,7 +27,7 @@ from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from support.scripts.examined import DATA, MICRO, SAMPLES
 from support.worker.declaration import declare
-from support.worker_group import WorkerGroup, alone, until
+from support.worker_group import WorkerGroup, alone
 
 SCRIPT = "support.scripts.examined:train"
 BATCHES = -(-SAMPLES // MICRO)
@@ -185,7 +185,7 @@ def test_result_is_identical_for_any_number_of_workers(
         group.world(*names)
         results = group.finish(*names)
         expected_names = {"", "middle", "tiny\nüß/", "end"}
-        until(lambda: {t.name for t in group.of(EvaluationFinished)} == expected_names, group.diagnostics)
+        group.until(lambda: {t.name for t in group.of(EvaluationFinished)} == expected_names)
         finished = group.of(EvaluationFinished)
         assert set(measured(group)) == set(range(BATCHES))
     assert all(result == reference for result in results.values())
@@ -214,8 +214,8 @@ def test_evaluation_does_not_wait_for_hanging_worker(reference: Any, endpoint: E
         group.want("w1", point="middle")
         group.world("w0", "w1")
         group.held("w1", point="middle")
-        until(lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4), group.diagnostics)
-        until(lambda: (group.heartbeats["w1"].phase, group.heartbeats["w1"].step) == ("evaluate", 3), group.diagnostics)
+        group.until(lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4))
+        group.until(lambda: (group.heartbeats["w1"].phase, group.heartbeats["w1"].step) == ("evaluate", 3))
         group.go("w1", point="middle")
         results = group.finish("w0", "w1")
     assert all(result == reference for result in results.values())
@@ -232,7 +232,7 @@ def test_evaluation_survives_broker_outage(reference: Any, tmp_path: Path) -> No
             group.held("w0", "w1", point="middle")
             broker.kill()
             group.go("w0", "w1", point="middle")
-            until(lambda: not group.bus.connected, group.diagnostics)
+            group.until(lambda: not group.bus.connected)
             broker.start()
             results = group.finish("w0", "w1")
     finally:
@@ -250,7 +250,7 @@ def test_first_evaluation_can_start_during_broker_outage(reference: Any, tmp_pat
             group.held("w0")
             broker.kill()
             group.go("w0")
-            until(lambda: not group.bus.connected, group.diagnostics)
+            group.until(lambda: not group.bus.connected)
             broker.start()
             assert group.finish("w0")["w0"] == reference
     finally:
@@ -295,9 +295,9 @@ def test_worker_hanging_after_last_step_exits_when_others_finish(
         group.world("w0", "w1")
         group.held("w1", point="end")
         assert group.finish("w0") == {"w0": reference}
-        until(lambda: group.processes["w1"].exitcode is not None, group.diagnostics)
+        group.until(lambda: group.processes["w1"].exitcode is not None)
         assert group.processes["w1"].exitcode == 1
-        until(lambda: group.of(WorkerFailed), group.diagnostics)
+        group.until(lambda: group.of(WorkerFailed))
         (failed,) = group.of(WorkerFailed)
     assert (failed.worker, failed.step) == ("w1", 8)
     assert "has taken more than 1 s" in failed.error
@@ -321,9 +321,9 @@ def test_differing_duplicate_result_is_reported_and_ignored(endpoint: Endpoint, 
         group.want("w1", point="middle")  # Make w0 evaluate a micro-batch first, before w1 evaluates it incorrectly.
         group.world("w0", "w1")
         group.held("w1", point="middle")
-        until(lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4), group.diagnostics)
+        group.until(lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4))
         group.go("w1", point="middle")
-        until(lambda: group.of(EvaluationDiffers), group.diagnostics)
+        group.until(lambda: group.of(EvaluationDiffers))
         reported = group.of(EvaluationDiffers)[0]
     assert (reported.worker, reported.first) == ("w1", "w0")
     assert reported.detail == "lie is 0.0 / 4.0 in the first result, but 4.0 / 4.0 in the second"
@@ -363,10 +363,7 @@ def test_evaluation_survives_random_kills_joins_and_outages(seed: int, reference
             group.world(*here)
             for number in range(3):
                 parts = len(group.of(EvaluationPart)) + rng.randrange(8)
-                until(
-                    lambda parts=parts: len(group.of(EvaluationPart)) > parts or group.of(WorkerFinished),
-                    group.diagnostics,
-                )
+                group.until(lambda parts=parts: len(group.of(EvaluationPart)) > parts or group.of(WorkerFinished))
                 event = rng.choice(["kill", "join", "outage"])
                 if group.of(WorkerFinished):
                     break
@@ -378,10 +375,7 @@ def test_evaluation_survives_random_kills_joins_and_outages(seed: int, reference
                     group.start(f"j{number}")
                     if not group.of(WorkerFinished):
                         group.world(*here, f"j{number}")
-                        until(
-                            lambda n=f"j{number}": group.heartbeats[n].current or group.of(WorkerFinished),
-                            group.diagnostics,
-                        )
+                        group.until(lambda n=f"j{number}": group.heartbeats[n].current or group.of(WorkerFinished))
                         if group.heartbeats[f"j{number}"].current:
                             here.append(f"j{number}")
                 elif event == "outage":

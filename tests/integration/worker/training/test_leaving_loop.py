@@ -12,7 +12,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFinished, WorkerLeaving
 from reknit.launcher.embedded_broker import Broker
 from support.scripts.leavers import train
-from support.worker_group import Gate, WorkerGroup, until
+from support.worker_group import Gate, WorkerGroup
 
 SCRIPT = "support.scripts.leavers:train"
 JOINED = 250
@@ -45,7 +45,7 @@ def test_all_workers_break_at_same_step(endpoint: Endpoint, tmp_path: Path, size
         group.start(*names)
         group.world(*names)
         assert group.finish(*names) == {name: [7, baseline, name == "w0"] for name in names}
-        until(lambda: len(group.of(WorkerFinished)) == size, group.diagnostics)
+        group.until(lambda: len(group.of(WorkerFinished)) == size)
         assert {event.step for event in group.of(WorkerFinished)} == {8}
         assert len(group.worlds) == 1, "the ring must not break"
     assert step == 7
@@ -57,7 +57,7 @@ def test_joining_worker_stops_when_other_workers_break(endpoint: Endpoint, tmp_p
     with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=200) as group:
         group.start("w0", "w1")
         group.world("w0", "w1")
-        until(lambda: group.heartbeats.get("w0") is not None and group.heartbeats["w0"].step > 3, group.diagnostics)
+        group.until(lambda: group.heartbeats.get("w0") is not None and group.heartbeats["w0"].step > 3)
         group.join("w2", "w0", "w1")
         results = group.finish("w0", "w1", "w2")
         baseline = results["w0"][1]
@@ -72,12 +72,12 @@ def test_joining_worker_that_breaks_alone_does_not_stop_others(endpoint: Endpoin
     with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=60) as group:
         group.start("w0", "w1")
         group.world("w0", "w1")
-        until(lambda: group.heartbeats.get("w0") is not None and group.heartbeats["w0"].step > 3, group.diagnostics)
+        group.until(lambda: group.heartbeats.get("w0") is not None and group.heartbeats["w0"].step > 3)
         group.start("w2")
-        until(lambda: group.caught_up("w2"), group.diagnostics)
+        group.until(lambda: group.caught_up("w2"))
         # Place w2 between two workers that continue, so that it has to forward their data.
         group.world("w0", "w2", "w1", planned=True)
-        until(lambda: any(e.worker == "w2" and e.idle for e in group.of(WorkerLeaving)), group.diagnostics)
+        group.until(lambda: any(e.worker == "w2" and e.idle for e in group.of(WorkerLeaving)))
         group.world("w0", "w1", planned=True)
         results = group.finish("w0", "w1", "w2")
         baseline = results["w0"][1]

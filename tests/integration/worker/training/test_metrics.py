@@ -19,7 +19,7 @@ from reknit.runtime.errors import UsageError
 from reknit.sampling.sample_order import SampleSchedule
 from support.cases import SEED
 from support.worker.declaration import declare
-from support.worker_group import WorkerGroup, alone, until
+from support.worker_group import WorkerGroup, alone
 
 DATA = TensorDataset(torch.arange(12.0).unsqueeze(1))
 
@@ -146,7 +146,7 @@ def test_nonfinite_samples_are_reported_on_all_workers_and_in_event_log(endpoint
         group.start("w0", "w1", "w2")
         group.world("w0", "w1", "w2", w2="spare")
         results = group.finish("w0", "w1", "w2")
-        until(lambda: group.of(StepNotFinite), group.diagnostics)
+        group.until(lambda: group.of(StepNotFinite))
         events = group.of(StepNotFinite)
     assert [r["nonfinite"] for r in results.values()] == [expected_bad()] * 3
     first = events[0]

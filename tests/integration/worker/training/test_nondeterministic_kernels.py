@@ -12,7 +12,7 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.events import JobInexact, RingBroken, WorkerDiverged, WorkerFailed
 from support.scripts.noisy_kernels import FAULT_STEP, train
-from support.worker_group import WorkerGroup, until
+from support.worker_group import WorkerGroup
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +37,7 @@ def start(endpoint: Endpoint, tmp_path: Path) -> Iterator[Start]:
 
 
 def first_event(group: WorkerGroup, kind: Any) -> Any:
-    until(lambda: group.of(kind), group.diagnostics)
+    group.until(lambda: group.of(kind))
     return group.of(kind)[0]
 
 
@@ -100,6 +100,6 @@ def test_skipped_micro_batch_fails_the_worker_when_the_run_is_marked(start: Star
 
 def test_different_optimizer_step_is_detected_when_the_run_is_marked(start: Start) -> None:
     group = start(2, noise="always", fault="optimizer")
-    until(lambda: any(event.diverged for event in group.of(RingBroken)), group.diagnostics)
+    group.until(lambda: any(event.diverged for event in group.of(RingBroken)))
     group.world("w0", "w1")  # The workers vote in the recovery handshake.
     assert "different weights" in first_event(group, WorkerFailed).error

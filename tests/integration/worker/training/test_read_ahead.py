@@ -21,7 +21,7 @@ from reknit.worker.process import script_misuse
 from support.scripts import read_ahead
 from support.scripts.passes import ROWS, backward, net
 from support.worker.loop_bodies import equal, plain, train
-from support.worker_group import WorkerGroup, alone, until
+from support.worker_group import WorkerGroup, alone
 
 SCRIPT = f"{read_ahead.__name__}:train"
 TOO_EARLY = "requested the next micro-batch of step"
@@ -56,7 +56,7 @@ def test_reading_ahead_is_rejected_when_each_worker_has_one_slot(
     with WorkerGroup(endpoint, tmp_path, SCRIPT, reader=reader, slots=2, plain_backward=plain_backward) as group:
         group.start("w0", "w1")
         group.world("w0", "w1")
-        until(lambda: f"{TOO_EARLY} 0" in group.failure("w0") + group.failure("w1"), group.diagnostics)
+        group.until(lambda: f"{TOO_EARLY} 0" in group.failure("w0") + group.failure("w1"))
         assert not group.of(StepsCommitted)
 
 
@@ -67,7 +67,7 @@ def test_peer_completes_run_when_one_worker_continues_without_skip(endpoint: End
     with WorkerGroup(endpoint, tmp_path, script) as group:
         group.start("w0", "w1")
         group.world("w0", "w1")
-        until(lambda: group.of(WorkerFailed), group.diagnostics)
+        group.until(lambda: group.of(WorkerFailed))
         (failed,) = group.of(WorkerFailed)
         assert (failed.worker, failed.step, failed.usage_error) == ("w1", 1, True)
         assert "call step.skip()" in failed.error

@@ -22,7 +22,7 @@ from reknit.worker.ring.training import flat_state, serialization
 from reknit.worker.ring.training.tracked import Tracked
 from support.scripts.own_state import STEPS, train
 from support.scripts.passes import ROWS, net
-from support.worker_group import WorkerGroup, alone, until
+from support.worker_group import WorkerGroup, alone
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 
@@ -51,7 +51,7 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
         group.kill("w1")
         group.start("w3")
         group.world("w0", "w2")
-        until(lambda: group.caught_up("w3"), group.diagnostics)
+        group.until(lambda: group.caught_up("w3"))
         group.world("w0", "w2", "w3", planned=True)
         assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
@@ -66,7 +66,7 @@ def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(endpoin
         group.join("w2", "w0", "w1")
         group.kill("w1")  # Without the shards service, a joining worker gets micro-batches only after a failure.
         group.world("w0", "w2")
-        until(lambda: group.of(WorkerRefused) or group.of(WorkerDiverged), group.diagnostics)
+        group.until(lambda: group.of(WorkerRefused) or group.of(WorkerDiverged))
         assert {event.worker for event in (*group.of(WorkerRefused), *group.of(WorkerDiverged))} == {"w2"}
 
 
@@ -79,7 +79,7 @@ def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Pa
         group.go("w1")
         group.start("w2")
         # The worker also compares its weights while it catches up, so it may be evicted before it is admitted.
-        until(lambda: group.caught_up("w2") or group.of(WorkerRefused), group.diagnostics)
+        group.until(lambda: group.caught_up("w2") or group.of(WorkerRefused))
         group.world("w0", "w1", "w2", planned=True)
         generation = 2
 
@@ -91,7 +91,7 @@ def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Pa
                 group.world("w0", "w1", "w2")
             return group.of(WorkerRefused)
 
-        until(evicted, group.diagnostics)
+        group.until(evicted)
         assert {event.worker for event in group.of(WorkerDiverged)} == {"w2"}
         assert group.of(WorkerRefused)[0].worker == "w2"
         assert "untracked variables" in group.of(WorkerRefused)[0].reason
