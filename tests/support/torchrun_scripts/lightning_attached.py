@@ -241,6 +241,7 @@ path = reknit.lightning.attach(trainer, reknit.State(snapshot_every=1))  # rekni
 trainer.fit(model, datamodule=Data(), ckpt_path=path)
 
 assert isinstance(model.net, FSDPModule) == hasattr(model.net[0].weight, "to_local") == (CASE == "fsdp")
+trainer.strategy.barrier()  # Rank 0 may still be deleting an old checkpoint.
 files = sorted(OUT.rglob("*.ckpt*"))
 record("result", {
     "weights": {name: getattr(value, "to_local", lambda: value)().flatten().tolist() for name, value in model.state_dict().items()},
