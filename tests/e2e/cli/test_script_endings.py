@@ -132,9 +132,20 @@ def test_code_after_the_loop_runs_when_script_catches_ctrl_c(sandbox: Sandbox) -
     run.until("training 3", TIMEOUT)
     run.signal(signal.SIGINT)
     assert run.wait(TIMEOUT) == 130, run.shown
-    assert run.shown.count("caught-interrupt") == 2
+    assert "caught-interrupt" in run.shown  # Ctrl-C drains the workers separately, so one can leave before the end.
     assert (sandbox.directory / "final.pt").exists()
     assert "Traceback" not in run.shown
+    last_step = max(map(int, re.findall(r"\] training (\d+)", run.shown)))
+    assert latest_checkpoint_step(sandbox, "t") == last_step + 1
+
+
+def test_stop_interrupts_the_script_on_every_worker(sandbox: Sandbox) -> None:
+    run = start(sandbox, CTRL_C, 2)
+    run.until("training 3", TIMEOUT)
+    sandbox.call("stop", "--job", "t")
+    run.wait(TIMEOUT)
+    assert run.shown.count("caught-interrupt") == 2, run.shown
+    assert (sandbox.directory / "final.pt").exists()
 
 
 FOLDS = """
