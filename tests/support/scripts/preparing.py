@@ -10,10 +10,10 @@ from pathlib import Path
 from reknit.worker.ring.training.once_per_machine import once
 
 
-def prepare(directory: str) -> None:
+def prepare(directory: str, run_id: str) -> None:
     """Write the file in two halves or wait for another worker to write it, and then record its content."""
     path = Path(directory)
-    with once("file", directory) as mine:
+    with once("file", run_id) as mine:
         if mine:
             (path / f"began-{os.getpid()}").touch()
             with (path / "file").open("w") as file:

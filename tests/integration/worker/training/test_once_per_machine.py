@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import uuid
 from pathlib import Path
 
 import numpy as np
@@ -16,8 +17,14 @@ from support.scripts.preparing import prepare
 from support.worker_group import server
 
 
-def test_once_passes_to_next_worker_when_first_dies(tmp_path: Path) -> None:
-    workers = [server().Process(target=prepare, args=(str(tmp_path),), daemon=True) for _ in range(4)]
+@pytest.fixture
+def run_id() -> str:
+    """Return a unique run ID. The completion markers outlive a test, and pytest can reuse its temporary paths."""
+    return uuid.uuid4().hex
+
+
+def test_once_passes_to_next_worker_when_first_dies(tmp_path: Path, run_id: str) -> None:
+    workers = [server().Process(target=prepare, args=(str(tmp_path), run_id), daemon=True) for _ in range(4)]
     for worker in workers:
         worker.start()
     for worker in workers:
@@ -27,23 +34,23 @@ def test_once_passes_to_next_worker_when_first_dies(tmp_path: Path) -> None:
     assert [path.read_text() for path in tmp_path.glob("read-*")] == ["first half, second half"] * 3
 
 
-def test_once_passes_to_next_worker_when_block_raises(tmp_path: Path) -> None:
+def test_once_passes_to_next_worker_when_block_raises(run_id: str) -> None:
     def fails() -> None:
-        with once("x", str(tmp_path)) as mine:
+        with once("x", run_id) as mine:
             assert mine
             raise RuntimeError("no space")
 
     for _ in range(2):
         with pytest.raises(RuntimeError, match="no space"):
             fails()
-    with once("x", str(tmp_path)) as mine, once("y", str(tmp_path)) as other:
+    with once("x", run_id) as mine, once("y", run_id) as other:
         assert mine
         assert other
-    with once("x", str(tmp_path)) as mine:
+    with once("x", run_id) as mine:
         assert not mine
 
 
-def test_once_restores_random_generators(tmp_path: Path) -> None:
+def test_once_restores_random_generators(run_id: str) -> None:
     def draws() -> tuple[float, float, float]:
         return float(torch.rand(())), float(np.random.rand()), random.random()
 
@@ -51,7 +58,7 @@ def test_once_restores_random_generators(tmp_path: Path) -> None:
         torch.manual_seed(0)
         np.random.seed(0)
         random.seed(0)
-        with once(name, str(tmp_path)) as mine:
+        with once(name, run_id) as mine:
             if mine:
                 draws()
         return draws()
