@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -15,7 +16,7 @@ from support.launchers import WITH_TORCH, Command, Sandbox
 from support.timeouts import TIMEOUT
 
 SCRIPT = """
-import itertools, sys, time
+import itertools, os, sys, time
 import torch
 import torch.distributed as dist
 import reknit
@@ -27,7 +28,7 @@ if sys.argv[1] == "state":
 for step in steps:
     time.sleep(0.01)
     dist.all_reduce(torch.zeros(1))
-    if sys.argv[1] == "state":
+    if sys.argv[1] == "state" and (dist.get_rank() == 0 or os.path.exists(sys.argv[2])):
         reknit.log(loss=torch.tensor(0.5 + dist.get_rank()), position=step)
         if dist.get_rank() == 1:
             reknit.log(last_stage=7)
@@ -83,8 +84,12 @@ def stop(sandbox: Sandbox, run: Command) -> None:
     run.wait()
 
 
-def test_job_with_state_shows_its_progress_without_storing_events(sandbox: Sandbox) -> None:
-    run, url = start(sandbox, SCRIPT, "state")
+def test_job_with_state_shows_its_progress_without_storing_events(sandbox: Sandbox, tmp_path: Path) -> None:
+    all_ranks_log = tmp_path / "all-ranks-log"
+    run, url = start(sandbox, SCRIPT, "state", str(all_ranks_log))
+    # The ranks report independently, so rank 0 takes precedence only after its first report.
+    progress_when(sandbox, lambda p: p["loss"])
+    all_ranks_log.touch()
     first = progress_when(sandbox, lambda p: p["step_seconds"] and len(p["metrics"]) == 3)
     assert (first["loss"], first["metrics"]["last_stage"]) == (0.5, 7)
     assert first["step_seconds"] >= 0.01
