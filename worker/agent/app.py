@@ -571,6 +571,8 @@ class Agent:
                 if (process := self._standbys.take(worker, None if is_rank else action.device)) is not None:
                     import_channel.send(process.imports, import_channel.Activate(spec.context, spec.low_priority))
                 else:
+                    # `multiprocessing` would replace a dead forkserver with one that has no orphan guard.
+                    self._forkserver.check_not_lost()
                     process = await self._fork_process(spec)
             except (OSError, EOFError) as error:
                 if port is not None:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -183,6 +184,17 @@ def test_agent_exits_when_forkserver_repeatedly_fails_to_start(make_agent: Make,
     assert agent.wait() == 1
     assert agent.output().count("failed to start") >= 5
     assert "not restarting it after 5 consecutive failures" in agent.output()
+
+
+@pytest.mark.slow
+def test_agent_notices_forkserver_that_exits_before_first_fork(make_agent: Make, tmp_path: Path) -> None:
+    (tmp_path / "deadly.py").write_text("import os; print('guard', os.getppid(), flush=True); os._exit(3)")
+    agent = make_agent(FOREVER).start({"PYTHONPATH": str(tmp_path), "REKNIT_PRELOAD_MODULES": "deadly"})
+    guard = int(until(lambda: re.search(r"guard (\d+)\n", agent.output()), "the forkserver has started")[1])
+    until(lambda: not alive(guard), "the orphan guard has exited")
+    agent.submit()
+    outcome = until(lambda: re.search(r"\] runs|failed to start", agent.output()), "the first fork")
+    assert outcome[0] == "failed to start", "a worker runs without the orphan guard"
 
 
 def test_agent_exits_when_context_variable_is_missing(tmp_path: Path) -> None:
