@@ -41,9 +41,11 @@ def train(step, seconds=0.0):
 """
 
 
-def start(sandbox: Sandbox, source: str, workers: int) -> Command:
+def start(sandbox: Sandbox, source: str, workers: int, *options: str) -> Command:
     script = str(sandbox.script("train.py", SETUP + source))
-    return sandbox.start("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", str(workers), script)
+    return sandbox.start(
+        "run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", str(workers), *options, script
+    )
 
 
 # The metric improves until epoch 15. With a patience of 8 epochs and 6 steps per epoch, the last step is 143.
@@ -135,6 +137,33 @@ def test_code_after_the_loop_runs_when_script_catches_ctrl_c(sandbox: Sandbox) -
     assert "caught-interrupt" in run.shown  # Ctrl-C drains the workers separately, so one can leave before the end.
     assert (sandbox.directory / "final.pt").exists()
     assert "Traceback" not in run.shown
+    last_step = max(map(int, re.findall(r"\] training (\d+)", run.shown)))
+    assert latest_checkpoint_step(sandbox, "t") == last_step + 1
+
+
+SLOW_LAST_WORKER = """
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
+    for step in ring.steps(data, micro_batch=10, slots=2, epochs=100_000, seed=0):
+        for inputs, labels in step:
+            if step.index == 30 and ring.id == "n-1":
+                time.sleep(2.0)  # The first worker sends its control message in the meantime.
+                print("blocked", flush=True)
+                while not os.path.exists("release"):
+                    time.sleep(0.05)
+            step.backward(F.cross_entropy(model(inputs), labels))
+        optimizer.step()
+        print("training", step.index, flush=True)
+        time.sleep(0.05)
+"""
+
+
+def test_ctrl_c_between_the_control_messages_of_two_workers_does_not_use_up_the_grace_period(sandbox: Sandbox) -> None:
+    run = start(sandbox, SLOW_LAST_WORKER, 2, "--no-shared-memory", "--grace", "86400")
+    run.until("] blocked", TIMEOUT)
+    run.signal(signal.SIGINT)
+    poll(lambda: events(sandbox, "t", "checkpoint.requested"), "the request for the final checkpoint")
+    (sandbox.directory / "release").touch()
+    assert run.wait(TIMEOUT) == 130, run.shown
     last_step = max(map(int, re.findall(r"\] training (\d+)", run.shown)))
     assert latest_checkpoint_step(sandbox, "t") == last_step + 1
 

@@ -40,6 +40,8 @@ class LeaveCheckpoint:
         self._leave_step = -1
         self._leave_time = 0.0
         self._requested = self._final = ""
+        self._last_request = ""  # The checkpoint that the service has requested because workers are leaving.
+        self._last_request_committed = False
         self._failed_ids: set[str] = set()  # The checkpoints that have failed for any reason.
         self._cancelled: dict[str, tuple[str, ...]] = {}  # The lost writers of those that the service has canceled.
 
@@ -74,8 +76,11 @@ class LeaveCheckpoint:
                 self.failed = True
             case CheckpointRequested() if self._leave_step >= 0:
                 self._requested = event.checkpoint
+                if event.final:
+                    self._last_request, self._last_request_committed = event.checkpoint, False
             case CheckpointCommitted():
                 self.saved = max(self.saved, event.step)
+                self._last_request_committed |= event.checkpoint == self._last_request
                 self._requested = "" if event.checkpoint == self._requested else self._requested
             case CheckpointFailed() if event.checkpoint == self._requested:
                 self._requested = ""
@@ -84,6 +89,14 @@ class LeaveCheckpoint:
     def is_due(self, now: float, step: int) -> bool:
         """Return whether the leaving worker still waits for the ring to agree on a checkpoint of `step` steps."""
         return self._waits(now, _AGREEMENT_SHARE) and self.saved < step
+
+    def awaits_request(self, now: float, step: int) -> bool:
+        """Return whether the ring must keep training until the service requests a checkpoint of `step` steps.
+
+        The ring can take the final checkpoint before it knows that all workers are leaving. The service does not
+        request another one, so the workers then stop and save their last step on their own.
+        """
+        return self.is_due(now, step) and not self._last_request_committed
 
     def is_unwritten(self, now: float) -> bool:
         """Return whether the leaving worker must still wait for a checkpoint to be written."""

@@ -178,7 +178,7 @@ class Stepping:
             left_loop=frozenset({log.worker}) if left_loop else frozenset(),
             left_since=leaving.loop_start if left_loop and not leaving.reason else NEVER,
             runs_since=NEVER if leaving.left_loop else leaving.loop_start,
-            unsaved=not leaving.stopping and checkpoint.is_due(now, log.step + 1),
+            unsaved=not leaving.stopping and checkpoint.awaits_request(now, log.step + 1),
             unwritten=not leaving.stopping and checkpoint.is_unwritten(now),
             offline=observed.offline,
             offline_checkpoint=self._checkpoints.due_offline(leaving=bool(leaving.reason)),

@@ -31,6 +31,17 @@ def test_worker_waits_for_checkpoint_of_all_steps_within_grace_period() -> None:
     assert (last_save.is_urgent(14.0), last_save.is_urgent(16.0)) == (False, True)
 
 
+@pytest.mark.parametrize("final", [False, True])
+def test_worker_awaits_no_request_after_the_final_checkpoint_is_committed(final: bool) -> None:
+    last_save = LeaveCheckpoint(CheckpointPolicy(enabled=True, grace=30.0))
+    last_save.leave_requested(0.0, 7)
+    last_save.observe(CheckpointRequested(checkpoint="c", final=final))
+    assert last_save.awaits_request(1.0, 9)
+    last_save.observe(saved("c", 8))
+    assert last_save.awaits_request(1.0, 9) != final
+    assert last_save.is_due(1.0, 9)
+
+
 def test_worker_does_not_wait_when_checkpoints_are_disabled() -> None:
     last_save = LeaveCheckpoint(CheckpointPolicy(enabled=False, grace=30.0))
     last_save.leave_requested(0.0, 7)
