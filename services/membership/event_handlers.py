@@ -588,7 +588,7 @@ def _node_of(log_state: LogState, process: WorkerIncarnation) -> str:
 
 
 def _finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> LogState:
-    requested = log_state.stop is not None or log_state.is_leaving(worker.member("active"))
+    requested = event.interrupted or log_state.stop is not None or log_state.is_leaving(worker.member("active"))
     complete = not requested or (log_state.terms is not None and event.step >= _total_steps(log_state.terms))
     evidence = make_evidence("leave", event.worker, event.worker, f"finished at step {event.step}")
     ending = Termination(

@@ -144,6 +144,7 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     step: int
     state_hash: str = ""
     nan_parameter: str = ""  # The name of the first trained parameter that contains NaN, or empty if there is none.
+    interrupted: bool = False  # The ring ended early, because its workers were asked to leave.
 
 
 class WorkerStuck(Event, frozen=True, tag="worker.stuck"):

@@ -67,9 +67,9 @@ class ControlPlaneUnreachable(ReknitError):
 
 
 EXTERNAL_EXIT_CODES = frozenset({ControlPlaneUnreachable.exit_code, 128 + signal.SIGTERM})
-"""The exit codes of a ring worker that could not reach the broker, or that received SIGTERM before it registered.
+"""The exit codes of a ring worker that could not reach the broker, must resume, or received SIGTERM before registering.
 
-Neither is an error of the script, so a restart may succeed.
+None of these is an error of the script, so a restart may succeed.
 """
 
 

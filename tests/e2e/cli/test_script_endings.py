@@ -114,6 +114,36 @@ def test_only_the_signaled_worker_leaves_when_script_handles_sigterm(sandbox: Sa
     assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
 
 
+# With one slot, one of the two workers is idle. The other one is preempted, and its script leaves the loop.
+PREEMPTED_OWNER = """
+signal.signal(signal.SIGTERM, lambda *_: None)
+preempt = pathlib.Path("preempt")
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
+    for step in ring.steps(data, micro_batch=10, slots=1, epochs=2, seed=0):
+        losses = [step.backward(F.cross_entropy(model(inputs), labels)) for inputs, labels in step]
+        optimizer.step()
+        if losses and step.index == 30 and preempt.exists():
+            preempt.unlink()
+            signal.raise_signal(signal.SIGTERM)
+            break
+    else:
+        weights = b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())
+        print("END", step.index, hashlib.sha256(weights).hexdigest(), flush=True)
+"""
+
+
+def test_idle_worker_resumes_a_run_that_all_other_workers_have_left(sandbox: Sandbox) -> None:
+    (sandbox.directory / "preempt").touch()
+    run = start(sandbox, PREEMPTED_OWNER, 2)
+    assert run.wait(TIMEOUT) == 0, run.shown
+    assert not (sandbox.directory / "preempt").exists()
+
+    env = sandbox.env | {"OMP_NUM_THREADS": "1"}
+    baseline = subprocess.check_output([sys.executable, "train.py"], cwd=sandbox.directory, env=env, text=True)
+    assert re.findall(r"END .*", run.shown) == [baseline.strip()], run.shown
+    assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
+
+
 CTRL_C = """
 try:
     state = reknit.State(model=model, optimizer=optimizer)

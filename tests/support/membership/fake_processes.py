@@ -247,7 +247,15 @@ class FakeProcesses:
     def stop(self, *, at_once: bool = False) -> None:
         self.publish(JobStopRequested(at_once=at_once))
 
-    def finished(self, worker: str, step: int = 9, generation: int | None = None, *, nan_parameter: str = "") -> None:
+    def finished(
+        self,
+        worker: str,
+        step: int = 9,
+        generation: int | None = None,
+        *,
+        nan_parameter: str = "",
+        interrupted: bool = False,
+    ) -> None:
         proc = self.workers[worker]
         proc.sends_heartbeats = False
         self.publish(
@@ -258,6 +266,7 @@ class FakeProcesses:
                 step=step,
                 state_hash="h",
                 nan_parameter=nan_parameter,
+                interrupted=interrupted,
             )
         )
 

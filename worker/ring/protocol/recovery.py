@@ -124,6 +124,7 @@ class Recovery:
             state=weights.state if digest else 0,
             verified=weights.verified,
             ended_by=tuple(sorted(log.ended_by)),
+            interrupted=log.interrupted,
         )
 
     def on_reports_received(self, event: ev.ReportsReceived) -> None:
@@ -136,7 +137,9 @@ class Recovery:
         self._leaving.set_leavers(report.worker for report in event.reports if report.leaving)
         for report in event.reports:
             if report.ended_by and not self._log.ended_by:  # This worker has missed the agreement to end the run.
-                self._stepping.end_run_before(report.held + 1, frozenset(report.ended_by))
+                self._stepping.end_run_before(
+                    report.held + 1, frozenset(report.ended_by), interrupted=report.interrupted
+                )
         try:
             plan = self._plan = plan_recovery(event.reports, self._config.slots, self._membership.generation)
         except Diverged as error:

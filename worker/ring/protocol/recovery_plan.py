@@ -47,6 +47,7 @@ class Report:
     verified: bool = True  # See `Ballot.verified`.
     # The workers whose scripts have ended the run after step `held`, if the ring has agreed on that.
     ended_by: tuple[str, ...] = ()
+    interrupted: bool = False  # See `StepLog.interrupted`.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

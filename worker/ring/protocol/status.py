@@ -128,6 +128,16 @@ class Status:
         return self._protocol.log.ended_by
 
     @property
+    def run_interrupted(self) -> bool:
+        """Whether the ring ends at `total` only because its workers were asked to leave."""
+        return self._protocol.log.interrupted
+
+    @property
+    def must_resume(self) -> bool:
+        """Whether the run was interrupted although this worker was not asked to leave."""
+        return self.run_interrupted and not self.leave_reason and not self.stopping
+
+    @property
     def data_exhausted(self) -> bool:
         """Whether the run ends because its data stream has ended."""
         return self._protocol.log.data_exhausted

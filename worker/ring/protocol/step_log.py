@@ -30,6 +30,7 @@ class StepLog:
         self.total = total  # The run ends with the state before this step.
         self.ended_by: frozenset[str] = frozenset()  # The workers whose scripts have ended the run early.
         self.data_exhausted = False
+        self.interrupted = False  # The ring ends at `total` only because its workers were asked to leave.
         self.chain = 0  # The rolling hash of all results before `step`.
         self.owners: tuple[Range, ...] = ()  # The slot assignment of `step`.
         self.shape = shape  # The shape of the latest result.
@@ -153,8 +154,8 @@ class StepLog:
         self.results[commit.step] = result
         self.step, self.chain, self.shape = commit.step + 1, commit.chain, result.shape
         self.owners = commit.decision.owners
-        if commit.decision.stop:
-            self.total = min(self.total, self.step)
+        if commit.decision.stop and self.step < self.total:
+            self.total, self.interrupted = self.step, True
         self._orphans.clear()
         self.release_slots()
         self.release_applied_results()
@@ -195,9 +196,9 @@ class StepLog:
 
     # ---------------------------------------------------------------------------------------------- End of the run
 
-    def end_before(self, step: int, ended_by: frozenset[str]) -> None:
+    def end_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
         """End the run with the state before `step`, because the scripts of some workers have left the loop."""
-        self.total, self.ended_by = step, ended_by
+        self.total, self.ended_by, self.interrupted = step, ended_by, interrupted
         self.release_slots()
 
     def on_data_exhausted(self, event: ev.DataExhausted) -> None:

@@ -205,7 +205,7 @@ class Stepping:
             self._divergence.handle_failed_audit(step, decision.audit)
             return
         if decision.ends_run:
-            self.end_run_before(step, decision.left_loop)
+            self.end_run_before(step, decision.left_loop, interrupted=decision.left_loop <= decision.leaving)
             return
         if decision.left_loop:
             self._log.assign(step, decision.owners)
@@ -238,9 +238,9 @@ class Stepping:
             self._output.emit(op.FlushLedger())  # A checkpoint only counts once the ledger has reached its step.
         self._leaving.follow(commit)
 
-    def end_run_before(self, step: int, ended_by: frozenset[str]) -> None:
+    def end_run_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
         """End the run with the state before `step`, because the scripts of some workers have left the loop."""
-        self._log.end_before(step, ended_by)
+        self._log.end_before(step, ended_by, interrupted=interrupted)
         self._weights.invalidate()  # The final digest also covers the optimizer state.
 
     # ----------------------------------------------------------------------------------- Graceful membership change

@@ -32,6 +32,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import math
+import os
 import signal
 import threading
 import time
@@ -669,10 +670,16 @@ class StepLoop:
         self.driver.enter("finish")
 
     def _finish(self) -> None:
-        """Save the final checkpoint, and publish ``worker.finished``."""
+        """Save the final checkpoint, and publish ``worker.finished``. Exit instead if this worker must resume."""
         driver = self.driver
         self.replica.finish(_FINAL_CHECKPOINT_TIMEOUT)
         self.ended, self.stage = True, "end"
+        if driver.state.must_resume:
+            print_notice(
+                f"the other workers left after step {driver.state.total - 1}, before this worker could take over; "
+                "it restarts to resume the run"
+            )
+            raise SystemExit(os.EX_TEMPFAIL)
         driver.sink.post(
             WorkerFinished(
                 worker=driver.worker,
@@ -681,6 +688,7 @@ class StepLoop:
                 step=driver.state.total,
                 state_hash=f"{self.replica.final_digest():016x}",
                 nan_parameter=self.replica.find_nan_parameter(),
+                interrupted=driver.state.run_interrupted,
             )
         )
 

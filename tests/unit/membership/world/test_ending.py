@@ -63,6 +63,13 @@ def test_worker_that_finished_in_previous_generation_is_removed() -> None:
     assert cluster.end.outcome == "completed"
 
 
+def test_interrupted_run_does_not_complete_when_the_leaving_event_was_lost() -> None:
+    cluster = ring_of("a-0")
+    cluster.finished("a-0", 1, interrupted=True)
+    cluster.run(0.5)
+    assert cluster.end is None
+
+
 def test_run_fails_when_final_weights_contain_nan() -> None:
     cluster = ring_of("a-0")
     cluster.finished("a-0", 10, nan_parameter="model.bias")

@@ -26,7 +26,7 @@ from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.redundant_computation import NO_GRADIENT
-from reknit.worker.ring.collective.step_agreement import StepDecision
+from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
@@ -111,6 +111,26 @@ def test_stopping_worker_leaves_only_after_the_last_checkpoint_request() -> None
     state.handle(ev.CheckpointEventReceived(CheckpointRequested(checkpoint="last", at_step=0, reason="")), 1)
     requests = state.stepping.requests(Observations())
     assert (requests.leaving, requests.checkpoint, requests.stopping) == ({"a"}, "last", True)
+
+
+@pytest.mark.parametrize(
+    ("step", "events", "must_resume"),
+    [
+        (0, [], True),
+        (9, [], False),
+        (0, [ev.LeaveRequested("drain")], False),
+        (0, [ev.StopRequested(awaits_checkpoint=False)], False),
+    ],
+)
+def test_worker_must_resume_if_only_its_peers_stop_before_the_last_step(
+    step: int, events: list[ev.Event], must_resume: bool
+) -> None:
+    state = training_worker()
+    for event in events:
+        state.handle(event, 0)
+    commit = Committed(step, 2, (), StepDecision((), leaving=frozenset("bc"), stop=True), chain=0, computed_again=0)
+    state.log.append(tasks.Result(commit=commit, buffer=None, shape=Shape(())))
+    assert (Status(state).total, Status(state).must_resume) == (step + 1, must_resume)
 
 
 def test_worker_serves_no_catch_up_stream_while_it_catches_up_itself() -> None:
