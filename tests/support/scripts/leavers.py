@@ -20,7 +20,7 @@ def digest(model: torch.nn.Module) -> str:
     return xxhash.xxh3_64_hexdigest(b"".join(t.numpy().tobytes() for t in model.state_dict().values()))
 
 
-def train(_gate: Gate, *, leaves: Mapping[str, int], pause: float = 0.0, epochs: int = 4, **_other: Any) -> Any:
+def train(gate: Gate, *, leaves: Mapping[str, int], pause: float = 0.0, epochs: int = 4, **_other: Any) -> Any:
     """Train with 5 steps per epoch. Each worker in `leaves` breaks out of the loop after the given step.
 
     Returns:
@@ -35,7 +35,8 @@ def train(_gate: Gate, *, leaves: Mapping[str, int], pause: float = 0.0, epochs:
         state = reknit.State(model=model, optimizer=optimizer)
         with reknit.join(state) as ring:
             for step in ring.steps(data, micro_batch=2, slots=4, epochs=epochs, seed=1):
-                for x, y in step:
+                for number, (x, y) in enumerate(step):
+                    gate.hold_if_requested(step.index, number)
                     step.backward(F.mse_loss(model(x), y))
                 optimizer.step()
                 time.sleep(pause)

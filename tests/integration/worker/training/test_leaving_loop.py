@@ -9,14 +9,14 @@ import pytest
 import torch
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import WorkerFinished, WorkerLeaving
+from reknit.events import RingLinked, WorkerFinished, WorkerLeaving
 from reknit.launcher.embedded_broker import Broker
 from support.scripts.leavers import train
 from support.worker_group import Gate, WorkerGroup
 
 SCRIPT = "support.scripts.leavers:train"
 JOINED = 250
-"""A step by which a new worker has certainly joined, since each step takes at least 5 ms."""
+"""A step by which the new worker has joined. See `add_third_worker`."""
 
 
 @pytest.fixture(autouse=True)
@@ -51,14 +51,22 @@ def test_all_workers_break_at_same_step(endpoint: Endpoint, tmp_path: Path, size
     assert step == 7
 
 
+def add_third_worker(group: WorkerGroup, *ring: str) -> None:
+    """Start w0 and w1, and then let w2 join. Until it has joined, w0 does not pass step 10."""
+    group.start("w0", "w1", hold={"w0": (10, 0)})
+    group.world("w0", "w1")
+    group.held("w0")
+    group.start("w2")
+    group.world(*ring)
+    group.until(lambda: any(event.worker == "w2" for event in group.of(RingLinked)))
+    group.go("w0")
+
+
 @pytest.mark.slow
 def test_joining_worker_stops_when_other_workers_break(endpoint: Endpoint, tmp_path: Path) -> None:
     leaves = {"w0": JOINED, "w1": JOINED}
     with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=200) as group:
-        group.start("w0", "w1")
-        group.world("w0", "w1")
-        group.until(lambda: group.heartbeats.get("w0") is not None and group.heartbeats["w0"].step > 3)
-        group.join("w2", "w0", "w1")
+        add_third_worker(group, "w0", "w1", "w2")
         results = group.finish("w0", "w1", "w2")
         baseline = results["w0"][1]
         # The joining worker may or may not have left its loop when it learns that the others have.
@@ -70,13 +78,8 @@ def test_joining_worker_stops_when_other_workers_break(endpoint: Endpoint, tmp_p
 def test_joining_worker_that_breaks_alone_does_not_stop_others(endpoint: Endpoint, tmp_path: Path) -> None:
     leaves = {"w2": JOINED}
     with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=60) as group:
-        group.start("w0", "w1")
-        group.world("w0", "w1")
-        group.until(lambda: group.heartbeats.get("w0") is not None and group.heartbeats["w0"].step > 3)
-        group.start("w2")
-        group.until(lambda: group.caught_up("w2"))
         # Place w2 between two workers that continue, so that it has to forward their data.
-        group.world("w0", "w2", "w1", planned=True)
+        add_third_worker(group, "w0", "w2", "w1")
         group.until(lambda: any(e.worker == "w2" and e.idle for e in group.of(WorkerLeaving)))
         group.world("w0", "w1", planned=True)
         results = group.finish("w0", "w1", "w2")
