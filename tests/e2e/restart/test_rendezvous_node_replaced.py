@@ -205,7 +205,8 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
         return [one.manifest.step for one in list_manifests(sandbox.directory / "checkpoints", "job") if one.manifest]
 
     hold(LOST_AT, "first", "survivor")
-    elastic = ["--nnodes=1:2", "--checkpoint-every-steps=10"]
+    # No checkpoint may be in progress at the partition, because both sides would repeat it after their first step.
+    elastic = ["--nnodes=1:2", f"--checkpoint-every-steps={LOST_AT + 10}"]
     first, survivor = job.start(0, "first", extra=elastic), job.start(1, "survivor", extra=elastic)
     job.wait_at_gate(first, survivor)
 
@@ -223,7 +224,7 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     assert first.wait(120) == 1, first.shown
     assert "continues with another broker" in first.shown
     assert LOST_AT + 9 in job.steps()
-    assert max(committed_steps()) < LOST_AT + 10
+    assert max(committed_steps(), default=0) < LOST_AT + 10
     hold(STEPS, "survivor", "replacement")
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
     assert max(committed_steps()) == STEPS
