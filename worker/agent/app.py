@@ -12,7 +12,6 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from multiprocessing.context import ForkServerProcess
@@ -29,7 +28,6 @@ from reknit.events import (
     JobSubmitted,
     NodeHeartbeat,
     WorkerHeartbeat,
-    WorkerRegistered,
     WorldChanged,
 )
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
@@ -261,12 +259,11 @@ class Agent:
         else:
             self._report(f"restored the event log ({count} events republished); earlier history is lost")
 
-    async def _announce_again(self, bus: Bus, registrations: Iterable[WorkerRegistered] = ()) -> None:
+    async def _announce_again(self, bus: Bus) -> None:
+        """Join the restored run. This also makes the workers that await admission register again."""
         await self._announce(bus)
         if not self._state.attempt:
             self._state = replace(self._state, announced=())  # Publish `node.ready` again.
-        for registration in registrations:
-            bus.post(self._context.job, registration)
 
     async def _stop_other_run(self, bus: Bus) -> None:
         with suppress(ReknitError):  # The launcher gives up if its run is not restored.
@@ -280,8 +277,7 @@ class Agent:
             self._tasks.start(self._stop_other_run(bus))
         elif run == self._context.run and self._event_cache.spec is None and seq > self._state.joined:
             # This node has joined an empty log, so the run ignores it.
-            early = [event for event in self._event_cache.registered.values() if event.worker in self._running]
-            self._tasks.start(self._announce_again(bus, early))
+            self._tasks.start(self._announce_again(bus))
 
     def _is_leaving(self) -> bool:
         return self._state.mode not in ("starting", "running")

@@ -84,6 +84,12 @@ def control_plane_killed(job: MultiHostJob) -> Iterator[None]:
         job.start_control_plane()
 
 
+def delete_event_log(job: MultiHostJob) -> None:
+    for path in (job.home(CONTROL_PLANE) / "up" / "broker").iterdir():
+        if path.is_dir():  # The files hold the broker's port and credentials.
+            shutil.rmtree(path)
+
+
 def test_first_ring_order_avoids_a_path_with_low_bandwidth(job: MultiHostJob) -> None:
     ring = [member["worker"] for member in job.wait_for_event("world.changed", status="running")["members"]]
     assert abs(ring.index("a-0") - ring.index("b-0")) == 2, ring
@@ -145,9 +151,7 @@ def test_ledger_is_complete_after_the_outages(job: MultiHostJob) -> None:
 def test_job_recovers_from_a_worker_failure_after_the_event_log_is_lost(job: MultiHostJob) -> None:
     pids, world = job.worker_pids(), job.world()
     with control_plane_killed(job):
-        for path in (job.home(CONTROL_PLANE) / "up" / "broker").iterdir():
-            if path.is_dir():  # The files hold the broker's port and credentials.
-                shutil.rmtree(path)
+        delete_event_log(job)
         job.wait_for_steps(job.workers, 3)
     assert job.wait_for_event("world.changed", generation=world["generation"])["members"] == world["members"]
     with job.recovers(restarted={"d-0"}):
@@ -156,6 +160,21 @@ def test_job_recovers_from_a_worker_failure_after_the_event_log_is_lost(job: Mul
     assert status["state"] == "running"
     assert status["progress"]["committed"] > 0
     assert not job.query("ledger", "verify", code=1)["ok"], "the ledger must report the lost records"
+
+
+def test_worker_that_waits_for_admission_joins_after_the_event_log_is_lost(job: MultiHostJob) -> None:
+    pid = job.worker_pids()["c-0"]
+    since = send_signal(signal.SIGSTOP, pid)
+    job.wait_until_training(job.workers - {"c-0"})
+    # The services are frozen, so that the worker can catch up but is not admitted.
+    keep_running = {*job.pids(CONTROL_PLANE, "nats-server"), *job.pids(CONTROL_PLANE, "--follow")}
+    send_signal(signal.SIGSTOP, *set(job.pids(CONTROL_PLANE)) - keep_running)
+    send_signal(signal.SIGCONT, pid)
+    waiting = job.wait_for_event("worker.caught_up", since, worker="c-0")
+    with control_plane_killed(job):
+        delete_event_log(job)
+    job.wait_until_training()
+    assert job.incarnations()["c-0"] == waiting["incarnation"]
 
 
 def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHostJob) -> None:

@@ -61,7 +61,7 @@ def on_registered(state: State, event: WorkerRegistered) -> Decision:
         record,
         registered=True,
         ever_registered=True,
-        member=False,
+        member=record.member and event.incarnation <= record.incarnation,  # A restored log repeats registrations.
         evicted_at=None,
         incarnation=max(record.incarnation, event.incarnation),
     )

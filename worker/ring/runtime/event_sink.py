@@ -27,6 +27,12 @@ class EventSink:
     def post(self, event: Event, *, trace: str = "") -> None:
         """Publish an event durably and in order, as soon as the broker is reachable. This does not block."""
 
+    def mark_admitted(self, incarnation: int) -> None:
+        """Record that an incarnation of this worker has become a member, which answers its request to join."""
+
+    def repeat_join_request(self) -> None:
+        """Publish this worker's request to join again, if it still waits for admission."""
+
     def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:  # noqa: ARG002 - It is discarded.
         """Publish a record of committed steps, and call `stored` (on any thread) once the broker has stored it."""
         stored()
@@ -57,6 +63,8 @@ class BusEventSink(EventSink):
         self._bus, self._job, self._worker, self._run = bus, context.job, context.worker, context.run
         self._join_trace = context.trace  # The trace of this worker's join, which ends with its first commit.
         self._join_start, self._registered = join_start, False
+        self._join_request: list[WorkerRegistered | WorkerCaughtUp] = []  # Empty unless the worker awaits admission.
+        self._join_lock = threading.Lock()
         self._checkpoint_trace = "", ""
         self._records: queue.SimpleQueue[tuple[StepsCommitted, Callable[[], None]] | None] = queue.SimpleQueue()
         self._closed = False
@@ -73,7 +81,12 @@ class BusEventSink(EventSink):
         match event:
             case WorkerRegistered():
                 trace = self._start_join_trace()
+                with self._join_lock:
+                    self._join_request = [event]
             case WorkerCaughtUp(seconds=seconds):
+                with self._join_lock:
+                    if self._join_request:
+                        self._join_request[1:] = [event]
                 trace = self._join_trace
                 now = time.time_ns()
                 synced = now - int(seconds * 1e9)
@@ -82,6 +95,17 @@ class BusEventSink(EventSink):
             case CheckpointWritten() | CheckpointFailed():
                 trace = self._trace_write(event)
         self._bus.post(self._job, event, trace=trace)
+
+    def mark_admitted(self, incarnation: int) -> None:
+        """Record that an incarnation of this worker has become a member, which answers its request to join."""
+        with self._join_lock:
+            self._join_request = [event for event in self._join_request if event.incarnation != incarnation]
+
+    def repeat_join_request(self) -> None:
+        """Publish this worker's request to join again, if it still waits for admission."""
+        with self._join_lock:  # A newer event must not overtake these.
+            for event in self._join_request:
+                self._bus.post(self._job, event, trace=self._join_trace)
 
     def trace_checkpoint(self, checkpoint: str, trace: str) -> None:
         """Set the trace in which the writes of a checkpoint are recorded. Any thread may call this."""

@@ -7,6 +7,7 @@ import os
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
+    AgentJoined,
     ChaosRequested,
     CheckpointCommitted,
     CheckpointFailed,
@@ -35,7 +36,7 @@ from .checkpointing import Checkpointer
 from .fault_injection import FaultInjector
 from .registration import Registration
 
-_SUBSCRIBED_AREAS = ("world", "shards", "checkpoint", "job")
+_SUBSCRIBED_AREAS = ("world", "shards", "checkpoint", "job", "node")
 
 
 class JobEventListener:
@@ -78,6 +79,9 @@ class JobEventListener:
                 driver.send(ev.StopRequested(bool(driver.context.checkpoint_dir) and not event.at_once))
             case WorkerRefused() if (event.worker, event.incarnation) == (driver.worker, driver.state.incarnation):
                 driver.send(ev.Failed(RefusedByJob(event.reason)))
+            case AgentJoined() if event.again and (event.run, event.node) == (driver.context.run, driver.context.node):
+                # The agent has restored a lost event log, but only with the registrations of members.
+                driver.sink.repeat_join_request()
             case ChaosRequested():
                 self._faults.on_request(event)
             case JobUnverified():
@@ -90,6 +94,9 @@ class JobEventListener:
                 pass
 
     def _on_membership(self, world: WorldChanged, trace: str) -> None:
+        for member in world.members:
+            if member.worker == self._driver.worker:
+                self._driver.sink.mark_admitted(member.incarnation)
         if world.status == "running":
             # A replacement has the name of the dead worker, but it must not inherit its role as the main process.
             worker, incarnation = self._driver.worker, self._driver.state.incarnation

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import AgentJoined, AgentLeft, JobFinished, JobSubmitted, WorkerExited, WorkerRegistered
+from reknit.events import AgentJoined, AgentLeft, JobFinished, JobSubmitted, WorkerExited
 from reknit.launcher.embedded_broker import Broker
 from support.agents import AgentUnderTest, agent, alive, until
 
@@ -100,10 +100,9 @@ def test_agent_reports_unpublished_events_when_exiting_during_outage(broker: Bro
 def test_agent_joins_again_when_its_run_is_restored_after_its_start(broker: Broker, tmp_path: Path) -> None:
     with agent(broker.endpoint, tmp_path, FOREVER) as node:
         node.start()
-        member = node.register(node.started())
+        node.started()
         node.submit()
         assert node.event(AgentJoined, 2).again
-        assert node.event(WorkerRegistered, 2).incarnation == member.incarnation
 
 
 def test_agent_stops_a_run_that_appears_after_it_has_restored_its_own(broker: Broker, tmp_path: Path) -> None:

@@ -222,6 +222,25 @@ def test_evicted_worker_is_killed_and_replaced_after_grace_period() -> None:
     assert not node.last(WorkerExited).expected
 
 
+def test_evicted_worker_is_killed_after_its_registration_was_republished() -> None:
+    node = Node(2).train()
+    record = node.record()
+    node.receive(
+        WorkerRegistered(
+            worker="w0-0",
+            incarnation=record.incarnation,
+            node="w0",
+            run="run",
+            pid=record.pid,
+            address="h:1",
+            terms=TERMS,
+        )
+    )
+    node.world(1)
+    node.tick(1.1)
+    assert [k.worker for k in node.all(Kill)] == ["w0-0"]
+
+
 def test_eviction_is_reported_only_when_worker_is_not_dying() -> None:
     node = Node(3).train()
     node.dying(0)
