@@ -57,14 +57,9 @@ def on_registered(state: State, event: WorkerRegistered) -> Decision:
     record = state.record(event.worker)
     if record is None or event.node != state.node or event.pid != record.pid or not record.living:
         return Decision(state)
-    record = replace(
-        record,
-        registered=True,
-        ever_registered=True,
-        member=record.member and event.incarnation <= record.incarnation,  # A restored log repeats registrations.
-        evicted_at=None,
-        incarnation=max(record.incarnation, event.incarnation),
-    )
+    record = replace(record, registered=True, ever_registered=True)
+    if event.incarnation > record.incarnation:  # A registration that is repeated after a log loss is not a rejoin.
+        record = replace(record, member=False, evicted_at=None, incarnation=event.incarnation)
     return Decision(state.with_record(record), (Watch(record.worker),))
 
 

@@ -222,8 +222,11 @@ def test_evicted_worker_is_killed_and_replaced_after_grace_period() -> None:
     assert not node.last(WorkerExited).expected
 
 
-def test_evicted_worker_is_killed_after_its_registration_was_republished() -> None:
+@pytest.mark.parametrize("evicted_first", [False, True])
+def test_evicted_worker_is_killed_after_its_registration_was_republished(evicted_first: bool) -> None:
     node = Node(2).train()
+    if evicted_first:
+        node.world(1)
     record = node.record()
     node.receive(
         WorkerRegistered(
