@@ -86,6 +86,8 @@ class WireError(ReknitError):
 class StaleGeneration(ReknitError):
     """Raised when an operation is rejected because the job's set of workers has changed since it was issued."""
 
+    exit_code = 75
+
 
 class StaleWorld(ReknitError):
     """A compare-and-set publish to the event log failed because another client published first."""

@@ -15,7 +15,7 @@ from typing import Any
 
 from reknit.events import Member, RingBroken, WorkerLeaving, WorldChanged
 from reknit.reduction.block_sum import SlotSum
-from reknit.runtime.errors import ReknitError
+from reknit.runtime.errors import ReknitError, StaleGeneration
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.all_reduce import route
@@ -195,6 +195,8 @@ class Worker:
                 self.weights, self.chain, self.loads = copy.memory, copy.chain, self.loads + 1
                 self.send(ev.StateLoaded(copy.step))
                 self.send(ev.StepStarted(copy.step))
+            case tasks.Restore() if self.cluster.all_drained:
+                self.exit("needs a checkpoint")
             case tasks.Restore():
                 assert not self.cluster.committed, "committed steps were lost"
                 self.send(ev.StateRestored(0, 0))
@@ -203,8 +205,8 @@ class Worker:
             case tasks.Leave():
                 self.exit("left")
             case tasks.Done():
-                assert self.weights == WEIGHTS[STEPS], "the final weights are wrong"
-                self.exit("done")
+                assert self.weights == WEIGHTS[self.state.log.total], "the final weights are wrong"
+                self.exit("interrupted" if self.state.log.interrupted else "done")
 
     # ------------------------------------------------------------------------------------------------- Ring thread
 
@@ -260,7 +262,8 @@ class Worker:
                 return ev.FinalDigestsReceived((yield from self._all_gather(rank, size, (weights, state))))
             case op.SendGoodbye():
                 self._transmit("goodbye")
-                self.cluster.final_ring = self.cluster.final_ring or self._ring
+                if not self.state.log.interrupted:
+                    self.cluster.final_ring = self.cluster.final_ring or self._ring
                 return ev.GoodbyeSent()
         return None
 
@@ -325,8 +328,8 @@ class Worker:
                 yield from self._receive()
         else:
             total, decision = yield from self._receive()
-            if where.last == 0 and state.joining.up_to_date:
-                yield from self._wait(state.joining.weights_digest, in_ring=True)
+            if where.last == 0:
+                yield from self._wait(state.joining.idle_weights_digest, in_ring=True)
             if where.forwards_result or where.last == 0:
                 self._transmit((total, decision))
         return ev.AllReduceFinished(decision, _digest((operation.chain, total)), total, SHAPE)
@@ -420,6 +423,7 @@ class Cluster:
         self.computations: collections.Counter[tuple[int, int]] = collections.Counter()
         self.resent = self._plans = 0
         self.broker_is_up = True
+        self.all_drained = False
         self._agreed_owners: dict[tuple[int, int], tuple[Worker, int]] = {}
         self._computed_by_owner: dict[tuple[int, int], tuple[Worker, int, int]] = {}
         self._removed: set[Member] = set()
@@ -463,6 +467,13 @@ class Cluster:
         self._draining.add(name)
         self[name].inbox.append(ev.LeaveRequested("drain"))
 
+    def drain_all(self) -> None:
+        """Ask all members to leave, which interrupts the run unless a joining worker takes over."""
+        self.all_drained = True
+        self._expected_errors += (StaleGeneration,)
+        for worker in self.members:
+            self.drain(worker.name)
+
     def redeliver_old_generation(self, name: str) -> None:
         self[name].inbox.append(ev.MembershipChanged(self.rng.choice(self.worlds[:-1] or self.worlds)))
 
@@ -492,7 +503,7 @@ class Cluster:
         broken = any(event.generation == world.generation for event in self.events(RingBroken))
         missing = [m for m in world.members if m not in members]
         if any(self[m.worker].outcome != "done" or self[m.worker].served != world for m in missing) or broken:
-            if members:
+            if members or self.all_drained:
                 yield lambda: self._publish(members)
             return
         if self.final_ring:
@@ -552,13 +563,15 @@ class Cluster:
         while not condition(self):
             assert self.advance(), f"the condition was never met\n{self}"
 
-    def finish(self) -> None:
-        """Run without further faults, and check that the run completes."""
+    def run_until_idle(self) -> None:
         for _ in range(100_000):
             if not self.advance():
-                break
-        else:
-            raise AssertionError(f"no progress: livelock\n{self}")
+                return
+        raise AssertionError(f"no progress: livelock\n{self}")
+
+    def finish(self) -> None:
+        """Run without further faults, and check that the run completes."""
+        self.run_until_idle()
         stuck = [worker.name for worker in self.members if worker.name in self.final_ring]
         assert self.final_ring, f"no progress: deadlock\n{self}"
         assert not stuck, f"no progress: {stuck} did not finish\n{self}"

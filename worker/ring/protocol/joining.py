@@ -50,6 +50,12 @@ class Joining:
             return 0
         return weights.digest if self.training_at_step and weights.step == self._log.step else None
 
+    def idle_weights_digest(self) -> int | None:
+        """Return the digest that a member without slots compares, 0 if it has none, or None if pending."""
+        # A peer that is earlier in the ring may have provided a state that already contains the step in progress.
+        is_ahead = not self.syncing and (self._log.training_step or 0) > self._log.step
+        return 0 if is_ahead or not self.up_to_date else self.weights_digest()
+
     def load_task(self) -> tasks.Restore | tasks.Load | None:
         """Return the task that replaces the training thread's state, if one is due."""
         if self._restore_requested:

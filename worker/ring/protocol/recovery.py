@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from reknit.events import CheckpointRestored, WorldChanged
+from reknit.runtime.errors import StaleGeneration
 
 from . import events as ev
 from . import instructions as op
@@ -123,6 +126,7 @@ class Recovery:
             sketch=weights.sketch if digest else 0,
             state=weights.state if digest else 0,
             verified=weights.verified,
+            total=log.total,
             ended_by=tuple(sorted(log.ended_by)),
             interrupted=log.interrupted,
         )
@@ -135,14 +139,11 @@ class Recovery:
             stages.on_link_failed(ev.LinkFailed("next", self._weights.mismatch, diverged=True))
             return
         self._leaving.set_leavers(report.worker for report in event.reports if report.leaving)
-        for report in event.reports:
-            if report.ended_by and not self._log.ended_by:  # This worker has missed the agreement to end the run.
-                self._stepping.end_run_before(
-                    report.held + 1, frozenset(report.ended_by), interrupted=report.interrupted
-                )
         try:
             plan = self._plan = plan_recovery(event.reports, self._config.slots, self._membership.generation)
-        except Diverged as error:
+            if not plan.leader:
+                self._agree_on_end(event.reports, plan.step)
+        except (Diverged, StaleGeneration) as error:
             stages.abort(error)
             return
         # In the first three cases the handshake is repeated. The other members enter it at once, and wait there.
@@ -157,6 +158,14 @@ class Recovery:
                 stages.enter(Stage.AWAITING_DIGEST)
         else:
             self._adopt(plan)
+
+    def _agree_on_end(self, reports: Sequence[Report], step: int) -> None:
+        """Adopt a decision to end early that this worker has missed. A copy of the state does not contain it."""
+        log = self._log
+        log.check_can_reach(step)
+        for report in reports:
+            if (report.ended_by or report.interrupted) and step <= report.total < log.total:
+                self._stepping.end_run_before(report.total, frozenset(report.ended_by), interrupted=report.interrupted)
 
     def awaiting_digest(self) -> None:
         """Repeat the handshake once the training thread has hashed the weights."""

@@ -45,7 +45,8 @@ class Report:
     sketch: int = 0  # The sketch of those weights.
     state: int = 0  # The digest of its optimizer state, or 0 if it has not taken one.
     verified: bool = True  # See `Ballot.verified`.
-    # The workers whose scripts have ended the run after step `held`, if the ring has agreed on that.
+    total: int = 0  # See `StepLog.total`.
+    # The workers whose scripts have ended the run before step `total`, if the ring has agreed on that.
     ended_by: tuple[str, ...] = ()
     interrupted: bool = False  # See `StepLog.interrupted`.
 

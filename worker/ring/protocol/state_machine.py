@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 from reknit.events import CheckpointRequested, WorldChanged
+from reknit.runtime.errors import StaleGeneration
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import StepRequests
 
@@ -302,6 +303,12 @@ class RingProtocol:
         self.audit.state_copied(event.step)
 
     def _on_catch_up_result_received(self, event: ev.CatchUpResultReceived) -> None:
+        try:
+            if not self.leaving.left_loop:  # After a `break`, the worker leaves when it sees a further result.
+                self.log.check_can_reach(event.result.commit.step + 1)
+        except StaleGeneration as error:
+            self.output.fail(error)
+            return
         self.stepping.commit(event.result, publish=False)
         self.joining.followed_result()
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from reknit.events import Range
 from reknit.reduction.block_sum import SlotSum
+from reknit.runtime.errors import StaleGeneration
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import Plan, SlotNote
 
@@ -197,9 +198,18 @@ class StepLog:
     # ---------------------------------------------------------------------------------------------- End of the run
 
     def end_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
-        """End the run with the state before `step`, because the scripts of some workers have left the loop."""
+        """End the run with the state before `step`, because workers have left the loop or were asked to leave."""
         self.total, self.ended_by, self.interrupted = step, ended_by, interrupted
-        self.release_slots()
+        if self.step >= step:  # A worker that lacks the last result may still need its slots of that step.
+            self.release_slots()
+
+    def check_can_reach(self, step: int) -> None:
+        """Raise `StaleGeneration` if the ring is at `step`, although this worker has agreed to end earlier."""
+        if (self.ended_by or self.interrupted) and self.total < step:
+            raise StaleGeneration(
+                f"this worker stopped training after step {self.total - 1}, but the other workers have continued",
+                hint="its agent restarts it, so that it can join them",
+            )
 
     def on_data_exhausted(self, event: ev.DataExhausted) -> None:
         """End the run, because the data stream has ended."""

@@ -239,7 +239,7 @@ class Stepping:
         self._leaving.follow(commit)
 
     def end_run_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
-        """End the run with the state before `step`, because the scripts of some workers have left the loop."""
+        """End the run with the state before `step`, because workers have left the loop or were asked to leave."""
         self._log.end_before(step, ended_by, interrupted=interrupted)
         self._weights.invalidate()  # The final digest also covers the optimizer state.
 

@@ -19,7 +19,7 @@ from typing import NoReturn
 
 from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, from_env
 from reknit.runtime import _stdlib_compat, process_title
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, UsageError
+from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleGeneration, UsageError
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.process import (
     cpu_priority,
@@ -114,8 +114,8 @@ def _report_exit(error: BaseException | None) -> int:
     if isinstance(error, Left) and not current_session.has_trained():
         return _TERMINATED  # For a worker that never registered, code 0 means that its script ran to the end.
     code = script_runner.report(error)
-    # The worker cannot publish this error, so only the exit code can show that the script is not at fault.
-    return error.exit_code if isinstance(error, ControlPlaneUnreachable) else code
+    # The worker does not publish these errors, so only the exit code can show that the script is not at fault.
+    return error.exit_code if isinstance(error, ControlPlaneUnreachable | StaleGeneration) else code
 
 
 def report_failure(error: BaseException) -> None:

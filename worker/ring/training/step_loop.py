@@ -657,6 +657,8 @@ class StepLoop:
         self._finish()
         if self.driver.state.stopping:
             return Interrupted("the run was stopped")
+        if self.driver.state.run_interrupted and not workers:
+            return Interrupted("all workers were asked to leave")
         reason = (
             f"the run ended after step {total - 1}, because the script left its training loop on "
             f"{', '.join(sorted(workers))}. This worker exits without running the code after the loop"

@@ -190,6 +190,42 @@ def test_handshake_is_repeated_when_a_worker_discards_its_state_after_reporting_
     assert not start_handshake(state, 4, "ab").current
 
 
+@pytest.mark.parametrize(("held", "total"), [(4, 5), (5, 10)])
+def test_interruption_is_adopted_unless_the_ring_has_trained_beyond_it(held: int, total: int) -> None:
+    state = training_worker()
+    own = start_handshake(state, 3, "abc")
+    interrupted = dataclasses.replace(own, worker="b", held=4, total=5, interrupted=True)
+    state.handle(ev.ReportsReceived((own, interrupted, dataclasses.replace(own, worker="c", held=held))), 0)
+    assert (state.log.total, Status(state).must_resume) == (total, total < 10)
+
+
+def test_interrupted_worker_fails_when_the_ring_has_continued() -> None:
+    state = training_worker()
+    state.stepping.end_run_before(0, frozenset(), interrupted=True)
+    own = start_handshake(state, 3, "ab")
+    other = dataclasses.replace(own, worker="b", held=3, total=10, interrupted=False)
+    state.handle(ev.ReportsReceived((own, other)), 0)
+    assert "the other workers have continued" in str(Status(state).error)
+
+
+def test_interrupted_worker_fails_when_it_catches_up_with_a_later_step() -> None:
+    state = training_worker()
+    state.stepping.end_run_before(0, frozenset(), interrupted=True)
+    commit = Committed(0, 3, (), StepDecision(()), chain=0, computed_again=0)
+    state.handle(ev.CatchUpResultReceived(tasks.Result(commit=commit, buffer=None, shape=Shape(()))), 0)
+    assert "the other workers have continued" in str(Status(state).error)
+    assert not state.log.results
+
+
+def test_idle_member_waits_for_no_digest_of_a_step_that_its_copied_state_contains() -> None:
+    state = training_worker()
+    state.joining.start_syncing(0, (), 0)
+    state.handle(ev.StateReceived(tasks.StateCopy(1, 0, b"", memoryview(b""), b"")), 0)
+    assert state.joining.idle_weights_digest() is None
+    state.handle(ev.StateLoaded(1), 0)
+    assert state.joining.idle_weights_digest() == 0
+
+
 def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:
     """Each unnecessary wakeup costs a context switch in every step."""
     state = training_worker()

@@ -16,7 +16,7 @@ from reknit.worker.ring.protocol import recovery_plan
 from reknit.worker.ring.protocol import state_machine as protocol
 from reknit.worker.ring.protocol.step_log import StepLog
 from reknit.worker.ring.protocol.stepping import Stepping
-from support.ring.protocol_cluster import Cluster
+from support.ring.protocol_cluster import STEPS, Cluster
 
 HISTORIES = int(os.environ.get("REKNIT_HISTORIES", "200"))
 
@@ -65,6 +65,32 @@ def test_protocol_keeps_invariants_under_random_faults() -> None:
         "drain": sum(any(w.outcome == "left" for w in cluster.workers.values()) for cluster in clusters),
     }
     assert min(coverage.values()) > HISTORIES / 20, coverage
+
+
+def play_interruption(seed: int) -> Cluster:
+    """Drain all members while other workers join, and check that no member waits forever."""
+    cluster = Cluster("abc"[: 1 + seed % 3], seed, admits_early=seed % 2 > 0)
+    try:
+        cluster.run_until(lambda c: c.committed)
+        cluster.drain_all()
+        for new_name in "pqrs":
+            for _ in range(cluster.rng.randrange(cluster.rng.choice([10, 60]))):
+                cluster.advance()
+            cluster.start(new_name)
+            inject_fault(cluster, new_name.upper())
+        cluster.run_until_idle()
+        stuck = [w.name for w in cluster.members if not cluster.final_ring or w.name in cluster.final_ring]
+        assert not stuck, f"no progress: {stuck} did not finish"
+    except Exception as error:
+        error.add_note(f"seed {seed}\n{cluster}")
+        raise
+    return cluster
+
+
+def test_members_agree_on_the_last_step_when_workers_join_an_interrupted_run() -> None:
+    workers = [worker for seed in range(HISTORIES) for worker in play_interruption(seed).workers.values()]
+    assert any(worker.outcome == "interrupted" and worker.loads for worker in workers)
+    assert all(worker.state.log.step == STEPS for worker in workers if worker.outcome == "done")
 
 
 def split_all_slots_again(patch: pytest.MonkeyPatch) -> None:
