@@ -24,7 +24,7 @@ from reknit.events import ReductionSelected
 from reknit.reduction.block_sum import Blocks
 from reknit.reduction.rounds import Round, Term
 from reknit.runtime import telemetry
-from reknit.runtime.large_buffers import Buffer
+from reknit.runtime.large_buffers import Buffer, anonymous
 
 from . import plan
 from .flat_layout import Chunk, Section, Shape
@@ -298,7 +298,8 @@ class ServerExchange:
         return True
 
     def _probe_server(self, server: str, size: int) -> bool:
-        zeros = np.zeros(size, np.uint8)  # They are both the terms and the sums.
+        # The zeros are both the terms and the sums. They are not on the heap, which never shrinks in a ring worker.
+        zeros = np.frombuffer(anonymous(size), np.uint8)
         chunks = Shape((Section("f4", 0, size),)).chunks(plan.chunk_size(size, [math.inf]))
         transfer = self._start(chunks, {server: 1.0}, plan.probe_roles(self._offers), 1, zeros, probe=True)
         for chunk in chunks:

@@ -130,6 +130,7 @@ class ServerConnection:
                     while self.received < frame.after and not self.closed.is_set():
                         self._progress.wait()
                 frame_io.send(self._sock, frame.kind, frame.number, frame.piece, frame.payload)
+                del frame  # Its payload would keep a whole buffer allocated while the connection is idle.
         except OSError:
             peer_connection.shutdown(self._sock)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -212,6 +213,22 @@ def test_servers_are_used_again_after_the_ring_breaks_during_a_transfer(make_clu
         cluster.reduce()
     cluster.connect()
     cluster.settle_on("x")
+
+
+def test_idle_connections_keep_no_buffer_alive(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    upload = Transfer.upload
+    uploaded: list[weakref.ref[Buffer]] = []
+
+    def record_upload(transfer: Transfer, chunk: Chunk, terms: Sequence[Buffer]) -> None:
+        uploaded.extend(map(weakref.ref, terms))
+        upload(transfer, chunk, terms)
+
+    monkeypatch.setattr(Transfer, "upload", record_upload)
+    cluster = make_cluster("ab")
+    cluster.add("x", "y")
+    cluster.settle_on("x", "y")
+    assert uploaded
+    until(lambda: all(term() is None for term in uploaded), "the release of all uploaded buffers")
 
 
 def test_auto_reports_why_it_does_not_use_servers(make_cluster: MakeCluster) -> None:

@@ -227,18 +227,7 @@ def test_evicted_worker_is_killed_after_its_registration_was_republished(evicted
     node = Node(2).train()
     if evicted_first:
         node.world(1)
-    record = node.record()
-    node.receive(
-        WorkerRegistered(
-            worker="w0-0",
-            incarnation=record.incarnation,
-            node="w0",
-            run="run",
-            pid=record.pid,
-            address="h:1",
-            terms=TERMS,
-        )
-    )
+    node.register()
     node.world(1)
     node.tick(1.1)
     assert [k.worker for k in node.all(Kill)] == ["w0-0"]
