@@ -268,8 +268,11 @@ class ServerExchange:
             nodes = plan.count_nodes(self._offers)
             if name == LINKS:
                 rate, host = self._measure(self._probe_links), ""
-            else:  # The server receives the data of all nodes.
-                rate = nodes * self._measure(functools.partial(self._probe_server, name))
+            else:
+                # A ring worker's heap never shrinks. All attempts share a mapping, so the last one has no page faults.
+                zeros = np.frombuffer(anonymous(max(_PROBE_BYTES)), np.uint8)
+                # The server receives the data of all nodes.
+                rate = nodes * self._measure(functools.partial(self._probe_server, name, zeros))
                 host = self._offers[0].servers[name].host
             if not rate:
                 return 0.0
@@ -297,9 +300,8 @@ class ServerExchange:
         self._group[0].rotate(size)
         return True
 
-    def _probe_server(self, server: str, size: int) -> bool:
-        # The zeros are both the terms and the sums. They are not on the heap, which never shrinks in a ring worker.
-        zeros = np.frombuffer(anonymous(size), np.uint8)
+    def _probe_server(self, server: str, zeros: Buffer, size: int) -> bool:
+        """Add the first `size` bytes of `zeros` through a server. They are both the terms and the sums."""
         chunks = Shape((Section("f4", 0, size),)).chunks(plan.chunk_size(size, [math.inf]))
         transfer = self._start(chunks, {server: 1.0}, plan.probe_roles(self._offers), 1, zeros, probe=True)
         for chunk in chunks:
