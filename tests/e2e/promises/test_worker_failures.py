@@ -258,6 +258,13 @@ def test_training_continues_with_an_alert_when_the_disk_is_full(job: RingJob) ->
         pytest.skip("mount namespaces are not available")
     since = job.mark()
 
+    def alert_is_inactive() -> bool:
+        changes = job.events("monitor.alert", alert=CHECKPOINT_FAILED_ALERT)
+        return not changes or changes[-1]["state"] == "cleared"
+
+    # The fault of an earlier test can interrupt a checkpoint, and the monitor does not raise an active alert again.
+    job.wait(alert_is_inactive, "an earlier alert to clear")
+
     def fill_until_a_checkpoint_fails() -> list[Json]:
         # Retention can free space after the first fill.
         with contextlib.suppress(OSError), (disk / "filler").open("ab", buffering=0) as filler:
