@@ -50,6 +50,11 @@ def measured(group: WorkerGroup, worker: str | None = None) -> list[int]:
     ]
 
 
+def has_caught_up(group: WorkerGroup, worker: str) -> bool:
+    # A worker's registration can arrive before its first heartbeat.
+    return worker in group.heartbeats and group.heartbeats[worker].current
+
+
 # Single worker
 
 
@@ -375,8 +380,8 @@ def test_evaluation_survives_random_kills_joins_and_outages(seed: int, reference
                     group.start(f"j{number}")
                     if not group.of(WorkerFinished):
                         group.world(*here, f"j{number}")
-                        group.until(lambda n=f"j{number}": group.heartbeats[n].current or group.of(WorkerFinished))
-                        if group.heartbeats[f"j{number}"].current:
+                        group.until(lambda n=f"j{number}": has_caught_up(group, n) or group.of(WorkerFinished))
+                        if has_caught_up(group, f"j{number}"):
                             here.append(f"j{number}")
                 elif event == "outage":
                     broker.kill()
