@@ -160,6 +160,11 @@ class JobSettings:
         "Seconds that the other workers wait for an unresponsive worker before it is treated as failed. With 0, "
         "ring mode uses 120 seconds and restart mode has no limit.",
     )
+    unresponsive_timeout: PositiveFloat = _setting(
+        60.0,
+        "Restart mode only: seconds for which a node may send no heartbeats, or a rank may be suspended, before the "
+        "ranks restart. A job that cannot restart without the node waits for the join_timeout of --rdzv-conf instead.",
+    )
     hang_alert_after: PositiveFloat = _setting(
         30.0,
         "Restart mode only: seconds that the other ranks wait for a rank in a collective before an alert reports "
@@ -557,7 +562,8 @@ class TorchrunSettings:
     )
     rdzv_conf: KeyValues = _setting(
         "",
-        "Rendezvous options as KEY=VALUE: join_timeout, timeout, last_call_timeout and is_host.",
+        "Rendezvous options as KEY=VALUE: join_timeout, timeout, last_call_timeout and is_host. join_timeout "
+        "limits the wait for the broker and for missing nodes; its default is 600 seconds, and 0 means no limit.",
         also=("PET_RDZV_CONF",),
         hidden=True,
     )

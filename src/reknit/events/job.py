@@ -6,6 +6,8 @@ from typing import Literal
 
 from .common import Event, GradientDtype, ListedHost, Mode, ReductionMethod
 
+JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
+
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     """Announces a new run of a job and its configuration. The job's previous run must have finished.
@@ -34,8 +36,11 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     mode: Mode | Literal["undecided"] = "ring"  # Only version 0.2 wrote `undecided`. See `training_mode`.
     max_restarts: int = 100  # Maximum number of worker restarts after failures, across the whole job.
     stop_on_repeat: bool = True
-    """Restart mode: count only failures without progress in between, and fail the run if two in a row are the same."""
+    """Restart mode: count only failures without progress in between, and fail the run if one keeps repeating."""
     stuck_after: float = 120.0  # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
+    unresponsive_timeout: float = 60.0
+    """Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended, without a restart."""
+    join_timeout: float = JOIN_TIMEOUT  # Seconds for which the run waits for missing nodes; 0 means no limit.
     hang_alert_after: float = 30.0  # Restart mode: seconds that ranks wait for one of them before an alert is raised.
     test_resume: bool = (
         False  # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
@@ -186,4 +191,5 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     step: int = 0  # Number of committed steps, or 0 if no steps were reported.
     state_hash: str = ""  # Ring mode: hash of the workers' final state, or empty if it is unknown.
     root_worker: str = ""  # If the run failed, the worker on which the failure originated.
+    missing_nodes: bool = False  # Whether the run failed because it had too few nodes for `join_timeout` seconds.
     successor: str = ""  # If the run was submitted to a broker that had lost the events of an active run, that run.

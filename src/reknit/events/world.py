@@ -25,6 +25,8 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     removed: tuple[str, ...] = ()  # IDs of the workers that were removed since the previous generation.
     added: tuple[str, ...] = ()  # IDs of the workers that were added since the previous generation.
     awaiting: str = ""  # If the job is paused, a description of what it is waiting for.
+    retry_at: float | None = None
+    """If the job pauses after repeated failures, the start of the next attempt, as Unix time on the broker's clock."""
     leaving: tuple[str, ...] = ()  # Members that are draining and get no micro-batches in the next assignment.
     restarts: int = 0  # Total number of restarts after failures so far.
     planned: bool = False

@@ -32,7 +32,14 @@ from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import Settings, usable_cores
 from reknit.events import DrainRequested, JobFinished
 from reknit.runtime.background_tasks import Tasks
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, RunFailed, Unauthorized, UsageError
+from reknit.runtime.errors import (
+    MISSING_NODES_EXIT_CODE,
+    ControlPlaneUnreachable,
+    ReknitError,
+    RunFailed,
+    Unauthorized,
+    UsageError,
+)
 from reknit.runtime.telemetry import environment
 
 from . import output, process_supervisor, reduction_servers, rendezvous, torchrun_flags
@@ -561,6 +568,9 @@ class Launch:
             return RunFailed.exit_code if self._agent_code == 1 else 0
         if self._signals:
             return 128 + self._signals[0]
+        finished = self._observer.status.finished
+        if finished is not None and finished.missing_nodes:
+            return MISSING_NODES_EXIT_CODE
         if outcome == "drained":
             # A scheduler does not replace a node that has exited with 0.
             left = self._observer.agent_left

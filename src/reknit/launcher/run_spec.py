@@ -153,6 +153,7 @@ def build_launch_spec(
         stop_on_repeat=not settings.given("max_restarts"),
         require_hang_detection=job_settings.stuck_after > 0 or settings.given("hang_alert_after"),
         last_call=flags.last_call,
+        join_timeout=flags.join_timeout,
         fresh=checkpointing.resume == "never",
         init_from=weights,
         resume=resumes,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import math
 import re
 import signal
 from typing import Any
@@ -16,11 +17,11 @@ from reknit.config.child_process_env import RankOptions
 from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
 from reknit.config.value_types import InvalidValueError, NonNegativeFloat, PositiveFloat, convert, split_list
 from reknit.events import Mode
+from reknit.events.job import JOIN_TIMEOUT
 from reknit.events.subjects import MAX_NAME
 from reknit.runtime.errors import UsageError
 
 _DEFAULT_PORT = 29400
-_JOIN_TIMEOUT = 600.0
 _NO_EFFECT = {
     "monitor_interval": "reknit is notified as soon as a rank exits",
     "start_method": "reknit starts every rank as its own program",
@@ -28,7 +29,7 @@ _NO_EFFECT = {
     "logs_specs": "reknit always uses torchrun's default log layout",
 }
 _CONF_TYPES: dict[str, Any] = {
-    "join_timeout": PositiveFloat,
+    "join_timeout": NonNegativeFloat,
     "timeout": PositiveFloat,
     "last_call_timeout": NonNegativeFloat,
     "is_host": bool,
@@ -47,7 +48,7 @@ class Rendezvous:
     host: str
     port: int
     is_host: bool | None = None  # Whether this node starts the broker. With None, the address decides.
-    timeout: float = _JOIN_TIMEOUT  # Seconds to wait for the broker.
+    timeout: float = JOIN_TIMEOUT  # Seconds to wait for the broker; may be infinite.
 
     def __str__(self) -> str:
         return join(self.host, self.port)
@@ -63,6 +64,7 @@ class TorchrunConfig:
     rendezvous: Rendezvous | None  # None if the job has one node, or finds its broker through reknit's own flags.
     ranks: RankOptions
     last_call: float
+    join_timeout: float  # 0 means no limit.
     notes: tuple[str, ...]  # One line for each flag that was given and has no effect.
 
 
@@ -104,10 +106,11 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         single_node and static and not (flags.rdzv_endpoint or settings.given("master_port"))
     )
     node_rank = flags.node_rank if static else -1
+    join_timeout = conf.get("join_timeout", conf.get("timeout", JOIN_TIMEOUT))
     rendezvous = None
     if address is not None and address[1] and not single_node and not settings.control.nats:
         is_host = node_rank == 0 if node_rank >= 0 else conf.get("is_host")
-        rendezvous = Rendezvous(*address, is_host, conf.get("join_timeout", conf.get("timeout", _JOIN_TIMEOUT)))
+        rendezvous = Rendezvous(*address, is_host, join_timeout or math.inf)
         if static:
             node_rank = max(node_rank, 0)  # This is torchrun's default.
     ranks = RankOptions(
@@ -135,6 +138,7 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         rendezvous=rendezvous,
         ranks=ranks,
         last_call=last_call if settings.given("last_call") else conf.get("last_call_timeout", last_call),
+        join_timeout=join_timeout,
         notes=_notes(settings, unknown_keys),
     )
 

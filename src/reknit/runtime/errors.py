@@ -5,6 +5,7 @@ The exit codes are:
 * 0: success.
 * 1: the run failed.
 * 2: invalid usage or input.
+* 69 (`EX_UNAVAILABLE`): nodes were missing for `join_timeout` seconds, so the job should be requeued.
 * 75 (`EX_TEMPFAIL`): the control plane or the object store is unreachable, so a retry may help.
 * 77 (`EX_NOPERM`): the credentials or the job's secret were rejected.
 * 130 and 143: interrupted by SIGINT or terminated by SIGTERM.
@@ -18,6 +19,9 @@ from collections.abc import Iterator
 
 MALFORMED = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RuntimeError)
 """The exceptions that parsing code can raise on untrusted data that is malformed or nested too deeply."""
+
+MISSING_NODES_EXIT_CODE = 69
+"""The exit code for `JobFinished.missing_nodes`. It differs from 75, with which a node leaves a job that continues."""
 
 RESTART_MODE_HINT = (
     "Restart mode supports this script: start it without --ring, and use torch's DistributedDataParallel "

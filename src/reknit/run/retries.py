@@ -1,0 +1,40 @@
+"""Decides when a script that keeps failing is started again, and when the job gives up. All functions are pure.
+
+An outage of a data source and a bug both raise the same exception in every attempt. Only waiting tells them apart, and
+the longer a run has worked, the more waiting it is worth. See docs/design/disturbances.md.
+"""
+
+from __future__ import annotations
+
+import math
+
+MAX_RETRY_PERIOD = 600.0
+_WORK_FOR_MAX_PERIOD = 3600.0
+_MIN_WORK = 0.5  # Seconds. A script that fails sooner has not shown that it can work.
+_SHORTEST_FIRST_PAUSE = 1.0
+_LONGEST_FIRST_PAUSE = 10.0
+_PAUSE_FACTORS = (0, 1, 2, 4, 6)
+
+
+def retry_period(worked: float) -> float:
+    """Return the seconds for which a repeated failure is retried, given the seconds for which the run has worked.
+
+    The period is 10 s after one second of work, 77 s after a minute, and ten minutes after an hour or more.
+    """
+    if worked < _MIN_WORK:
+        return 0.0
+    return MAX_RETRY_PERIOD * math.sqrt(min(1.0, worked / _WORK_FOR_MAX_PERIOD))
+
+
+def retry_pause(failures: int, worked: float) -> float:
+    """Return the seconds to wait before the next attempt: 0, 10, 20, 40, 60, 60 and so on.
+
+    The pauses are up to ten times shorter if the run has hardly worked.
+
+    Args:
+        failures: The number of failures since the run last made progress, starting at 1.
+        worked: The seconds for which the run has worked.
+    """
+    first_pause = min(max(retry_period(worked) / 2, _SHORTEST_FIRST_PAUSE), _LONGEST_FIRST_PAUSE)
+    position = min(failures, len(_PAUSE_FACTORS)) - 1
+    return first_pause * _PAUSE_FACTORS[position]
