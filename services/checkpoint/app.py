@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
 from functools import cache
@@ -10,6 +9,7 @@ from typing import Any
 
 from reknit.bus.bus import Bus
 from reknit.checkpoint.commit import commit
+from reknit.checkpoint.deadline import in_thread
 from reknit.checkpoint.local_cache import commit_locally, mark_uploaded
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.object_store import storage_path
@@ -54,7 +54,7 @@ async def act(bus: Bus, job: str, action: Any) -> None:
         case Commit():
             await _commit(bus, job, action)
         case RecordLocalCopy():
-            await asyncio.to_thread(commit_locally, action.address, msgpack_codec.decode(action.draft, Manifest))
+            await in_thread(commit_locally, action.address, msgpack_codec.decode(action.draft, Manifest))
         case Cleanup():
             await _sweep(bus, job, action)
 
@@ -63,7 +63,7 @@ async def _commit(bus: Bus, job: str, action: Commit) -> None:
     draft: Manifest = msgpack_codec.decode(action.draft, Manifest)
     started_ns, reason, manifest = time.time_ns(), "", None
     try:
-        manifest = await asyncio.to_thread(commit, _directory(action.directory), draft, bus.event_log_id)
+        manifest = await in_thread(commit, _directory(action.directory), draft, bus.event_log_id)
     except (CheckpointError, StoreUnreachable, OSError) as error:
         reason = f"failed to write the manifest: {error}" if isinstance(error, OSError) else str(error)
     about: dict[str, telemetry.Value] = {"job": job, "checkpoint": draft.checkpoint, "step": draft.step}
@@ -74,13 +74,13 @@ async def _commit(bus: Bus, job: str, action: Commit) -> None:
         return
     if is_address(action.directory):
         with contextlib.suppress(OSError):  # The checkpoint is in the object store, so a local disk error is harmless.
-            await asyncio.to_thread(mark_uploaded, action.directory, manifest)
+            await in_thread(mark_uploaded, action.directory, manifest)
     await _announce(bus, job, action.directory, manifest, time.monotonic() - action.requested_at)
 
 
 async def _sweep(bus: Bus, job: str, action: Cleanup) -> None:
     try:
-        swept = await asyncio.to_thread(
+        swept = await in_thread(
             cleanup.clean_up_checkpoints,
             _directory(action.directory),
             job,

@@ -10,7 +10,7 @@ from reknit.checkpoint.commit import make_durable
 from reknit.checkpoint.delete import delete, remove_directory, remove_leftover_files
 from reknit.checkpoint.manifest import PIN, Manifest, list_manifests, parse_directory
 from reknit.checkpoint.policy import find_deletable
-from reknit.checkpoint.storage import StoragePath
+from reknit.checkpoint.storage import StoragePath, exists
 from reknit.runtime.errors import CheckpointError
 
 
@@ -62,7 +62,7 @@ def clean_up_checkpoints(
             if item.manifest is not None and not item.problem:
                 make_durable(item.path, item.manifest)
     for path, manifest, reason in expired:
-        if (path / PIN).exists():  # The checkpoint was pinned after it was listed.
+        if exists(path / PIN):  # The checkpoint was pinned after it was listed.
             continue
         with contextlib.suppress(CheckpointError):  # Another service instance may have deleted it first.
             delete(path)

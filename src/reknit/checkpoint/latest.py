@@ -8,10 +8,11 @@ from typing import TypeVar
 
 from reknit.runtime.errors import CheckpointError, ReknitError, StoreUnreachable
 
+from .deadline import call_with_retries
 from .lineage import ancestry
 from .local_cache import fetch, list_checkpoints
 from .manifest import Listed, parse_directory, run_of
-from .storage import StoragePath
+from .storage import StoragePath, is_outage
 
 T = TypeVar("T")
 
@@ -65,7 +66,7 @@ def read_latest(
     Raises:
         CheckpointError: If checkpoints exist but none is usable, so that a run never silently starts from scratch. Also
             raised if the run `after` is to be resumed but has no checkpoint.
-        StoreUnreachable: If the object store cannot be listed or read.
+        StoreUnreachable: If an outage of the directory or object store prevents listing or reading.
     """
     return _read_latest(checkpoint_dir, job, lambda path: read(fetch(path)), run=run, resume=resume, after=after)
 
@@ -73,7 +74,8 @@ def read_latest(
 def _read_latest(
     checkpoint_dir: Path | str, job: str, read: Callable[[StoragePath], T], *, run: str, resume: bool, after: str
 ) -> tuple[T | None, tuple[str, ...]]:
-    listed = candidates(list_checkpoints(checkpoint_dir, job), run=run, resume=resume, after=after)
+    stored = call_with_retries(lambda: list_checkpoints(checkpoint_dir, job), checkpoint_dir)
+    listed = candidates(stored, run=run, resume=resume, after=after)
     skipped = [item.problem for item in listed if item.problem]  # Their age is unknown, so report them all.
     non_finite = [item for item in listed if item.manifest is not None and not item.manifest.finite]
     if valid := [item for item in listed if item not in non_finite and not item.problem]:
@@ -89,6 +91,8 @@ def _read_latest(
         except StoreUnreachable:
             raise  # The checkpoint is not damaged, so falling back to an older one would be wrong.
         except ReknitError as error:
+            if is_outage(error):
+                raise StoreUnreachable(str(error), hint="check that the checkpoint storage is available") from error
             skipped.append(str(error))
     if skipped:
         raise CheckpointError(

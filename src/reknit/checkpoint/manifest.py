@@ -27,7 +27,7 @@ from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import MALFORMED, CheckpointError
 from reknit.sampling.sample_order import known_schedule
 
-from .storage import StoragePath, find_unlisted
+from .storage import StoragePath, exists, find_unlisted, is_outage
 
 FORMAT = 1
 MANIFEST = "manifest.json"
@@ -317,15 +317,23 @@ def list_manifests(checkpoint_dir: StoragePath, job: str) -> list[Listed]:
     """List a job's committed checkpoints, latest first. Those with an unreadable manifest come last.
 
     Directories without a manifest (incomplete or aborted checkpoints) and unrelated directories are omitted.
+
+    Raises:
+        CheckpointError: If the directory cannot be read. An outage never makes a checkpoint appear missing or damaged.
     """
     directory = checkpoint_dir / job
+    try:
+        return _list(directory, job)
+    except OSError as error:
+        raise CheckpointError(f"failed to list {directory}: {error.strerror}") from error
+
+
+def _list(directory: StoragePath, job: str) -> list[Listed]:
     try:
         paths = {path.name: path for path in directory.iterdir() if parse_directory(path.name)}
     except FileNotFoundError:
         paths = {}
-    except OSError as error:
-        raise CheckpointError(f"failed to list {directory}: {error.strerror}") from error
-    listed = [_read(path, job) for path in paths.values() if (path / MANIFEST).exists()]
+    listed = [_read(path, job) for path in paths.values() if exists(path / MANIFEST)]
     if not isinstance(directory, Path):  # An object store's listing may omit recent writes.
         highest = max((item.manifest.number for item in listed if item.manifest is not None), default=0)
         late = [directory / name for name in find_unlisted(directory, highest) if name not in paths]
@@ -334,10 +342,12 @@ def list_manifests(checkpoint_dir: StoragePath, job: str) -> list[Listed]:
 
 
 def _read(path: StoragePath, job: str) -> Listed:
-    pinned = (path / PIN).exists()
+    pinned = exists(path / PIN)
     try:
         manifest = read_manifest(path)
     except CheckpointError as error:
+        if is_outage(error):
+            raise
         return Listed(path, None, str(error), pinned=pinned)
     foreign = manifest.job != job
     problem = f"{path.name}: belongs to job {manifest.job}" if foreign else ""

@@ -10,7 +10,6 @@ off from the network, the run has two event logs for a while. The newer record t
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import re
@@ -25,9 +24,10 @@ from reknit.run.resume import RunRecord
 from reknit.runtime.atomic_file import DurableFile, make_directory, sync_directory
 from reknit.runtime.errors import CheckpointError
 
+from .deadline import in_thread
 from .manifest import list_manifests
 from .object_store import ObjectPath, storage_path
-from .storage import StoragePath
+from .storage import StoragePath, exists
 
 FENCED = "the job continues with another broker, which has replaced this one; do not start this node again"
 """Why a checkpoint is not committed if `is_fenced` is true."""
@@ -60,19 +60,19 @@ async def record_start(
         CheckpointError: If a record cannot be read or written.
         StoreUnreachable: If the object store is unreachable.
     """
-    directory = await asyncio.to_thread(_job_directory, spec, job)
+    directory = await in_thread(_job_directory, spec, job)
     while True:
-        number = await asyncio.to_thread(_latest_number, directory)
+        number = await in_thread(_latest_number, directory)
         with contextlib.suppress(CheckpointError):  # The new record supersedes a damaged one.
-            record = await asyncio.to_thread(_read, _path(directory, number))
+            record = await in_thread(_read, _path(directory, number))
             if record is not None and record.run == spec.run and (record.completed or record.event_log == event_log):
                 return
-        if await asyncio.to_thread(is_fenced, directory.parent, job, spec.run, event_log):
+        if await in_thread(is_fenced, directory.parent, job, spec.run, event_log):
             return
         if await latest_run() != spec.run:
             return
         record = msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
-        if await asyncio.to_thread(_write, _path(directory, number + 1), record, overwrite=False):
+        if await in_thread(_write, _path(directory, number + 1), record, overwrite=False):
             return
 
 
@@ -164,7 +164,7 @@ def _latest_number(directory: StoragePath) -> int:
         with contextlib.suppress(FileNotFoundError):
             matches = (_FILE.fullmatch(path.name) for path in records.iterdir())
             number = max((int(match[1]) for match in matches if match), default=0)
-        while _path(directory, number + 1).exists():  # An object store's listing may omit recent writes.
+        while exists(_path(directory, number + 1)):  # An object store's listing may omit recent writes.
             number += 1
     except OSError as error:
         raise CheckpointError(f"failed to list {records}: {error.strerror or error}") from error

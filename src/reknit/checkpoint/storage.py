@@ -13,17 +13,41 @@ Two services thus never assign the same number, and a reader finds unlisted chec
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 NUMBERS = "numbers"
 # Number of reserved checkpoint numbers to keep. This is more than a stale listing is expected to omit.
 KEPT_CLAIMS = 64
+# The errors with which NFS, Lustre and FUSE report that their server is unavailable.
+_OUTAGE_ERRORS = frozenset(
+    {errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN, errno.ECONNABORTED, errno.EHOSTDOWN, errno.ESHUTDOWN}
+)
 
 
 def is_address(text: str) -> bool:
     """Return whether `text` is an object store URL rather than a local path."""
     return "://" in text
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether an error or its cause says that a file system is unavailable, rather than that a file is bad."""
+    if isinstance(error, OSError):
+        return error.errno in _OUTAGE_ERRORS
+    return error.__cause__ is not None and is_outage(error.__cause__)
+
+
+def exists(path: StoragePath) -> bool:
+    """Return whether a file exists, and raise `OSError` if that is unknown.
+
+    From Python 3.14 on, `Path.exists` returns False after any error, so an outage would hide a checkpoint.
+    """
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
 
 
 class Size(Protocol):

@@ -124,7 +124,7 @@ class CheckpointError(ReknitError):
 
 
 class StoreUnreachable(ReknitError):
-    """The object store that holds the checkpoints did not respond or denied access."""
+    """The object store or file system that holds the checkpoints is unavailable or denied access."""
 
     exit_code = 75
 
