@@ -19,6 +19,7 @@ import typer.main
 
 from reknit import events
 from reknit.cli.app import application
+from reknit.cli.help_layout import MODE_SECTIONS
 from reknit.config import settings
 from reknit.services.monitor import exporter, metrics
 from reknit.status.alerts import AlertType
@@ -86,13 +87,21 @@ def all_settings() -> Iterator[str]:
     for title, group in settings.GROUPS.items():
         yield f"## {title if title == 'torchrun' else title.capitalize()} settings"
         yield _prose(re.sub(r" See docs/\S+", "", inspect.getdoc(group) or ""))
-        for field in dataclasses.fields(group):
-            variables = ", ".join(f"`{name}`" for name in settings.env_names(field.name))
-            details = f"Key: `{field.name}`. Environment: {variables}."
-            if field.default != "":
-                default = str(field.default).lower() if isinstance(field.default, bool) else field.default
-                details = f"Default: `{default}`. {details}"
-            yield _definition(_flags(field), _prose(field.metadata["doc"]), f"<small>{details}</small>")
+        yield from (_setting(field) for field in dataclasses.fields(group) if field.metadata["modes"] == settings.BOTH)
+    for modes, title in MODE_SECTIONS.items():
+        yield f"## {title}"
+        yield from (_setting(settings.about(name)) for name in settings.NAMES if settings.modes_of(name) == modes)
+
+
+def _setting(field: dataclasses.Field[Any]) -> str:
+    variables = ", ".join(f"`{name}`" for name in settings.env_names(field.name))
+    details = f"Key: `{field.name}`. Environment: {variables}."
+    if field.metadata["modes"] != settings.BOTH:
+        details += f" Group: {settings.group_of(field.name)}."
+    if field.default != "":
+        default = str(field.default).lower() if isinstance(field.default, bool) else field.default
+        details = f"Default: `{default}`. {details}"
+    return _definition(_flags(field), _prose(field.metadata["doc"]), f"<small>{details}</small>")
 
 
 def _flags(field: dataclasses.Field[Any]) -> str:

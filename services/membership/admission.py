@@ -211,7 +211,7 @@ def target_worker_counts(log_state: LogState) -> dict[str, int]:
         for name, limit in capacities.items():
             own = log_state.nodes[name].capacity or limit
             capacities[name] = own if limit is None or own is None else min(limit, own)
-    return distribute_workers(log_state.scaled + (log_state.spec.spares if log_state.mode == "ring" else 0), capacities)
+    return distribute_workers(log_state.scaled + log_state.spec.spares, capacities)
 
 
 # -------------------------------------------------------------------------------------------------------- The host list

@@ -52,7 +52,7 @@ def next_remediation(log_state: LogState, now: float) -> DrainRequested | JobSca
 
     `now` is on the broker's clock.
     """
-    if log_state.spec is None or log_state.mode != "ring" or not log_state.pending_remediations:
+    if log_state.spec is None or not log_state.pending_remediations:
         return None
     in_progress = any(process not in log_state.endings for process in log_state.replacing.items())
     if not _is_stable(log_state) or now - log_state.remediated_at < (REPLACEMENT_TIMEOUT if in_progress else COOLDOWN):

@@ -68,9 +68,9 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
 
 
 def goal_of(view: View) -> Goal | None:
-    """Return the job's autoscaling goal, or None if it has no goal or does not run in ring mode."""
+    """Return the job's autoscaling goal, or None if it has no goal."""
     spec = view.status.spec
-    return parse(spec.autoscale) if spec is not None and spec.autoscale and view.status.mode == "ring" else None
+    return parse(spec.autoscale) if spec is not None and spec.autoscale else None
 
 
 def bounds_of(view: View, goal: Goal) -> Bounds:

@@ -38,9 +38,11 @@ _RUN_FLAGS = (
     "--stuck-after=30",
     "--grace=10",
     "--health-port=8080",
-    "--no-shared-memory",  # The nodes share a kernel, but real nodes do not.
 )
-_MODE_FLAGS = {"ring": ("--ring", f"--nnodes=1:{NODES}"), "restart": ("--trust-network", f"--nnodes={NODES}")}
+_MODE_FLAGS = {
+    "ring": ("--ring", f"--nnodes=1:{NODES}", "--no-shared-memory"),  # Unlike these nodes, real ones share no kernel.
+    "restart": ("--trust-network", f"--nnodes={NODES}"),
+}
 _EXIT_TIMEOUT = 45.0
 
 

@@ -45,11 +45,11 @@ def drain(view: View, node: str, fallback: str = "") -> Remediation:
 
 
 def mode_of(view: View) -> str:
-    """Return the job's `--predict-failures` mode. In restart mode, `act` becomes `suggest`, to avoid extra restarts."""
+    """Return the job's `--predict-failures` mode."""
     spec = view.status.spec
     if spec is None:
         return "observe"
-    return "suggest" if view.status.mode != "ring" and spec.predict_failures == "act" else spec.predict_failures
+    return spec.predict_failures
 
 
 def can_remove_node(view: View, node: str) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 
 from typer.core import TyperCommand, TyperGroup
 
-from reknit.config.settings import GROUPS
+from reknit.config.settings import NAMES, RESTART, RING, group_of, modes_of
 
 COMMAND_SECTIONS = {
     "Training": ("run", "stop", "scale", "drain", "checkpoints"),
@@ -22,7 +22,10 @@ COMMAND_SECTIONS = {
 }
 """All commands of `reknit`, by help section. Each command has a module of the same name in `commands`."""
 
-OPTION_SECTIONS = {
+MODE_SECTIONS = {RESTART: "Restart mode only", RING: "Ring mode only"}
+"""The titles of the sections for the settings that only one mode uses."""
+
+OPTION_SECTIONS: dict[str, tuple[str, ...]] = {
     "Common options": (
         "nproc_per_node",
         "nnodes",
@@ -37,36 +40,19 @@ OPTION_SECTIONS = {
         "checkpoint_every_steps",
         "resume",
     ),
-    "Ring mode": (
-        "slots",
-        "block_size",
-        "spares",
-        "threads",
-        "transport",
-        "overlap",
-        "shared_memory",
-        "numerics",
-        "verify_weights",
-    ),
+    **dict.fromkeys(MODE_SECTIONS.values(), ()),
     "Gradient exchange": ("reduction", "reduction_servers", "gradient_dtype"),
-    "Checkpoints": ("test_resume", "on_resume_mismatch"),
-    "Failure detection": (
-        "unresponsive_timeout",
-        "stuck_after",
-        "hang_alert_after",
-        "gossip",
-        "predict_failures",
-        "allow_chaos",
-    ),
-    "Scaling and preemption": ("last_call", "autoscale", "discover", "discover_every", "preempt_url", "preempt_file"),
+    "Checkpoints": (),
+    "Failure detection": ("stuck_after", "gossip", "predict_failures"),
+    "Scaling and preemption": ("last_call", "discover", "discover_every", "preempt_url", "preempt_file"),
     "Job": (),
     "Node": (),
-    "Data cache": ("data_dir", "data_size", "data_copies"),
+    "Data cache": ("data_dir", "data_size"),
     "Control plane": (),
     "Security": ("secret_file", "encrypt_links", "trust_network"),
     "Other torchrun options": (),
 }
-"""The help sections of `reknit run`, in order. A setting that is not listed goes into the section of its group."""
+"""The help sections of `reknit run`, in order. An unlisted setting goes into the section of its mode or its group."""
 
 _SECTION_OF_GROUP = {
     "job": "Job",
@@ -104,10 +90,9 @@ class SectionedCommand(TyperCommand):
 
 
 def _default_section(name: str) -> str:
-    for group, title in _SECTION_OF_GROUP.items():
-        if name in GROUPS[group].__dataclass_fields__:
-            return title
-    return "Other options"
+    if name not in NAMES:
+        return "Other options"
+    return MODE_SECTIONS.get(modes_of(name)) or _SECTION_OF_GROUP[group_of(name)]
 
 
 def _write_sections(formatter: Any, sections: Mapping[str, Sequence[str]], rows: Mapping[str, tuple[str, str]]) -> None:

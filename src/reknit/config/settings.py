@@ -1,4 +1,4 @@
-"""Declares every setting: its type, default and help text. `reknit.config.resolve` finds the values.
+"""Declares every setting: its type, default, modes and help text. `reknit.config.resolve` finds the values.
 
 A setting has one name everywhere: `slots` here, the flag `--slots` of `reknit run`, the variable `REKNIT_SLOTS`, and
 `slots = 8` in `reknit.toml`. Settings that torchrun also has are read from its `PET_*` variables too.
@@ -9,6 +9,9 @@ in `reknit config show` are generated from it. The value is then copied to every
 - `JobSettings` and `CheckpointSettings` are copied to `JobSubmitted` (`events/job.py`), which the services read.
 - `JobSubmitted` and `NodeSettings` are copied to `RunContext` (`config/child_process_env.py`), which agents and workers
   read.
+
+The `modes` of a setting are those whose code reads it. `reknit.config.modes` checks them, and they select the section
+in `--help` and in the reference.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal, get_type_hints
+
+from reknit.events import Mode
 
 from .value_types import (
     ONE_NODE,
@@ -51,11 +56,18 @@ from .value_types import (
 
 MASK = "********"
 
+Modes = tuple[Mode, ...]
+RESTART: Modes = ("restart",)
+RING: Modes = ("ring",)
+BOTH: Modes = (*RESTART, *RING)
+
 
 def _setting(
     default: Any,
     doc: str,
     *,
+    modes: Modes,
+    value_modes: Mapping[str, Modes] | None = None,
     also: tuple[str, ...] = (),
     flags: str | None = "",
     metavar: str = "",
@@ -68,6 +80,8 @@ def _setting(
     Args:
         default: The value if no flag, variable or file sets one.
         doc: The help text.
+        modes: The modes that use the setting: `RESTART`, `RING` or `BOTH`.
+        value_modes: The modes of single values, if they differ. In a list, this refers to an item or to its key.
         also: Environment variables besides `REKNIT_<NAME>`.
         flags: The flags, separated by spaces, if they differ from `--name`. With None, `reknit run` has no flag.
         metavar: The name of the value in the help. The default is N for integers and SECONDS for other numbers.
@@ -77,6 +91,8 @@ def _setting(
     """
     metadata = {
         "doc": doc,
+        "modes": modes,
+        "value_modes": value_modes or {},
         "also": also,
         "flags": None if flags is None else tuple(flags.split()),
         "metavar": metavar
@@ -88,9 +104,9 @@ def _setting(
     return dataclasses.field(default=default, repr=not secret, metadata=metadata)
 
 
-def _exported(default: Any, doc: str, *, secret: bool = False) -> Any:
+def _exported(default: Any, doc: str, *, modes: Modes, secret: bool = False) -> Any:
     """Declare a setting that has no command-line flag and is passed to child processes as an environment variable."""
-    return _setting(default, doc, flags=None, secret=secret, exported=True)
+    return _setting(default, doc, modes=modes, flags=None, secret=secret, exported=True)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -100,6 +116,7 @@ class JobSettings:
     job: JobName = _setting(
         "",
         "Name of the job. Default: the value of --rdzv-id, or the script's name and 4 random characters.",
+        modes=BOTH,
         flags="--job -j",
         metavar="NAME",
     )
@@ -107,11 +124,13 @@ class JobSettings:
         "",
         "Scheduler-assigned ID of this run, the same on all nodes and across restarts. A node that starts after "
         "the run has finished exits without training. Default: the Slurm job and step ID.",
+        modes=BOTH,
         metavar="ID",
     )
     nnodes: NodeRange = _setting(
         ONE_NODE,
         "Number of nodes, or a range MIN:MAX for an elastic job.",
+        modes=BOTH,
         also=("PET_NNODES",),
         metavar="MIN:MAX",
     )
@@ -119,80 +138,97 @@ class JobSettings:
         1,
         "Number of workers on this node. `gpu`, `xpu` or `cpu` starts one worker per device of that type; `auto` "
         "uses accelerators if there are any, and CPUs otherwise.",
+        modes=BOTH,
         also=("PET_NPROC_PER_NODE",),
         metavar="N|auto|gpu|cpu",
     )
     slots: NonNegativeInt = _setting(
         0,
-        "Number of micro-batches per training step in ring mode, across all workers. The global batch size is "
+        "Number of micro-batches per training step, across all workers. The global batch size is "
         "this number times the micro-batch size. 0 uses the value in the script.",
+        modes=RING,
     )
     block_size: NonNegativeInt = _setting(
         0,
-        "Number of consecutive micro-batches whose gradients are added first in ring mode. A worker needs one gradient "
+        "Number of consecutive micro-batches whose gradients are added first. A worker needs one gradient "
         "buffer per block, so set this to the number of micro-batches per worker to save memory. The value affects "
         "rounding. 0 uses the value in the script, which defaults to 1.",
+        modes=RING,
     )
     seed: OptionalIndex = _setting(
         -1,
         "Seed for Python, NumPy and torch, set in every process before the script starts. With -1, no seed is "
         "set, unless --ring is used, which selects a seed for each run.",
+        modes=BOTH,
     )
     spares: NonNegativeInt = _setting(
         0,
-        "Ring mode only: number of standby workers that keep a copy of the training state and replace failed "
+        "Number of standby workers that keep a copy of the training state and replace failed "
         "workers. In restart mode, nodes beyond the maximum of --nnodes are on standby instead.",
+        modes=RING,
     )
     ring: bool = _setting(
         False,
         "Run in ring mode, in which training continues without a restart when a worker fails. Scripts that call "
         "`reknit.join()` or `reknit.lease()` need this flag.",
+        modes=BOTH,
     )
-    tf_config: bool = _setting(False, "Set TF_CONFIG in every rank, for TensorFlow's MultiWorkerMirroredStrategy.")
+    tf_config: bool = _setting(
+        False, "Set TF_CONFIG in every rank, for TensorFlow's MultiWorkerMirroredStrategy.", modes=RESTART
+    )
     max_restarts: NonNegativeInt = _setting(
         100,
         "Maximum number of restarts in the whole job. If this is not set, restart mode counts only restarts without "
         "progress in between, and also stops when the same failure repeats without progress.",
+        modes=BOTH,
         also=("PET_MAX_RESTARTS",),
     )
     stuck_after: NonNegativeFloat = _setting(
         0.0,
         "Seconds that the other workers wait for an unresponsive worker before it is treated as failed. With 0, "
         "ring mode uses 120 seconds and restart mode has no limit.",
+        modes=BOTH,
     )
     unresponsive_timeout: PositiveFloat = _setting(
         60.0,
-        "Restart mode only: seconds for which a node may send no heartbeats, or a rank may be suspended, before the "
+        "Seconds for which a node may send no heartbeats, or a rank may be suspended, before the "
         "ranks restart. A job that cannot restart without the node waits for the join_timeout of --rdzv-conf instead.",
+        modes=RESTART,
     )
     hang_alert_after: PositiveFloat = _setting(
         30.0,
-        "Restart mode only: seconds that the other ranks wait for a rank in a collective before an alert reports "
-        "that rank as hung.",
+        "Seconds that the other ranks wait for a rank in a collective before an alert reports that rank as hung.",
+        modes=RESTART,
     )
     test_resume: bool = _setting(
         False,
-        "Restart mode only: restart the ranks on purpose early in the job, and check that reknit.State repeats the "
+        "Restart the ranks on purpose early in the job, and check that reknit.State repeats the "
         "following steps exactly. The job fails if the resume differs, and continues otherwise.",
+        modes=RESTART,
     )
     on_resume_mismatch: Literal["alert", "stop"] = _setting(
         "alert",
-        "Restart mode only: response if the steps that reknit.State repeats after a restart give different results. "
+        "Response if the steps that reknit.State repeats after a restart give different results. "
         "`alert` raises an alert and continues, and `stop` also fails the job.",
+        modes=RESTART,
         metavar="alert|stop",
     )
-    verify_weights: bool = _setting(True, "Check in every training step that all workers have identical weights.")
+    verify_weights: bool = _setting(
+        True, "Check in every training step that all workers have identical weights.", modes=RING
+    )
     numerics: Literal["strict", "relaxed"] = _setting(
         "strict",
         "How to treat a worker whose numerical settings or gradients differ from those of the other workers. `strict` "
         "rejects the worker, but allows different hardware and gradients on GPUs without deterministic algorithms. "
         "`relaxed` admits it, so the run is not bitwise reproducible. The weights must still be identical.",
+        modes=RING,
         metavar="strict|relaxed",
     )
     transport: Literal["tcp", "nccl", "gloo"] = _setting(
         "tcp",
-        "Transport for the gradient all-reduce in ring mode: `tcp` uses reknit's own connections, `nccl` sends from "
+        "Transport for the gradient all-reduce: `tcp` uses reknit's own connections, `nccl` sends from "
         "GPU to GPU, and `gloo` runs the code of `nccl` on CPUs. All of them sum the gradients in the same order.",
+        modes=RING,
         metavar="tcp|nccl|gloo",
     )
     reduction: Literal["auto", "ring", "servers"] = _setting(
@@ -201,60 +237,72 @@ class JobSettings:
         "job's reduction servers while any are left, and `auto` uses the servers if their measured bandwidth makes "
         "them faster. In ring mode, the result is the same. With reknit.State, `servers` replaces DDP's all-reduce, "
         "which changes rounding, and `auto` considers the servers only with --gradient-dtype bf16.",
+        modes=BOTH,
         metavar="auto|ring|servers",
     )
     gradient_dtype: Literal["fp32", "bf16"] = _setting(
         "fp32",
         "Precision in which gradients are sent and added in ring mode and with reknit.State. `bf16` halves the "
         "traffic and changes the rounding, which still does not depend on failures.",
+        modes=BOTH,
         metavar="fp32|bf16",
     )
     allow_chaos: bool = _setting(
-        False, "Allow `reknit debug chaos` to inject faults into the workers.", also=("REKNIT_CHAOS",)
+        False, "Allow `reknit debug chaos` to inject faults into the workers.", modes=RING, also=("REKNIT_CHAOS",)
     )
     gossip: Literal["train", "fast", "off"] = _setting(
         "train",
         "Timing preset for the gossip protocol that detects node failures over UDP. `train` detects an "
         "unresponsive node after 1.5 s, `fast` after 0.8 s, and `off` disables gossip.",
+        modes=BOTH,
         metavar="train|fast|off",
     )
     predict_failures: Literal["observe", "suggest", "act"] = _setting(
         "suggest",
         "Response to a predicted failure of a worker or node. `observe` raises an alert, `suggest` also "
-        "recommends a fix, such as replacing the worker, and `act` applies that fix automatically.",
+        "recommends a fix, such as replacing the worker, and `act` applies that fix (ring mode only).",
+        modes=BOTH,
+        value_modes={"act": RING},
         metavar="observe|suggest|act",
     )
     autoscale: ScalingGoal = _setting(
         "",
         "Objective for autoscaling the number of workers: `efficiency=0.8`, `deadline=6h` or `cost`. By default, "
         "reknit only suggests a number. Add the prefix `act,` to scale automatically.",
+        modes=RING,
         metavar="GOAL",
     )
-    last_call: NonNegativeFloat = _setting(3.0, "Seconds to wait for more nodes after the minimum number has joined.")
+    last_call: NonNegativeFloat = _setting(
+        3.0, "Seconds to wait for more nodes after the minimum number has joined.", modes=BOTH
+    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeSettings:
     """Settings that apply only to this node."""
 
-    node: NodeName = _setting("", "Name of this node. Default: the hostname.", metavar="NAME")
+    node: NodeName = _setting("", "Name of this node. Default: the hostname.", modes=BOTH, metavar="NAME")
     host: str = _setting(
         "",
         "Address at which other nodes can reach this node. Default: the local address on the route to the broker.",
+        modes=BOTH,
         also=("PET_LOCAL_ADDR",),
         flags="--host --local-addr",
         metavar="ADDR",
     )
     threads: NonNegativeInt = _setting(
         0,
-        "Ring mode only: intra-op threads per worker. 0 uses OMP_NUM_THREADS, or 1 if that is unset. Results are "
-        "bitwise reproducible only with the same thread count.",
+        "Intra-op threads per worker. 0 uses OMP_NUM_THREADS. If that is unset, ring mode uses 1, and restart mode "
+        "behaves like torchrun. Results are bitwise reproducible only with the same thread count.",
+        modes=BOTH,
     )
     labels: Labels = _setting(
         "",
         "Add a label to this node; can be repeated. Workers with the same `region`, `zone` or `rack` label "
         "become neighbors in the all-reduce ring. `speed=0.5` declares that the node is half as fast as a node "
-        "without that label.",
+        "without that label (ring mode only).",
+        modes=BOTH,
+        value_modes={"speed": RING},
         flags="--label",
         metavar="KEY=VALUE",
     )
@@ -262,19 +310,22 @@ class NodeSettings:
         "",
         "Source of the list of participating hosts: script:PATH runs a script that prints the list, and "
         "file:PATH reads a file.",
+        modes=BOTH,
         metavar="script:…|file:…",
     )
-    discover_every: PositiveFloat = _setting(2.0, "Seconds between reads of the host list of --discover.")
+    discover_every: PositiveFloat = _setting(2.0, "Seconds between reads of the host list of --discover.", modes=BOTH)
     log_size: NonNegativeInt = _setting(
         100,
         "Size in MiB at which a worker's log file is rotated. The previous file is kept with the suffix `.1`. 0 "
         "disables rotation.",
+        modes=BOTH,
         metavar="MIB",
     )
     memory: NonNegativeInt = _setting(
         0,
         "Total memory limit of this node's workers in MiB, used for failure prediction. 0 uses the limit of the "
         "machine or cgroup.",
+        modes=BOTH,
         metavar="MIB",
         hidden=True,
     )
@@ -282,50 +333,59 @@ class NodeSettings:
         True,
         "Speed up restarts with a standby process for each worker, which has already imported the script's third-party "
         "packages. With --no-preload, the packages are imported again on every restart.",
+        modes=BOTH,
     )
     preload_packages: str = _setting(
         "",
         "Comma-separated packages or modules that standby processes import, instead of all that the script imports.",
+        modes=BOTH,
         metavar="NAMES",
     )
     shared_memory: bool = _setting(
         True,
         "Exchange gradients between workers on the same host through shared memory instead of TCP.",
+        modes=RING,
     )
     encrypt_links: bool = _setting(
         True,
         "In a secured cluster, encrypt the traffic between workers. Disable this only on a trusted network.",
+        modes=BOTH,
     )
     trust_network: bool = _setting(
         False,
         "In a secured cluster, allow features that use PyTorch's unauthenticated connections: restart mode "
         "across hosts, and --transport nccl or gloo. reknit's own connections stay authenticated and encrypted.",
+        modes=BOTH,
     )
     reduction_servers: NonNegativeInt = _setting(
         0,
         "Number of reduction servers to start on this node, for example to try them out. Servers are faster than "
         "the ring only on separate machines, where `reknit service reduction` starts them. In restart mode, this "
         "implies --reduction servers.",
+        modes=BOTH,
     )
     overlap: bool = _setting(
         False,
-        "In ring mode, start reducing gradients during the backward pass. Helps on slow networks. With a "
+        "Start reducing gradients during the backward pass. Helps on slow networks. With a "
         "model on a GPU, it needs --transport nccl.",
+        modes=RING,
     )
     data_dir: str = _setting(
         "",
         "Local directory in which `reknit.open` caches files. Default: a subdirectory of the state directory.",
+        modes=BOTH,
         metavar="DIR",
     )
     data_size: NonNegativeInt = _setting(
-        0, "Maximum size of the local data cache in GiB. 0 uses all but 10% of the disk.", metavar="GIB"
+        0, "Maximum size of the local data cache in GiB. 0 uses all but 10% of the disk.", modes=BOTH, metavar="GIB"
     )
     data_copies: PositiveInt = _setting(
-        2, "Number of nodes that cache each data file, so that the file stays cached when a node fails."
+        2, "Number of nodes that cache each data file, so that the file stays cached when a node fails.", modes=RING
     )
     upload_limit: NonNegativeFloat = _setting(
         0.0,
         "Average rate limit in MiB/s for this node's checkpoint uploads to an object store. 0 means no limit.",
+        modes=BOTH,
         metavar="MIB",
     )
     snapshot_memory: NonNegativeInt = _setting(
@@ -333,39 +393,47 @@ class NodeSettings:
         "Host memory in MiB that this node may use for snapshots, which need three times its share of the training "
         "state and of the replicas. If they need more, only checkpoints are saved. 0 uses 80% of the free memory in "
         "restart mode, and 10% of the memory in ring mode.",
+        modes=BOTH,
         metavar="MIB",
     )
     grace: NonNegativeFloat = _setting(
         30.0,
         "Seconds that workers have to exit after a stop signal before they are killed.",
+        modes=BOTH,
         also=("PET_SHUTDOWN_TIMEOUT", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"),
         flags="--grace --shutdown-timeout",
     )
     failure_grace: NonNegativeFloat = _setting(
         5.0,
-        "Restart mode only: seconds that the other ranks have to exit after a failure before they are killed, at most "
+        "Seconds that the other ranks have to exit after a failure before they are killed, at most "
         "--grace. A rank that is blocked in a collective is killed without this wait.",
+        modes=RESTART,
     )
     health_check: str = _setting(
         "",
-        "Restart mode only: shell command that checks this node when it starts, and after it has caused a failure. If "
+        "Shell command that checks this node when it starts, and after it has caused a failure. If "
         "the command fails, the node is quarantined until the command succeeds, and a spare node takes over.",
+        modes=RESTART,
         metavar="COMMAND",
     )
     health_check_timeout: PositiveFloat = _setting(
-        120.0, "Seconds after which the command of --health-check is killed and counts as failed."
+        120.0, "Seconds after which the command of --health-check is killed and counts as failed.", modes=RESTART
     )
     health_port: Port = _setting(
-        0, "Port for this node's /livez and /readyz health probes. 0 disables the probes.", metavar="PORT"
+        0, "Port for this node's /livez and /readyz health probes. 0 disables the probes.", modes=BOTH, metavar="PORT"
     )
     preempt_url: str = _setting(
         "",
         "Metadata service to poll for preemption notices: aws, gcp, azure or a URL. After a notice, this node "
         "leaves the job gracefully.",
+        modes=BOTH,
         metavar="URL",
     )
     preempt_file: str = _setting(
-        "", "File that signals preemption. When the file appears, this node leaves the job gracefully.", metavar="PATH"
+        "",
+        "File that signals preemption. When the file appears, this node leaves the job gracefully.",
+        modes=BOTH,
+        metavar="PATH",
     )
 
 
@@ -377,26 +445,32 @@ class CheckpointSettings:
         "",
         "Directory for checkpoints, shared by all nodes, or an object store URL such as s3://bucket/runs. "
         "Default: a subdirectory of the job's state directory.",
+        modes=BOTH,
         metavar="DIR",
     )
-    checkpoint_every_steps: NonNegativeInt = _setting(0, "Save a checkpoint every N steps. 0 disables this schedule.")
+    checkpoint_every_steps: NonNegativeInt = _setting(
+        0, "Save a checkpoint every N steps. 0 disables this schedule.", modes=BOTH
+    )
     checkpoint_every_seconds: NonNegativeFloat = _setting(
         0.0,
         "Save a checkpoint at this interval, in seconds. 0 disables this schedule. If no schedule is set, "
         "reknit.State saves every 300 seconds.",
+        modes=BOTH,
     )
     checkpoint_overhead: Overhead = _setting(
         0.0,
         "Save checkpoints as often as possible without spending more than this fraction of the training time on "
         "them, such as 1%. 0 disables this schedule.",
+        modes=BOTH,
         metavar="SHARE",
     )
-    keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.")
+    keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.", modes=BOTH)
     keep_best: MetricGoal = _setting(
         "",
         "Also keep the checkpoint with the best value of METRIC, as reported by reknit.log in restart mode or by "
         "ring.evaluate in ring mode. Saves a checkpoint at each evaluation. A loss is minimized; prefix other metrics "
         "with min: or max:, as in max:accuracy.",
+        modes=BOTH,
         metavar="METRIC",
     )
     resume: RunToResume = _setting(
@@ -405,6 +479,7 @@ class CheckpointSettings:
         "unfinished run. `latest`: resume from the job's latest checkpoint, even if the command has changed or "
         "the run has completed. `never`: start at step 0. A run ID from `reknit checkpoints ls`: resume from the "
         "latest checkpoint of that run.",
+        modes=BOTH,
         metavar="auto|latest|never|RUN",
     )
     init_from: str = _setting(
@@ -412,6 +487,7 @@ class CheckpointSettings:
         "Initialize a new run with the weights at PATH, which must be the same on all nodes: a .safetensors or "
         ".pt file, a Hugging Face or DCP directory, a reknit checkpoint, or another job's checkpoint directory. "
         "A reknit checkpoint also provides the optimizer state.",
+        modes=BOTH,
         metavar="PATH",
     )
 
@@ -421,34 +497,42 @@ class ControlSettings:
     """Settings for finding or starting the control plane, which consists of the NATS broker and the services."""
 
     home: str = _setting(
-        "", "State directory for the jobs on this machine. Default: ~/.local/state/reknit.", flags=None
+        "", "State directory for the jobs on this machine. Default: ~/.local/state/reknit.", modes=BOTH, flags=None
     )
     nats: str = _setting(
         "",
         "NATS broker to use: nats://user:password@host:port, host:port, a job's endpoint.json, or a credentials "
         "file. Separate the brokers of a cluster with commas. Default: the broker of `reknit up` if it is "
         "running, otherwise the job's own broker.",
+        modes=BOTH,
         metavar="URL",
     )
     nats_replicas: NonNegativeInt = _setting(
-        0, "Number of brokers in a NATS cluster that store each event. 0 uses 3 if the cluster has at least 3 brokers."
+        0,
+        "Number of brokers in a NATS cluster that store each event. 0 uses 3 if the cluster has at least 3 brokers.",
+        modes=BOTH,
     )
     standby: bool = _setting(
         False,
         "Run a second instance of the membership service, so that worker failures are still handled immediately "
         "if one instance is down.",
+        modes=BOTH,
     )
-    port: Port = _setting(0, "Port of the broker, if this command starts one. 0 selects a free port.", metavar="PORT")
+    port: Port = _setting(
+        0, "Port of the broker, if this command starts one. 0 selects a free port.", modes=BOTH, metavar="PORT"
+    )
     secret_file: str = _setting(
         "",
         "File that holds the job's secret, which must be the same on all nodes. Default: derived from REKNIT_SECRET, "
         "or generated in the job's directory.",
+        modes=BOTH,
         metavar="FILE",
     )
     secret: str = _setting(
         "",
         "Secret that authenticates the nodes, from which each job's own secret is derived. It must be the same "
         "on all nodes. --secret-file takes precedence.",
+        modes=BOTH,
         flags=None,
         secret=True,
     )
@@ -456,6 +540,7 @@ class ControlSettings:
         "",
         "Password of the NATS user `system` on the broker given by --nats. reknit uses this account to be "
         "notified when a client disconnects.",
+        modes=BOTH,
         secret=True,
     )
 
@@ -464,39 +549,48 @@ class ControlSettings:
 class MonitorSettings:
     """Settings of the monitor service. They apply to the command that starts the service."""
 
-    alert_webhook: HttpUrl = _exported("", "URL to which alerts are posted.", secret=True)
+    alert_webhook: HttpUrl = _exported("", "URL to which alerts are posted.", modes=BOTH, secret=True)
     alert_format: Literal["auto", "json", "slack", "alertmanager", "alertmanager-webhook"] = _exported(
         "auto",
         "Payload format of the alert webhook: json, slack, alertmanager or alertmanager-webhook. `auto` infers "
         "the format from the URL.",
+        modes=BOTH,
     )
     alert_command: str = _exported(
         "",
         "Shell command to run for alerts. It receives the headline as $1, the text as $2, and JSON on stdin.",
+        modes=BOTH,
         secret=True,
     )
     alert_severity: Literal["info", "warning", "critical"] = _exported(
         "info",
         "Minimum severity of the alerts that are sent to the alert webhook or command: info, warning or critical.",
+        modes=BOTH,
     )
-    alert_group: AtMostAnHour = _exported(5.0, "Seconds for which alerts are collected into one notification.")
+    alert_group: AtMostAnHour = _exported(
+        5.0, "Seconds for which alerts are collected into one notification.", modes=BOTH
+    )
     provider: str = _exported(
         "",
         "Backend that starts and stops nodes for --autoscale: local, slurm:SCRIPT, kubernetes:job/NAME, "
         "kubernetes:statefulset/NAME or command:PATH.",
+        modes=RING,
     )
     provider_jobs: Names = _exported(
-        "", "In a secured cluster, the names of the jobs for which the autoscaler may start nodes."
+        "", "In a secured cluster, the names of the jobs for which the autoscaler may start nodes.", modes=RING
     )
     monitor_host: str = _exported(
-        "", "Address on which the dashboard and the metrics are served. Default: the loopback address."
+        "", "Address on which the dashboard and the metrics are served. Default: the loopback address.", modes=BOTH
     )
-    monitor_port: Port = _exported(0, "Port of the dashboard and the metrics. 0 selects a free port.")
-    monitor_port_file: str = _exported("", "File to which `reknit service monitor` writes the dashboard's port.")
+    monitor_port: Port = _exported(0, "Port of the dashboard and the metrics. 0 selects a free port.", modes=BOTH)
+    monitor_port_file: str = _exported(
+        "", "File to which `reknit service monitor` writes the dashboard's port.", modes=BOTH
+    )
     monitor_token_file: str = _exported(
         "",
         "File in which `reknit service monitor` stores the dashboard's access token. If this is not set, the "
         "dashboard is read-only.",
+        modes=BOTH,
     )
 
 
@@ -504,14 +598,20 @@ class MonitorSettings:
 class LogSettings:
     """Settings for the logs of reknit's own processes."""
 
-    log_level: LogLevel = _exported("info", "Lowest level that reknit logs: debug, info, warning or error.")
-    log_format: LogFormat = _exported("text", "Format of reknit's logs: text, or json for one object per line.")
+    log_level: LogLevel = _exported("info", "Lowest level that reknit logs: debug, info, warning or error.", modes=BOTH)
+    log_format: LogFormat = _exported(
+        "text", "Format of reknit's logs: text, or json for one object per line.", modes=BOTH
+    )
 
 
 def _unused(flag: str, *variables: str) -> Any:
     """Declare a torchrun flag that is accepted for compatibility but has no effect."""
     return _setting(
-        "", f"Accepted for compatibility with torchrun's {flag}. Has no effect.", also=variables, hidden=True
+        "",
+        f"Accepted for compatibility with torchrun's {flag}. Has no effect.",
+        modes=BOTH,
+        also=variables,
+        hidden=True,
     )
 
 
@@ -519,16 +619,20 @@ def _unused(flag: str, *variables: str) -> Any:
 class TorchrunSettings:
     """The flags of torchrun that have no counterpart in the other groups. See docs/reference/torchrun-flags.md."""
 
-    module: bool = _setting(False, "Run SCRIPT as a module, like python -m.", also=("PET_MODULE",), flags="--module -m")
+    module: bool = _setting(
+        False, "Run SCRIPT as a module, like python -m.", modes=BOTH, also=("PET_MODULE",), flags="--module -m"
+    )
     no_python: bool = _setting(
         False,
         "Execute SCRIPT directly, without the Python interpreter.",
+        modes=RESTART,
         also=("PET_NO_PYTHON",),
         flags="--no-python",
     )
     run_path: bool = _setting(
         False,
         "Run SCRIPT as a Python file, even with --no-python or --module.",
+        modes=BOTH,
         also=("PET_RUN_PATH",),
         flags="--run-path",
         hidden=True,
@@ -537,6 +641,7 @@ class TorchrunSettings:
         False,
         "Start a broker for this job, even if `reknit up` is running. Overrides --rdzv-backend, --rdzv-endpoint and "
         "--rdzv-id.",
+        modes=BOTH,
         also=("PET_STANDALONE",),
         flags="--standalone",
     )
@@ -544,12 +649,14 @@ class TorchrunSettings:
         "",
         "Rendezvous address of the job. The node at HOST starts the broker on PORT (default 29400). Set the same "
         "REKNIT_SECRET on all nodes.",
+        modes=BOTH,
         also=("PET_RDZV_ENDPOINT",),
         metavar="HOST:PORT",
     )
     rdzv_id: str = _setting(
         "",
         "ID of the job, the same on all nodes. Ranks receive it as TORCHELASTIC_RUN_ID.",
+        modes=BOTH,
         also=("PET_RDZV_ID",),
         metavar="ID",
     )
@@ -557,6 +664,7 @@ class TorchrunSettings:
         "static",
         "Rendezvous backend, as in torchrun. With `static`, --node-rank determines the order of the nodes. With "
         "any other value, reknit assigns the node ranks.",
+        modes=BOTH,
         also=("PET_RDZV_BACKEND",),
         hidden=True,
     )
@@ -564,33 +672,38 @@ class TorchrunSettings:
         "",
         "Rendezvous options as KEY=VALUE: join_timeout, timeout, last_call_timeout and is_host. join_timeout "
         "limits the wait for the broker and for missing nodes; its default is 600 seconds, and 0 means no limit.",
+        modes=BOTH,
         also=("PET_RDZV_CONF",),
         hidden=True,
     )
     node_rank: OptionalIndex = _setting(
         -1,
         "Rank of this node in a static rendezvous. Node 0 starts the broker. With -1, reknit assigns the node ranks.",
+        modes=BOTH,
         also=("PET_NODE_RANK",),
     )
     master_addr: str = _setting(
-        "127.0.0.1", "Address of node 0 in a static rendezvous.", also=("PET_MASTER_ADDR",), metavar="HOST"
+        "127.0.0.1", "Address of node 0 in a static rendezvous.", modes=BOTH, also=("PET_MASTER_ADDR",), metavar="HOST"
     )
     master_port: Port = _setting(
         29500,
-        "Port of the broker on node 0 in a static rendezvous. In a single-node job, this sets MASTER_PORT, which "
-        "is otherwise a free port.",
+        "Port of the broker on node 0 in a static rendezvous. In a single-node job in restart mode, this sets "
+        "MASTER_PORT, which is otherwise a free port.",
+        modes=BOTH,
         also=("PET_MASTER_PORT",),
         metavar="PORT",
     )
     role: str = _setting(
         "default",
         "Role name of the workers, as in torchrun. Sets ROLE_NAME and the line prefix of --tee.",
+        modes=RESTART,
         also=("PET_ROLE",),
         hidden=True,
     )
     log_dir: str = _setting(
         "",
         "Base directory for the log files that --redirects and --tee write, and for error files.",
+        modes=RESTART,
         also=("PET_LOG_DIR",),
         metavar="DIR",
     )
@@ -598,6 +711,7 @@ class TorchrunSettings:
         "",
         "Redirect output to log files instead of the console: 1 for stdout, 2 for stderr, or 3 for both. To set "
         "a value per local rank, use a list such as 0:1,1:3.",
+        modes=RESTART,
         also=("PET_REDIRECTS",),
         flags="--redirects -r",
         metavar="STREAMS",
@@ -605,6 +719,7 @@ class TorchrunSettings:
     tee: Streams = _setting(
         "",
         "Write output to log files and, with a prefix, to the console. Takes the same values as --redirects.",
+        modes=RESTART,
         also=("PET_TEE",),
         flags="--tee -t",
         metavar="STREAMS",
@@ -612,38 +727,45 @@ class TorchrunSettings:
     local_ranks_filter: LocalRanks = _setting(
         "",
         "Show only the output of these local ranks on the console.",
+        modes=RESTART,
         also=("PET_LOCAL_RANKS_FILTER",),
         metavar="RANKS",
     )
     duplicate_stdout_filters: str = _setting(
         "",
         "Copy the stdout lines of --tee that contain one of these comma-separated strings to a separate file.",
+        modes=RESTART,
         also=("PET_DUPLICATE_STDOUT_FILTERS",),
         hidden=True,
     )
     duplicate_stderr_filters: str = _setting(
         "",
         "Copy the stderr lines of --tee that contain one of these comma-separated strings to a separate file.",
+        modes=RESTART,
         also=("PET_DUPLICATE_STDERR_FILTERS",),
         hidden=True,
     )
     signals_to_handle: SignalNames = _setting(
         "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
-        "Signals that are forwarded to the ranks and stop this node. SIGTERM and SIGINT are always included.",
+        "Signals that are forwarded to the ranks and stop this node. SIGTERM and SIGINT are always included. "
+        "SIGHUP applies only to restart mode.",
+        modes=BOTH,
+        value_modes={"SIGHUP": RESTART},
         also=("PET_SIGNALS_TO_HANDLE",),
         metavar="SIGNALS",
     )
     virtual_local_rank: bool = _setting(
         False,
         "Set LOCAL_RANK to 0 in every rank, and select the rank's GPU with CUDA_VISIBLE_DEVICES.",
+        modes=RESTART,
         also=("PET_VIRTUAL_LOCAL_RANK",),
         flags="--virtual-local-rank",
         hidden=True,
     )
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = _setting(
         "off",
-        "Restart mode only: bind each rank to CPUs near its GPU, as in torchrun. The modes are node, socket, exclusive "
-        "and core-complex.",
+        "Bind each rank to CPUs near its GPU, as in torchrun. The modes are node, socket, exclusive and core-complex.",
+        modes=RESTART,
         metavar="MODE",
     )
     monitor_interval: str = _unused("--monitor-interval", "PET_MONITOR_INTERVAL")
@@ -666,9 +788,24 @@ class Settings:
     # Maps each setting's name to its source: `flag --slots`, `environment REKNIT_SLOTS`, `file …` or `default`.
     sources: Mapping[str, str]
 
+    @property
+    def mode(self) -> Mode:
+        """The mode in which `reknit run` runs the job."""
+        return "ring" if self.job.ring else "restart"
+
     def given(self, name: str) -> bool:
         """Return whether the user has set the setting `name` through a flag, environment variable or config file."""
         return self.sources[name] != "default"
+
+    def is_from_flag(self, name: str) -> bool:
+        """Return whether the value of the setting `name` comes from the command line."""
+        return self.sources[name].startswith("flag ")
+
+    def with_value(self, name: str, value: Any, source: str) -> Settings:
+        """Return a copy in which the setting `name` has another value and source."""
+        attribute = group_of(name)
+        group = dataclasses.replace(getattr(self, attribute), **{name: value})
+        return dataclasses.replace(self, sources={**self.sources, name: source}, **{attribute: group})
 
     def items(self) -> Iterator[tuple[str, Any, str, str]]:
         """Yield the name, value, source and help text of every setting. Secrets are not masked."""
@@ -702,6 +839,16 @@ def masked(name: str, value: Any) -> Any:
 def about(name: str) -> dataclasses.Field[Any]:
     """Return the dataclass field that declares a setting. Its metadata includes the help text and the flags."""
     return _FIELDS[name]
+
+
+def group_of(name: str) -> str:
+    """Return the attribute of `Settings` that holds a setting, such as `job`."""
+    return next(attribute for attribute, group in GROUPS.items() if _FIELDS[name] in dataclasses.fields(group))
+
+
+def modes_of(name: str) -> Modes:
+    """Return the modes that use a setting."""
+    return tuple(_FIELDS[name].metadata["modes"])
 
 
 def get_help_text(name: str) -> str:

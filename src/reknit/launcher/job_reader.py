@@ -168,7 +168,7 @@ def needs_broker_lookup(settings: Settings) -> bool:
     if not settings.control.nats:
         return _is_remote_job(Home.at(settings.control.home), settings.job.job)
     known = bool(settings.job.job) and Home.at(settings.control.home).job(settings.job.job).path.is_dir()
-    return not known or settings.sources["nats"].startswith("flag")
+    return not known or settings.is_from_flag("nats")
 
 
 def local_job_directory(home: Home, name: str) -> JobDirectory:

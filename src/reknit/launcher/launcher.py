@@ -29,6 +29,7 @@ from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import FENCED, is_fenced, record_completion, record_start
 from reknit.config import socket_directory
 from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
+from reknit.config.modes import restrict_to_mode
 from reknit.config.settings import Settings, usable_cores
 from reknit.events import DrainRequested, JobFinished
 from reknit.runtime.background_tasks import Tasks
@@ -92,6 +93,9 @@ _SUMMARY_AREAS = ("job", "node", "worker", "world", "checkpoint")
 
 def run_node(settings: Settings, script: str, args: tuple[str, ...]) -> int:
     """Execute `reknit run`: validate the command, run this node's part of the job, and return the exit code."""
+    settings, warnings = restrict_to_mode(settings)
+    for warning in warnings:
+        output.warn(warning)
     flags = torchrun_flags.interpret(settings, unique_id=str(uuid.uuid4()))
     for note in flags.notes:
         output.note(note)

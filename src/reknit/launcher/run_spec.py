@@ -149,7 +149,7 @@ def build_launch_spec(
         secret_check=secret_check(secret, job),
         checkpoint_dir=where,
         checkpoint_keep=checkpointing.keep,
-        mode=flags.mode,
+        mode=settings.mode,
         stop_on_repeat=not settings.given("max_restarts"),
         require_hang_detection=job_settings.stuck_after > 0 or settings.given("hang_alert_after"),
         last_call=flags.last_call,
@@ -300,7 +300,7 @@ def _warn_of_loopback(settings: Settings) -> None:
 
 def count_node_workers(spec: JobSubmitted, nproc: int) -> int:
     """Return the number of workers that a node starts. In a single-node ring job, this includes the spares."""
-    return nproc + (spec.spares if spec.mode == "ring" and spec.max_nodes == 1 else 0)
+    return nproc + (spec.spares if spec.max_nodes == 1 else 0)
 
 
 def agent_program(

@@ -16,7 +16,6 @@ from reknit.config.address import join
 from reknit.config.child_process_env import RankOptions
 from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
 from reknit.config.value_types import InvalidValueError, NonNegativeFloat, PositiveFloat, convert, split_list
-from reknit.events import Mode
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.events.subjects import MAX_NAME
 from reknit.runtime.errors import UsageError
@@ -59,7 +58,6 @@ class TorchrunConfig:
     """The job name, rendezvous address and rank options that result from the torchrun flags of ``reknit run``."""
 
     job: str  # The job name from --job or --rdzv-id; empty if neither applies.
-    mode: Mode
     module: bool
     rendezvous: Rendezvous | None  # None if the job has one node, or finds its broker through reknit's own flags.
     ranks: RankOptions
@@ -133,7 +131,6 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
     last_call = settings.job.last_call
     return TorchrunConfig(
         job=settings.job.job or (name_from(rdzv_id) if rdzv_id else ""),
-        mode=_mode(settings, no_python=no_python),
         module=module,
         rendezvous=rendezvous,
         ranks=ranks,
@@ -141,22 +138,6 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         join_timeout=join_timeout,
         notes=_notes(settings, unknown_keys),
     )
-
-
-def _mode(settings: Settings, *, no_python: bool) -> Mode:
-    needs_restart_mode = {
-        "--no-python": no_python,
-        "--tf-config": settings.job.tf_config,
-        "--health-check": bool(settings.node.health_check),
-        "--numa-binding": settings.torchrun.numa_binding != "off",
-    }
-    restart_flag = next((flag for flag, is_given in needs_restart_mode.items() if is_given), "")
-    if settings.job.ring and restart_flag:
-        raise UsageError(
-            f"--ring cannot be combined with {restart_flag}, which needs restart mode",
-            hint="remove one of the two flags",
-        )
-    return "ring" if settings.job.ring else "restart"
 
 
 def _address(settings: Settings) -> tuple[str, int] | None:

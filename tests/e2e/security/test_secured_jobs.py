@@ -142,7 +142,7 @@ def test_restart_mode_needs_trust_network_only_on_several_nodes(sandbox: Sandbox
     sandbox.script("s.py", "")
     sandbox.call("secure", "init")
     several_nodes = ("--nnodes=1:2", "--last-call=0", "--no-python", "true")
-    for flags in (several_nodes, ("--no-encrypt-links", *several_nodes), ("--transport=nccl", "s.py")):
+    for flags in (several_nodes, ("--no-encrypt-links", *several_nodes), ("--ring", "--transport=nccl", "s.py")):
         assert "--trust-network" in sandbox.call("run", *flags, code=2).shown
     assert "--nats" in sandbox.call("run", "--nnodes=2", "--rdzv-endpoint=localhost", "s.py", code=2).shown
     sandbox.call("run", "--no-python", "true")

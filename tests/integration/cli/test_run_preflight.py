@@ -65,7 +65,7 @@ def test_run_reports_the_error_of_a_discovery_script(sandbox: Sandbox) -> None:
 @pytest.mark.slow
 def test_run_rejects_nccl_without_a_gpu(sandbox: Sandbox) -> None:
     sandbox.env["CUDA_VISIBLE_DEVICES"] = ""
-    assert "--transport tcp" in rejected(sandbox, "--transport", "nccl")
+    assert "--transport tcp" in rejected(sandbox, "--ring", "--transport", "nccl")
 
 
 def test_run_names_a_port_in_use(sandbox: Sandbox) -> None:

@@ -11,8 +11,8 @@ import typer
 from typer.testing import CliRunner
 
 from reknit.cli.app import application
-from reknit.cli.help_layout import COMMAND_SECTIONS, OPTION_SECTIONS
-from reknit.config.settings import NAMES, about, flag_of
+from reknit.cli.help_layout import COMMAND_SECTIONS, MODE_SECTIONS, OPTION_SECTIONS
+from reknit.config.settings import BOTH, NAMES, about, flag_of, modes_of
 
 
 def help_text(*command: str) -> str:
@@ -55,6 +55,13 @@ def test_run_help_starts_with_a_dozen_common_options() -> None:
     assert list(shown) == ["Arguments", *OPTION_SECTIONS, "Other options"]
     assert shown["Common options"] == [flag_of(name) for name in OPTION_SECTIONS["Common options"]]
     assert len(shown["Common options"]) == 12
+
+
+def test_run_help_groups_the_flags_by_mode() -> None:
+    declared = {flag_of(name): modes_of(name) for name in NAMES}
+    modes_by_title = {title: modes for modes, title in MODE_SECTIONS.items()}
+    for title, flags in sections(help_text("run")).items():
+        assert {declared.get(flag, BOTH) for flag in flags} == {modes_by_title.get(title, BOTH)}, title
 
 
 def test_run_help_lists_each_visible_flag_once() -> None:

@@ -26,7 +26,6 @@ def leak(job: MonitoredJob, worker: str, rate: int, seconds: int) -> None:
         ({"predict_failures": "observe"}, "", "check for a memory leak, such as tensors kept across steps"),
         ({}, "replace", "reknit drain w2-0 --replace"),
         ({"predict_failures": "act"}, "replace", "the worker will be replaced automatically"),
-        ({"predict_failures": "act", "mode": "restart"}, "replace", "reknit drain w2-0 --replace"),
     ],
 )
 def test_remediation_depends_on_job_settings(spec: dict[str, Any], remedy: str, expected: str) -> None:

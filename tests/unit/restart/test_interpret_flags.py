@@ -18,7 +18,7 @@ from torch.distributed.run import get_args_parser
 from reknit.cli.app import application
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
-from reknit.config.settings import NAMES, Settings, env_names
+from reknit.config.settings import NAMES, Settings, about, env_names
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobSubmitted
 from reknit.events.subjects import valid_name
 from reknit.launcher import local_addresses, rendezvous
@@ -161,25 +161,10 @@ def test_shutdown_timeout_sets_the_grace_period() -> None:
     assert settings_of("--shutdown_timeout 8", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="7").node.grace == 8
 
 
-@pytest.mark.parametrize(
-    ("command", "mode"),
-    [
-        ("", "restart"),
-        ("--ring", "ring"),
-        ("--no-python", "restart"),
-        ("--tf-config", "restart"),
-        ("--no-python --run-path", "restart"),
-    ],
-)
-def test_mode_at_submission(command: str, mode: str) -> None:
-    assert interpreted(command).mode == mode
-
-
-@pytest.mark.parametrize("command", ["--health-check true", "--numa-binding node"])
-def test_option_of_restart_mode_is_rejected_in_ring_mode(command: str) -> None:
-    assert interpreted(command).notes == ()
-    with pytest.raises(UsageError, match=command.split(maxsplit=1)[0]):
-        interpreted(f"--ring {command}")
+def test_restart_mode_uses_every_flag_of_torchrun() -> None:
+    for action in ACTIONS:
+        declared = about(SETTING_OF.get(action.dest, action.dest)).metadata
+        assert all("restart" in modes for modes in (declared["modes"], *declared["value_modes"].values())), action.dest
 
 
 def test_host_advertises_external_address_when_its_name_resolves_to_loopback(

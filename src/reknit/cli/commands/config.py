@@ -10,7 +10,7 @@ import typer
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.resolve import unknown_env
-from reknit.config.settings import env_names, masked
+from reknit.config.settings import env_names, masked, modes_of
 from reknit.launcher import output
 
 group = typer.Typer(no_args_is_help=True, help="Show the settings and where they come from.", rich_markup_mode=None)
@@ -34,6 +34,7 @@ def show(*, as_json: options.JsonFlag = False) -> None:
             "name": name,
             "value": masked(name, value if isinstance(value, int | float | str | bool) else str(value)),
             "source": source,
+            "modes": list(modes_of(name)),
             "environment": list(env_names(name)),
             "meaning": meaning,
         }
@@ -43,8 +44,8 @@ def show(*, as_json: options.JsonFlag = False) -> None:
         output.document(rows)
         return
     output.table(
-        ("setting", "value", "source", "description"),
-        [(r["name"], _shown(r["value"]), r["source"], r["meaning"]) for r in rows],
+        ("setting", "value", "source", "modes", "description"),
+        [(r["name"], _shown(r["value"]), r["source"], ", ".join(r["modes"]), r["meaning"]) for r in rows],
     )
 
 

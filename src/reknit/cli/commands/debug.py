@@ -176,7 +176,7 @@ async def _inject(settings: Settings, request: ChaosRequested) -> None:
         if found.spec is None or not found.spec.chaos:
             raise UsageError(
                 f"fault injection is not enabled for job {reader.job!r}",
-                hint="start it with `reknit run --allow-chaos …`, or with REKNIT_CHAOS=1",
+                hint="start it with `reknit run --ring --allow-chaos …`",
             )
         known = sorted(member.worker for member in found.members)
         if request.worker not in known:

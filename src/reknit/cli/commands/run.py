@@ -17,8 +17,9 @@ from reknit.launcher import torchrun_flags
     cls=SectionedCommand,
     context_settings={"allow_interspersed_args": False, "token_normalize_func": torchrun_flags.full_name},
     options_metavar="[OPTIONS]",
-    epilog="All flags and PET_* variables of torchrun are accepted, including those not listed here. Every setting is "
-    "also read from REKNIT_<NAME> and reknit.toml: see `reknit config show`.",
+    epilog="Options outside the sections for one mode apply to both modes. Restart mode accepts all flags and PET_* "
+    "variables of torchrun, including those not listed here. Every setting is also read from REKNIT_<NAME> and "
+    "reknit.toml: see `reknit config show`.",
 )
 @command_handler
 @options.with_settings

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Any
 
 import pytest
 
 from reknit.events import Alert, DrainRequested
-from reknit.services.membership import remediation
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -119,11 +117,3 @@ def test_restarted_service_does_not_repeat_remediation() -> None:
     fresh = cluster.replay()
     assert fresh.log_state.pending_remediations == {}
     assert fresh.log_state.replacing == {"a-0": 1}
-
-
-@pytest.mark.parametrize("mode", ["restart"])
-def test_no_remedy_is_applied_outside_ring_mode(mode: Any) -> None:
-    log_state = remediation.track_alert(job("a-0", "b-0").services[0].view.log_state, memory_alert("a-0"))
-    now = log_state.clock + 1000.0
-    assert remediation.next_remediation(log_state, now) is not None
-    assert remediation.next_remediation(dataclasses.replace(log_state, mode=mode), now) is None
