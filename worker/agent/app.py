@@ -216,7 +216,10 @@ class Agent:
         self._ranks.use_event_log(bus.event_log_id)
         bus.on_loss.append(lambda: self._ranks.use_event_log(bus.event_log_id))
         bus.on_loss.append(lambda: self._tasks.start(self._restore_event_log(bus)))
-        await bus.follow(self._on_event, job=context.job, areas=("job", "node", "worker", "world", "reduction"))
+        areas = ["job", "node", "worker", "world", "reduction"]
+        if context.mode != "ring":  # Ring mode has an event for each file of a checkpoint.
+            areas.append("checkpoint")
+        await bus.follow(self._on_event, job=context.job, areas=areas)
         self._report_standbys()  # The first `node.ready` must say whether this node needs a plan.
         self._dispatch(StartupCompleted(time.monotonic()))
         self._tasks.start(self._maintain_standbys())

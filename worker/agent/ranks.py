@@ -17,9 +17,11 @@ from pathlib import Path
 
 import msgspec
 
+from reknit.checkpoint.manifest import rank_checkpoint_generation, run_of
 from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
 from reknit.events import (
+    CheckpointCommitted,
     Event,
     JobSubmitted,
     NodeProgress,
@@ -58,6 +60,7 @@ class RankProcess:
     progress: Progress | None = None
     training: RankProgress = dataclasses.field(default_factory=RankProgress)
     error: RankError | None = None
+    unsaved_result: str | None = None  # Why the final checkpoint is not durable.
     stop_requested: bool = False
     attached: bool = False  # The script uses `reknit.State`.
     step_counter: int | None = None  # The file descriptor of the step counter of `reknit.State`.
@@ -105,6 +108,7 @@ class Ranks:
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._first_run, self._reached_step = "", 0
         self._event_log = ""
+        self._latest_checkpoint: tuple[int, int] | None = None
         self._processes: dict[str, RankProcess] = {}
         self._in_rank_order: list[str] = []  # This node's workers in the latest attempt.
         self._servers: dict[str, ReductionServerJoined] = {}
@@ -159,6 +163,9 @@ class Ranks:
             self._first_run, self._reached_step = event.first_run or event.run, 0
         elif isinstance(event, WorkerExited):
             self._reached_step = max(self._reached_step, event.last_step)
+        elif isinstance(event, CheckpointCommitted) and run_of(event.checkpoint) == self._context.run:
+            generation = rank_checkpoint_generation(event.checkpoint)
+            self._latest_checkpoint = None if generation is None else (generation, event.step)
         if not isinstance(event, ReductionServerJoined | ReductionServerLeft) or event.run != self._context.run:
             return
         if isinstance(event, ReductionServerJoined):
@@ -314,6 +321,7 @@ class Ranks:
         return dataclasses.replace(
             exited,
             error=process.error,
+            unsaved_result=process.unsaved_result,
             stack=stack,
             step=counter.step,
             idle_seconds=idle_seconds if counter.step == step_counter.UNKNOWN else exited.now - counter.step_at,
@@ -419,6 +427,8 @@ class Ranks:
                 self._snapshots.release(name)
             case agent_channel.CheckpointEnded(event=event):
                 self._post(Post(event, f"{event.checkpoint}-ended"))
+            case agent_channel.ResultChanged():
+                process.unsaved_result = message.error
             case agent_channel.ResumeCompared(event=checked):
                 self._post(Post(checked, f"resume-{checked.run}-{checked.generation}"))
             case agent_channel.MilestonePassed(event=reached):
@@ -467,6 +477,7 @@ class Ranks:
             self._resume_tests.get(worker, agent_channel.ResumeTest()),
             self._reached_step,
             self._event_log,
+            latest_checkpoint=self._latest_checkpoint,
         )
         self._processes[worker].attached = True
         with suppress(ConnectionError):

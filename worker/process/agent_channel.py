@@ -6,7 +6,7 @@ import array
 import os
 import socket
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Literal
 
 import msgspec
@@ -99,6 +99,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     resume_test: ResumeTest = ResumeTest()
     reached_step: int = 0  # The highest number of steps that a rank has completed, in this run or one that it resumes.
     event_log: str = ""  # The agent's `Bus.event_log_id`, without which a commit is not fenced.
+    latest_checkpoint: tuple[int, int] | None = None  # Its generation and step, if the event log has one of this run.
 
 
 class EventLogReplaced(msgspec.Struct, frozen=True, tag=True):
@@ -135,6 +136,12 @@ class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
     """Message that asks the agent to publish that a checkpoint was committed or has failed."""
 
     event: CheckpointCommitted | CheckpointFailed
+
+
+class ResultChanged(msgspec.Struct, frozen=True, tag=True):
+    """Message that tells the agent whether the job would lack its final checkpoint if the rank exited now."""
+
+    error: str | None
 
 
 class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
@@ -185,10 +192,13 @@ Message = (
     Start | Connecting | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating | MilestonePassed
-    | EventLogReplaced
+    | EventLogReplaced | ResultChanged
 )  # fmt: skip
 
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.
+
+exit_handlers: list[Callable[[int], None]] = []
+"""Called with the script's exit code. Unlike `atexit` handlers, they run while threads can still be started."""
 
 planned_stop = threading.Event()
 """Set once this rank has saved its state for a graceful stop, and therefore expects the stop signal."""

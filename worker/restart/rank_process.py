@@ -217,6 +217,9 @@ def _run_script(
         error.__traceback__ = None  # It would only show where `State` waited. The script's excepthook still runs.
     code = script_runner.report(error)
     del error  # Its traceback keeps the script's objects alive, and they must be finalized.
+    if os.getpid() == pid:
+        while agent_channel.exit_handlers:
+            agent_channel.exit_handlers.pop()(code)
     if code == 0 and "torch.distributed" in sys.modules:
         _wait_for_running_threads()
     # Finalize the interpreter: join threads, run exit handlers, and flush files that the script left open.

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any
 
-from reknit.checkpoint.policy import CheckpointSchedule
+from reknit.checkpoint.policy import RESTART_MODE_SCHEDULE, CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, UsageError
@@ -42,7 +42,6 @@ from .verification.resume_check import ResumeCheck
 Locate = Callable[[], tuple[bytes, Any]]
 """A callback that returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
 
-_DEFAULT_CHECKPOINTS = CheckpointSchedule(every_seconds=300.0)
 _log = log.get("state")
 
 
@@ -84,13 +83,16 @@ class Coordinator:
             attached.checkpoint_steps, attached.checkpoint_seconds, attached.checkpoint_overhead
         )
         is_set = checkpoints != CheckpointSchedule()
-        self._intervals = schedule.Intervals(snapshot_every, checkpoints if is_set else _DEFAULT_CHECKPOINTS)
+        self._intervals = schedule.Intervals(snapshot_every, checkpoints if is_set else RESTART_MODE_SCHEDULE)
         self._generation, self._snapshot_count = attached.generation, 0
         self._memory = MemorySnapshots(self.group, agent, attached, self._context)
         self._checkpoints = Checkpoints(self.group, agent, self._context, attached.event_log)
+        self._announced_checkpoint = attached.latest_checkpoint
+        agent_channel.exit_handlers.append(self._checkpoints.wait_before_exit)
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = self._next_coordination = 0
         self._snapshot_at = self._checkpoint_at = self._coordination_at = time.monotonic()
         self._snapshot_seconds = 0.0
+        self._snapshot_durations: collections.deque[float] = collections.deque(maxlen=2)
         self._digest_interval = 1
         self.keep_best = KeepBest(self._context.keep_best, self.group)
         self._check = ResumeCheck(items, self.group, agent, attached, self._context.run)
@@ -127,12 +129,19 @@ class Coordinator:
         complete = complete_snapshots(self._memory.copies)
         for snapshot in resume_order(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps)):
             # A checkpoint after the end of a loop does not take precedence over the snapshot before its last step.
-            if self._checkpoints.has_newer(complete[max(complete)][0].part):
+            if self._checkpoints.has_newer(complete[max(complete)][0].part, self._announced_checkpoint):
                 break
             if (saved := self._from_memory(complete[snapshot])) is not None:
                 return saved
             del complete[snapshot]
         found = self._checkpoints.open_latest(self._read)
+        if found is None and self._announced_checkpoint is not None:
+            # The mount point of a file system that is not mounted looks like an empty directory.
+            raise CheckpointError(
+                f"this run has saved step {self._announced_checkpoint[1]}, but {self._context.checkpoint_dir} does not "
+                "contain any of its checkpoints",
+                hint="check that the directory is mounted on all nodes, or add --resume never to start at step 0",
+            )
         if found is None:
             self._check.start(0, None)
             if self._memory.copies:
@@ -217,7 +226,9 @@ class Coordinator:
         self.keep_best.warn_if_unused()
         with self._step_counter.saving():
             self._snapshot(locate, checkpoint=True, evaluation=evaluation, planned=resumable, loop_ended=not resumable)
-        self._finish_saving()
+            self._memory.wait_for_replication()
+            self._checkpoints.finish_result()
+            self.group.barrier()
 
     def finish_saving(self) -> None:
         """Complete the saves that are in progress, because the script is leaving its loop."""
@@ -308,6 +319,7 @@ class Coordinator:
 
     def _measure(self, *, postpone: bool) -> schedule.Measurements:
         """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
+        self._checkpoints.continue_training()
         self._receive_messages()
         while self._server_changes:
             change = self._server_changes.popleft()
@@ -352,9 +364,8 @@ class Coordinator:
             self._conclude_check()
         if measured.servers_changed and self._servers is not None:
             self._servers.agree()
-        if self._checkpoints.has_pending and not measured.writing:
-            with self._step_counter.saving():
-                self._checkpoints.finish(wait=False)
+        with self._step_counter.saving():
+            measured = self._advance_checkpoints(measured)
         plan = schedule.plan(
             self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
         )
@@ -385,9 +396,21 @@ class Coordinator:
             plan.next_coordination,
         )
 
+    def _advance_checkpoints(self, measured: schedule.Measurements) -> schedule.Measurements:
+        """Commit a checkpoint whose files are complete, and give the storage a moment if the next one is due."""
+        if self._intervals.checkpoints.is_due_by_steps(self._step, self._checkpoint_step):
+            return dataclasses.replace(measured, writing=not self._checkpoints.wait(schedule.Wait.BRIEFLY))
+        if self._checkpoints.has_pending and not measured.writing:
+            self._checkpoints.commit_oldest()
+            return dataclasses.replace(measured, writing=self._checkpoints.has_pending)
+        return measured
+
     def _snapshot(
         self, locate: Locate, *, checkpoint: bool, evaluation: dict[str, float], planned: bool, loop_ended: bool = False
     ) -> None:
+        if evaluation or loop_ended:
+            self._checkpoints.wait(schedule.Wait.UNTIL_STALLED)
+        self._checkpoints.drop_superseded()
         start_time = time.monotonic()
         position, values = locate()
         self._snapshot_count += 1
@@ -407,13 +430,15 @@ class Coordinator:
         if self._intervals.in_memory and not self._memory.prepare(contents.part.size, leaving=leaving):
             self._intervals = dataclasses.replace(self._intervals, in_memory=False)
         if self._intervals.in_memory:
-            written = self._memory.write(contents, in_use=self._checkpoints.snapshot_in_use)
+            written = self._memory.write(contents, in_use=self._checkpoints.snapshots_in_use)
             self._step_counter.store_snapshot(self._step)
         elif checkpoint:
-            self._checkpoints.finish(wait=True)  # Only one private copy may exist at a time.
+            self._checkpoints.finish()  # The node may not have enough memory for a second private copy.
             written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
         self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
-        self._snapshot_seconds = self._snapshot_at - start_time - self._memory.allocation_seconds
+        self._snapshot_durations.append(self._snapshot_at - start_time - self._memory.allocation_seconds)
+        # An outage of 30 s during one snapshot must not postpone the next one by half an hour.
+        self._snapshot_seconds = min(self._snapshot_durations)
         _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
         if checkpoint:
             self._checkpoints.start([written], evaluation=evaluation)
@@ -422,7 +447,7 @@ class Coordinator:
     def _finish_saving(self, message: str = "") -> None:
         with self._step_counter.saving():
             self._memory.wait_for_replication()
-            if self._checkpoints.finish(wait=True) and message:
+            if self._checkpoints.finish() and message:
                 self.group.report(message)
             self.group.barrier()  # No rank may exit before rank 0 has committed.
 

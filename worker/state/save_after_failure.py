@@ -35,7 +35,7 @@ def main() -> None:
     memory = MemorySnapshots(group, agent, attached, context)
     checkpoints = Checkpoints(group, agent, context, attached.event_log)
     headers = {snapshot: copies[0].part for snapshot, copies in complete_snapshots(memory.copies).items()}
-    if not headers or checkpoints.has_newer(headers[max(headers)]):
+    if not headers or checkpoints.has_newer(headers[max(headers)], attached.latest_checkpoint):
         group.report("no snapshot is newer than the latest checkpoint")
         return
     # The code after a loop may use the variables of its last iteration, so the next run must repeat that iteration.
@@ -51,7 +51,7 @@ def main() -> None:
     else:
         return
     checkpoints.start(written, after_failure=True)
-    if checkpoints.finish(wait=True):
+    if checkpoints.finish():
         group.report(f"saved step {part.step} before failing")
     group.barrier()  # No rank may exit before rank 0 has committed.
 

@@ -8,13 +8,19 @@ result.
 from __future__ import annotations
 
 import dataclasses
+import enum
 import math
+from collections.abc import Sequence
 
 from reknit.checkpoint.policy import CheckpointSchedule, passed_multiple, snapshot_interval
 
 _DIGEST_SHARE = 0.003
 _COORDINATION_SECONDS = 1.0  # Bounds the time until the ranks notice a request to stop.
 _MAX_COORDINATION_INTERVAL = 200
+STALL_TIMEOUT = 5.0
+"""Seconds for which training waits for storage that completes no file."""
+OUTAGE_TIMEOUT = 120.0
+"""Seconds for which ranks that cannot continue without a checkpoint wait for storage that completes no file."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,7 +40,7 @@ class Measurements:
     negated_step: float  # Its maximum is the smallest step of any rank.
     postpone: float  # The script could not return to this position.
     stop_requested: float
-    writing: float  # A checkpoint is being written.
+    writing: float  # A checkpoint is being written or committed.
     step_seconds: float
     snapshot_seconds: float  # The duration of a snapshot; 0 before the first one.
     digest_seconds: float  # The duration of a digest of the weights.
@@ -61,6 +67,45 @@ class Plan:
     """Steps between two hashes of the weights. All ranks hash after the same steps, so that the delays overlap."""
 
 
+class Wait(enum.Enum):
+    """For how long the ranks wait for the checkpoints that they have started."""
+
+    BRIEFLY = enum.auto()  # The next checkpoint can be postponed.
+    UNTIL_STALLED = enum.auto()  # The checkpoints can be completed in the background.
+    THROUGH_OUTAGE = enum.auto()  # The ranks are about to exit, or have no memory for another checkpoint.
+
+
+def keeps_waiting(wait: Wait, *, age: float, idle: float, has_stalled: bool) -> bool:
+    """Decide whether the ranks wait any longer for storage.
+
+    Args:
+        wait: The kind of wait.
+        age: The seconds since the latest checkpoint was started.
+        idle: The seconds since any rank last made progress with a checkpoint.
+        has_stalled: Whether an earlier wait for the same operation has timed out.
+    """
+    if wait is Wait.THROUGH_OUTAGE:
+        return idle < OUTAGE_TIMEOUT
+    if has_stalled:
+        return False
+    return (age if wait is Wait.BRIEFLY else idle) < STALL_TIMEOUT
+
+
+def superseded(values: Sequence[float | None], goal: str) -> list[int]:
+    """Return the positions of the queued checkpoints that give up their memory for a new snapshot.
+
+    The oldest one stays, because slow storage would otherwise never complete any. So does the best one.
+
+    Args:
+        values: Each checkpoint's value of the metric of ``--keep-best``, if it has one, starting with the oldest.
+        goal: The value of ``--keep-best``.
+    """
+    sign = -1 if goal.startswith("max:") else 1
+    ranked = [(sign * value, position) for position, value in enumerate(values) if value is not None]
+    best = min(ranked)[1] if ranked else None
+    return [position for position in range(1, len(values)) if position != best]
+
+
 def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int) -> Plan:
     """Decide whether the ranks take a snapshot, write a checkpoint or stop now, and when they next communicate.
 
@@ -73,8 +118,9 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
         return Plan(
             snapshot=False, checkpoint=False, stop=False, next_coordination=step + 1, digest_interval=digest_interval
         )
-    is_overdue = intervals.checkpoints.is_due_by_time(measured.since_checkpoint, measured.checkpoint_seconds)
-    checkpoint = intervals.checkpoints.is_due_by_steps(step, checkpoint_step) or (is_overdue and not measured.writing)
+    is_due_by_time = intervals.checkpoints.is_due_by_time(measured.since_checkpoint, measured.checkpoint_seconds)
+    is_due = is_due_by_time or intervals.checkpoints.is_due_by_steps(step, checkpoint_step)
+    checkpoint = is_due and not measured.writing
     if not intervals.in_memory:
         snapshot = False
     elif intervals.snapshot_steps:

@@ -26,6 +26,10 @@ from .run_record import FENCED, is_fenced
 from .storage import StoragePath, claim
 
 
+class FileNotVisible(CheckpointError):
+    """A file that a worker has written does not exist on the machine that commits the checkpoint."""
+
+
 def commit(root: StoragePath, draft: Manifest, event_log: str = "") -> Manifest:
     """Commit a checkpoint whose files are durable by writing its manifest, and return the manifest.
 
@@ -84,12 +88,14 @@ def _check_files(path: StoragePath, draft: Manifest) -> None:
     for stored in draft.files:
         try:
             size = listed.get(stored.file, path / stored.file).stat().st_size
-        except OSError as error:
-            raise CheckpointError(
+        except FileNotFoundError as error:
+            raise FileNotVisible(
                 f"{stored.file}, written by {stored.worker}, is not visible in {path} on this machine: "
                 f"{error.strerror}",
                 hint="all nodes and the checkpoint service must see the same checkpoint directory",
             ) from error
+        except OSError as error:
+            raise CheckpointError(f"failed to check {path / stored.file}: {error.strerror}") from error
         if size != stored.bytes:
             raise CheckpointError(f"{path / stored.file} has {size} bytes, but {stored.worker} wrote {stored.bytes}")
 

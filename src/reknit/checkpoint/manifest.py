@@ -204,6 +204,17 @@ def is_offline_checkpoint(checkpoint: str) -> bool:
     return checkpoint.rpartition("-")[2].startswith("offline")
 
 
+def rank_checkpoint_id(run: str, generation: int, number: int, *, after_failure: bool) -> str:
+    """Return the ID of a checkpoint of restart mode, given the generation and the number of its snapshot."""
+    return f"{run}-g{generation}n{number}{'f' if after_failure else ''}"
+
+
+def rank_checkpoint_generation(checkpoint: str) -> int | None:
+    """Return the generation in an ID from `rank_checkpoint_id`, or None for any other ID."""
+    match = re.search(r"-g(\d+)n\d+[a-z]?$", checkpoint)
+    return int(match[1]) if match else None
+
+
 def run_of(checkpoint: str) -> str:
     """Extract the run ID from a checkpoint ID."""
     return checkpoint.rpartition("-")[0]

@@ -67,6 +67,10 @@ class CheckpointSchedule:
         return 0 < self.seconds(cost) <= elapsed
 
 
+RESTART_MODE_SCHEDULE = CheckpointSchedule(every_seconds=300.0)
+"""The schedule of restart mode if no interval is set."""
+
+
 def metric_of(goal: str) -> str:
     """Return the metric name in a `--keep-best` value, such as `val_loss` for `min:val_loss`."""
     return goal.partition(":")[2]

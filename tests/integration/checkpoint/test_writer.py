@@ -84,7 +84,7 @@ def test_write_error_is_reported_once_and_writer_recovers(tmp_path: Path) -> Non
     writer.write(snapshot(5), "c", (0,))
     writer.write(snapshot(5), "c", (1,))
     assert writer._thread is not None
-    wait_for(lambda: writer._requests.empty() and events)
+    wait_for(lambda: not writer._requests and events)
     assert [type(x) for x in events] == [CheckpointFailed]
     assert isinstance(events[0], CheckpointFailed)
     assert events[0].worker == "w1"

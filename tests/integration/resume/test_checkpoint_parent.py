@@ -10,7 +10,8 @@ from reknit.checkpoint.manifest import MANIFEST, list_manifests, read_manifest
 from reknit.checkpoint.policy import find_deletable
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.worker.process import agent_channel
-from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints, _Pending
+from reknit.worker.state.checkpoints.pending import Outcome, PendingCheckpoint
+from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.group import Group
 from reknit.worker.state.snapshots.parts import Part
 from support.checkpoints import JOB, RUN, save
@@ -36,8 +37,8 @@ def test_retention_covers_the_resumed_run_when_no_checkpoint_was_listed_at_the_r
         resume=True,
         resume_run=RUN,
     )
-    pending = _Pending(manifest.checkpoint, [Part(step=20, rank=0, world_size=1)], False, None, unwritten=0, missing=0)
+    pending = PendingCheckpoint(manifest.checkpoint, [Part(step=20, rank=0, world_size=1)])
     agent, rank = agent_channel.pair()
     with agent, rank:
-        Checkpoints(Group(), rank, context)._commit(pending, manifest.files, finite=True)
+        Checkpoints(Group(), rank, context)._commit(pending, [Outcome(list(manifest.files), True, None)])
     assert [path for path, *_ in find_deletable(list_manifests(tmp_path, JOB), run="new", keep=1)] == [earlier]

@@ -102,6 +102,9 @@ def on_exit(state: State, exited: Exited) -> Decision:
     if record.rank_error is not None:
         error = msgspec.structs.replace(record.rank_error, traceback="" if record.rank_error.fatal else exited.stack)
     requested = bool(record.why) and record.rank_error is None
+    if exited.code == 0:
+        # The exit remains expected, so the other ranks finish the script before this error fails the job.
+        error = None if requested else _unsaved_result_error(exited)
     event = WorkerExited(
         worker=record.worker,
         incarnation=record.incarnation,
@@ -115,7 +118,7 @@ def on_exit(state: State, exited: Exited) -> Decision:
         last_step=exited.step,
         expected=requested or exited.code == 0,
         log=exited.log,
-        error=error if exited.code != 0 else None,
+        error=error,
         idle_seconds=exited.idle_seconds,
         saving_before=exited.saving_before,
         saving_after=exited.saving_after,
@@ -128,6 +131,13 @@ def on_exit(state: State, exited: Exited) -> Decision:
         return Decision(state.with_record(vacant), (post,))
     state = replace(state.with_record(vacant), attempt_failed=state.attempt_failed or not event.expected)
     return Decision(state, (post,)) if event.expected else _stop_attempt(state, exited.now).onto((post,))
+
+
+def _unsaved_result_error(exited: Exited) -> RankError | None:
+    if exited.unsaved_result is None:
+        return None
+    summary = f"{exited.unsaved_result}; repair the storage and resume the job"
+    return RankError(summary=summary, traceback="", origin="", fatal=True)
 
 
 def reconcile(state: State, now: float) -> Decision:

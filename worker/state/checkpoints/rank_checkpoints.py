@@ -1,7 +1,8 @@
 """Writes the in-memory snapshots of restart mode to storage.
 
 Each rank writes the chunk files of its part in the background, directly from its snapshot, and rank 0 then writes the
-manifest. Saving works even if the message broker is unavailable.
+manifest. Saving works even if the message broker is unavailable. While the script trains, its thread never accesses the
+storage. See "Storage outages" in docs/design/state.md.
 """
 
 from __future__ import annotations
@@ -10,72 +11,59 @@ import dataclasses
 import itertools
 import math
 import os
-import queue
 import socket
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 
 import xxhash
 
-from reknit.checkpoint.commit import commit
+from reknit.checkpoint.commit import FileNotVisible, commit
+from reknit.checkpoint.deadline import RETRY_PAUSE, in_background, list_within
 from reknit.checkpoint.delete import remove_directory, remove_leftover_files
 from reknit.checkpoint.latest import candidates, read_latest_on_all_ranks
 from reknit.checkpoint.local_cache import list_checkpoints, mark_uploaded
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     MANIFEST,
+    Listed,
     Manifest,
-    StoredFile,
+    directory_name,
     draft_manifest,
     parse_directory,
+    rank_checkpoint_id,
     run_of,
 )
-from reknit.checkpoint.object_store import RETRY_TIMEOUT, storage_path
+from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.policy import metric_of
 from reknit.checkpoint.run_record import is_fenced
-from reknit.checkpoint.storage import StoragePath, is_address
+from reknit.checkpoint.storage import StoragePath, exists, is_address
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten
-from reknit.runtime import msgpack_codec
+from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import CheckpointError, ReknitError, StoreUnreachable
 from reknit.worker.process import agent_channel
+from reknit.worker.state import schedule
 from reknit.worker.state.description import Description
 from reknit.worker.state.group import Group
 from reknit.worker.state.saved import SavedState, Source
+from reknit.worker.state.schedule import Wait
 from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.parts import Part, SnapshotId
 
 from .chunk_plan import ChunkPlan
 from .layout import build_layout
+from .pending import Outcome, PendingCheckpoint, Share
 from .source import CheckpointSource, encode_parts
 from .writer import CHUNK_BYTES, Writer
 
-_Outcome = tuple[list[StoredFile], bool, str]
-"""The files that a rank has written, whether its parameters are finite, and its error, if any."""
-
-
-@dataclasses.dataclass(slots=True)
-class _Pending:
-    """A checkpoint that is being written."""
-
-    checkpoint: str
-    parts: list[Part]
-    after_failure: bool
-    evaluation: Mapping[str, float] | None
-    unwritten: int  # The number of this rank's files that are not on a disk yet.
-    missing: int  # The number of this rank's files that are not in their final location yet.
-    start_time: float = dataclasses.field(default_factory=time.monotonic)
-    files: list[StoredFile] = dataclasses.field(default_factory=list)
-    finite: bool = True
-    cpu_seconds: float = 0.0
-    error: str = ""
-
-    @property
-    def step(self) -> int:
-        return self.parts[0].step
+_POLL_INTERVAL = 0.25  # Seconds between the collectives in which waiting ranks compare their progress.
+_FAILED_EXIT_TIMEOUT = 1.0  # Seconds by which a commit may delay the exit of a script that has failed.
+_log = log.get("checkpoint")
 
 
 class Checkpoints:
@@ -85,47 +73,44 @@ class Checkpoints:
         self.event_log = event_log
         """The event log on whose behalf rank 0 commits. See :func:`commit`."""
         self._group, self._agent, self._context = group, agent, context
-        self._results: queue.SimpleQueue[CheckpointWritten | CheckpointFailed] = queue.SimpleQueue()
         # A run that has two event logs can give two checkpoints the same ID, so the files must have different names.
         suffix = f"-{xxhash.xxh32_hexdigest(event_log.encode())[:4]}" if event_log else ""
         self._writer = Writer(
             f"rank{group.rank}{suffix}",
             job=context.job,
             checkpoint_dir=context.checkpoint_dir,
-            post=self._results.put,
-            finite=lambda snapshot: self._finite_checks.pop(snapshot, lambda: True)(),
+            post=self._record,
+            finite=self._is_finite,
             keep=context.checkpoint_keep,
             upload_limit=context.upload_limit * 2**20 / int(os.environ["LOCAL_WORLD_SIZE"]),
         )
-        self._finite_checks: dict[Snapshot, Callable[[], bool]] = {}
-        self._background = ThreadPoolExecutor(1, "reknit-commit")
-        self._committed: Future[bool] | None = None
         self.cpu_seconds = 0.0
         """The CPU time that this rank spent on the files of the latest checkpoint."""
-        self._pending: _Pending | None = None
+        self._changed = threading.Condition()  # Notified when a file or a task is complete.
+        self._queue: list[PendingCheckpoint] = []  # Those that await their commit, oldest first, on all ranks.
+        self._newest: PendingCheckpoint | None = None
+        self._result: PendingCheckpoint | None = None  # The checkpoint after a loop, until the script trains again.
+        self._tasks: list[Future[None]] = []  # The commits and retries.
+        self._progress_at = time.monotonic()
+        self._has_stalled = False
+        self._is_unshared = False
+        self._warnings: set[str] = set()  # Those since the latest commit.
         self._parent = ""
         self._listed: Manifest | None = None
 
     @property
     def has_pending(self) -> bool:
-        """Whether a checkpoint has been started but not yet committed. The value is the same on all ranks."""
-        return self._pending is not None
+        """Whether a checkpoint has been started, but its commit has not. The value is the same on all ranks."""
+        return bool(self._queue)
 
     @property
-    def snapshot_in_use(self) -> SnapshotId | None:
-        """The snapshot from whose memory this rank may still be writing files."""
-        self.is_writing()
-        pending = self._pending
-        return pending.parts[0].snapshot if pending is not None and pending.unwritten > 0 else None
+    def snapshots_in_use(self) -> set[SnapshotId]:
+        """The snapshots from whose memory this rank may still be writing files."""
+        return {pending.parts[0].snapshot for pending in self._queue if pending.needs_memory}
 
-    def _latest(self, *, timeout: float = 0.0) -> Manifest | None:
-        """Return the manifest of the latest checkpoint that this run may resume from, without reading its files.
-
-        Raises:
-            StoreUnreachable: If the object store does not respond within ``timeout`` seconds.
-        """
+    def _latest(self, listed: Sequence[Listed]) -> Manifest | None:
+        """Return the manifest of the latest checkpoint that this run may resume from, and make it the parent."""
         context = self._context
-        listed = list_checkpoints(context.checkpoint_dir, context.job, timeout=timeout)
         usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
         manifest = next((item.manifest for item in usable if not item.problem), None)
         self._parent = manifest.checkpoint if manifest is not None else ""
@@ -141,17 +126,25 @@ class Checkpoints:
         step, age = self._group.maximum(ours if self._group.rank == 0 else (0, 0.0))
         return int(step), age
 
-    def has_newer(self, part: Part) -> bool:
-        """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale."""
-        latest = None
+    def has_newer(self, part: Part, announced: tuple[int, int] | None = None) -> bool:
+        """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale.
+
+        Args:
+            part: A part of the snapshot.
+            announced: The generation and step of the latest checkpoint in the event log. They decide if the storage
+                is unavailable.
+        """
+        context = self._context
+        position = None
         if self._group.rank == 0:
-            with suppress(StoreUnreachable):
-                latest = self._listed = self._latest()
-        newer = (
-            latest is not None
-            and latest.run == self._context.run
-            and (latest.generation, latest.step) > (part.snapshot[0], part.step)
-        )
+            try:
+                self._listed = self._latest(list_within(context.checkpoint_dir, context.job))
+            except StoreUnreachable as error:
+                self._warn(f"the checkpoints are unavailable: {error}")
+                position = announced
+            if self._listed is not None and self._listed.run == context.run:
+                position = self._listed.generation, self._listed.step
+        newer = position is not None and position > (part.snapshot[0], part.step)
         return bool(self._group.maximum([newer])[0])
 
     def open_latest(self, read: Callable[[Source], SavedState]) -> tuple[Manifest, SavedState] | None:
@@ -196,11 +189,10 @@ class Checkpoints:
         """Start to write a snapshot as a checkpoint in the background. Each part must be passed by exactly one rank.
 
         Args:
-            written: The parts that this rank writes. They must not change while they are :attr:`snapshot_in_use`.
+            written: The parts that this rank writes. They must not change while they are in :attr:`snapshots_in_use`.
             after_failure: Whether the job is failing, so that the checkpoint must not displace older ones.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
         """
-        self.finish(wait=True)
         gathered = self._group.all_gather([one.part for one in written], list[Part])
         parts = sorted(itertools.chain.from_iterable(gathered), key=lambda part: part.rank)
         # The index describes the state of rank 0, and needs only the shards of the other ranks.
@@ -208,60 +200,220 @@ class Checkpoints:
         descriptions = self._group.gather({one.part.rank: one.encoded_description for one in indexed})
         plan = ChunkPlan(parts, CHUNK_BYTES)
         generation, number = parts[0].snapshot
-        checkpoint = f"{self._context.run}-g{generation}n{number}{'f' if after_failure else ''}"
+        checkpoint = rank_checkpoint_id(self._context.run, generation, number, after_failure=after_failure)
         count = sum(len(plan.places(one.part.rank)) for one in written) + (self._group.rank == 0)
-        self._pending = _Pending(checkpoint, parts, after_failure, evaluation, count, count)
+        pending = PendingCheckpoint(checkpoint, parts, after_failure, evaluation, count)
+        if not self._has_stalled:
+            self._progress_at = time.monotonic()
+        self._queue.append(pending)
+        self._newest = pending
         empty = Snapshot(
             parts[0].step, 0, generation, Layout(total=plan.total), memoryview(b""), chunk_starts=plan.starts
         )
         for one in written:
             places = plan.places(one.part.rank)
             snapshot = dataclasses.replace(empty, memory=one.data.data, chunk_places=places)
-            self._finite_checks[snapshot] = one.has_finite_parameters
+            pending.shares.append(Share(snapshot, list(places), one.has_finite_parameters))
             self._writer.write(snapshot, checkpoint, list(places))
         if self._group.rank == 0:
-            self._background.submit(self._write_index, empty, checkpoint, descriptions, plan)
+            in_background(lambda: self._write_index(empty, pending, descriptions, plan))
 
-    def is_writing(self, *, wait: bool = False) -> bool:
-        """Return whether this rank is still writing files for the pending checkpoint."""
-        pending = self._pending
-        while pending is not None and pending.missing and not pending.error:
-            try:
-                result = self._results.get(block=wait)
-            except queue.Empty:
-                return True
-            if result.checkpoint != pending.checkpoint:
-                continue
-            if isinstance(result, CheckpointFailed):
-                pending.error = result.reason
-                continue
-            pending.unwritten -= result.waits or not is_address(self._context.checkpoint_dir)
-            if not result.waits:
-                pending.files.append(StoredFile(result.chunk, result.file, result.bytes, result.hash, result.worker))
-                pending.missing -= 1
-                pending.finite &= result.finite
-                pending.cpu_seconds += result.cost
-        return False
+    def drop_superseded(self) -> None:
+        """Cancel the queued checkpoints that a new snapshot replaces, so that an outage takes bounded memory."""
+        goal = self._context.keep_best
+        values = [(pending.evaluation or {}).get(metric_of(goal)) for pending in self._queue]
+        for position in reversed(schedule.superseded(values, goal)):
+            self._release(self._queue.pop(position))
 
-    def finish(self, *, wait: bool) -> bool:
-        """Wait for the files of the pending checkpoint, and commit it. A failure is reported, and training continues.
+    def is_writing(self) -> bool:
+        """Return whether this rank is still writing the oldest pending checkpoint, or committing an earlier one."""
+        return self._has_tasks() or any(not oldest.is_stored and oldest.error is None for oldest in self._queue[:1])
 
-        Args:
-            wait: Whether to wait for the commit too, which otherwise runs in the background.
+    def commit_oldest(self) -> None:
+        """Commit the oldest pending checkpoint in the background, once no rank :meth:`is_writing`.
 
-        Returns:
-            With ``wait``, whether this rank has committed the latest checkpoint, which only rank 0 does.
+        A failure is reported, and training continues.
         """
-        self.is_writing(wait=True)
-        pending, self._pending = self._pending, None
-        if pending is not None:
-            self._finite_checks.clear()
-            self.cpu_seconds = pending.cpu_seconds
-            outcomes = self._group.gather((pending.files, pending.finite, pending.error))
-            self._committed = self._background.submit(self._conclude, pending, outcomes)
-        return wait and self._committed is not None and self._committed.result()
+        pending = self._queue.pop(0)
+        self.cpu_seconds = pending.cpu_seconds
+        self._progress_at = time.monotonic()
+        self._has_stalled = False
+        outcomes = self._group.gather(pending.outcome())
+        if pending is not self._result:
+            self._release(pending)
+        self._start_task(lambda: self._conclude(pending, outcomes))
 
-    def _write_index(self, empty: Snapshot, checkpoint: str, gathered: Sequence[bytes], plan: ChunkPlan) -> None:
+    def wait(self, wait: Wait) -> bool:
+        """Wait until all checkpoints have been committed or have failed, and return False if that takes too long."""
+        while self._newest is not None:
+            now = time.monotonic()
+            ours = self.is_writing(), now - self._newest.start_time, self._progress_at - now
+            is_writing, age, negated_idle = self._group.maximum(ours)
+            if not is_writing and not self._queue:
+                break
+            if not is_writing:
+                self.commit_oldest()
+            elif not schedule.keeps_waiting(wait, age=age, idle=-negated_idle, has_stalled=self._has_stalled):
+                self._has_stalled |= wait is not Wait.BRIEFLY
+                self._warn(f"checkpoints are delayed, because {self._context.checkpoint_dir} is slow or unresponsive")
+                return False
+            with self._changed:
+                self._changed.wait_for(lambda: not self.is_writing(), _POLL_INTERVAL)
+        self._has_stalled = False
+        return True
+
+    def finish(self) -> bool:
+        """Wait for all checkpoints, and return whether this rank has committed the latest one, as only rank 0 does."""
+        self.wait(Wait.THROUGH_OUTAGE)
+        return self._newest is not None and self._newest.is_committed
+
+    def finish_result(self) -> None:
+        """Wait for the latest checkpoint, which is the job's result unless :meth:`continue_training` follows.
+
+        If the checkpoint stalls or fails, the ranks return to the script and keep trying in the background. They do so
+        without collectives, because the script may destroy its process groups.
+        """
+        result = self._queue[-1]
+        self._result = result
+        self.wait(Wait.UNTIL_STALLED)
+        # The launcher has warned that nodes without a shared directory cannot save, and no retry would change that.
+        if self._group.maximum([result.is_committed or self._is_unshared])[0]:
+            self.continue_training()
+            return
+        unfinished = self._queue or [result]
+        expected = {one: self._group.gather(one.expected_outcome(self._writer.describe)) for one in unfinished}
+        self._warn("the checkpoint at the end of the loop is not saved yet, so saving continues in the background")
+        self._report_unsaved(result, result.error or "the storage is unresponsive")
+        earlier = list(self._tasks)
+        self._start_task(lambda: self._save_result(result, expected, earlier))
+
+    def continue_training(self) -> None:
+        """Stop treating the checkpoint at the end of the previous loop as the job's result. This is not collective."""
+        with self._changed:
+            result = self._result
+            if result is None:
+                return
+            self._report_unsaved(result, None)
+            self._result = None
+            if result not in self._queue:
+                self._release(result)
+            self._changed.notify_all()
+
+    def wait_before_exit(self, exit_code: int) -> None:
+        """Give the commits and retries a bounded time to finish after the script has ended. This is not collective."""
+        timeout = schedule.OUTAGE_TIMEOUT
+        if exit_code == 0 and self._result is not None and self._has_tasks():
+            self._group.report(f"waiting for the final checkpoint, for up to {timeout:g} s without progress")
+        with self._changed:
+            self._progress_at = time.monotonic()
+            while not self._changed.wait_for(lambda: not self._has_tasks(), _FAILED_EXIT_TIMEOUT):
+                if exit_code != 0 or time.monotonic() - self._progress_at >= timeout:
+                    return
+
+    def _has_tasks(self) -> bool:
+        return not all(task.done() for task in self._tasks)
+
+    def _start_task(self, work: Callable[[], None]) -> None:
+        task = in_background(work)
+        self._tasks = [*(earlier for earlier in self._tasks if not earlier.done()), task]
+        task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: Future[None]) -> None:
+        if (error := task.exception()) is not None:
+            _log.error("failed to save a checkpoint", exc_info=error)
+        with self._changed:
+            self._changed.notify_all()
+
+    def _unfinished(self) -> set[PendingCheckpoint]:
+        return {pending for pending in (*self._queue, self._result) if pending is not None}
+
+    def _record(self, report: CheckpointWritten | CheckpointFailed) -> None:
+        with self._changed:
+            for pending in self._unfinished():
+                if pending.checkpoint == report.checkpoint:
+                    pending.record(report)
+            if isinstance(report, CheckpointWritten) and not report.waits:
+                self._progress_at = time.monotonic()
+            self._changed.notify_all()
+
+    def _is_finite(self, snapshot: Snapshot) -> bool:
+        shares = [share for pending in self._unfinished() for share in pending.shares]
+        return all(share.is_finite() for share in shares if share.snapshot is snapshot)
+
+    def _release(self, pending: PendingCheckpoint) -> None:
+        """Stop writing a checkpoint, so that the memory of its snapshot can be reused or freed."""
+        self._writer.cancel(pending.checkpoint)
+        pending.shares = []
+
+    def _warn(self, warning: str) -> None:
+        if warning not in self._warnings:
+            self._warnings.add(warning)
+            self._group.report(f"warning: {warning}")
+
+    def _report_unsaved(self, result: PendingCheckpoint, cause: str | None) -> None:
+        """Tell the agent of rank 0 why the job must not complete yet, or with ``None``, that it may."""
+        where = self._context.checkpoint_dir
+        error = cause and f"the final checkpoint (step {result.step}) was not saved to {where}: {cause}"
+        with self._changed:
+            if self._group.rank == 0 and self._result is result:
+                agent_channel.send(self._agent, agent_channel.ResultChanged(error))
+
+    def _save_result(
+        self,
+        result: PendingCheckpoint,
+        expected: Mapping[PendingCheckpoint, Sequence[bytes]],
+        earlier: Sequence[Future[None]],
+    ) -> None:
+        """Repeat this rank's failed writes. Rank 0 also commits as soon as it finds the expected files of all ranks."""
+        found: set[str] = set()
+        while not (result.is_committed if self._group.rank == 0 else result.is_stored):
+            with self._changed:
+                if self._changed.wait_for(lambda: self._result is not result, RETRY_PAUSE):
+                    return
+                if result.error is not None:
+                    self._report_unsaved(result, result.error)
+                    self._write_again(result)
+            is_our_turn = result.is_stored and all(task.done() for task in earlier)
+            if self._group.rank == 0 and is_our_turn:
+                try:
+                    self._commit_expected(result, expected, found)
+                except (OSError, ReknitError) as error:
+                    self._report_unsaved(result, str(error))
+        self._report_unsaved(result, None)
+
+    def _write_again(self, pending: PendingCheckpoint) -> None:
+        pending.error = None
+        pending.written = {chunk: pending.written[chunk] for chunk in pending.stored}
+        self._writer.allow_retry(pending.checkpoint)
+        for share in pending.shares:
+            missing = [chunk for chunk in share.chunks if chunk not in pending.stored]
+            self._writer.write(share.snapshot, pending.checkpoint, missing)
+
+    def _commit_expected(
+        self, result: PendingCheckpoint, expected: Mapping[PendingCheckpoint, Sequence[bytes]], found: set[str]
+    ) -> None:
+        """Commit the result and the checkpoints before it. A file has its final name only once it is durable."""
+        job = storage_path(self._context.checkpoint_dir) / self._context.job
+        needed = {file.file for outcome in _decode(expected[result]) for file in outcome.files}
+        present = needed & {path.name for path in (job / directory_name(result.step, result.checkpoint)).iterdir()}
+        if not present <= found:
+            found |= present
+            self._progress_at = time.monotonic()
+        if missing := needed - present:
+            raise CheckpointError(f"{min(missing)} has not been written")
+        for pending, gathered in expected.items():
+            # Rank 0 may have built the index only after the ranks exchanged their expectations.
+            outcomes = [pending.outcome(), *_decode(gathered)[1:]]
+            if pending is result:
+                self._commit(pending, outcomes)
+            elif pending.is_stored:  # Each rank writes in order, so this checkpoint is now complete or has failed.
+                with suppress(CheckpointError):
+                    self._commit(pending, outcomes)
+
+    def _write_index(
+        self, empty: Snapshot, pending: PendingCheckpoint, gathered: Sequence[bytes], plan: ChunkPlan
+    ) -> None:
+        checkpoint = pending.checkpoint
         try:
             encoded: dict[int, bytes] = {}
             for data in gathered:
@@ -270,41 +422,49 @@ class Checkpoints:
                 msgpack_codec.decode(encoded[rank], Description) for rank in sorted(encoded)
             ]
             layout = build_layout(descriptions, plan.segment_starts, plan.total)
-            self._writer.write(dataclasses.replace(empty, layout=layout), checkpoint, [INDEX_NUMBER])
+            index = dataclasses.replace(empty, layout=layout)
+            with self._changed:
+                pending.shares.append(Share(index, [INDEX_NUMBER], lambda: True))
+                self._writer.write(index, checkpoint, [INDEX_NUMBER])
         except Exception as error:  # noqa: BLE001 - The training thread would otherwise wait for the index forever.
-            self._results.put(CheckpointFailed(checkpoint=checkpoint, reason=f"failed to build the index: {error!r}"))
+            self._record(CheckpointFailed(checkpoint=checkpoint, reason=f"failed to build the index: {error!r}"))
 
-    def _conclude(self, pending: _Pending, gathered: Sequence[bytes]) -> bool:
+    def _conclude(self, pending: PendingCheckpoint, gathered: Sequence[bytes]) -> None:
         """Commit a checkpoint on rank 0, given the files and errors of all ranks."""
         if os.environ["LOCAL_RANK"] == "0":  # On each node, in case the directory is not shared.
             with suppress(OSError, ReknitError):
                 self._remove_uncommitted(pending.step)
         if self._group.rank != 0:
-            return False
-        outcomes: list[_Outcome] = [msgpack_codec.decode(data, _Outcome) for data in gathered]
-        error = next((error for *_, error in outcomes if error), "")
-        if not error:
-            files = [file for files, *_ in outcomes for file in files]
+            return
+        outcomes = _decode(gathered)
+        error = next((outcome.error for outcome in outcomes if outcome.error is not None), None)
+        self._is_unshared = False
+        if error is None:
             try:
-                self._commit(pending, files, finite=all(finite for _, finite, _ in outcomes))
+                self._commit(pending, outcomes)
             except ReknitError as failure:
                 error = f"{failure}; {failure.hint}" if failure.hint else str(failure)
+                spans_nodes = self._group.size > int(os.environ["LOCAL_WORLD_SIZE"])
+                self._is_unshared = isinstance(failure, FileNotVisible) and spans_nodes and not self._parent
             except OSError as failure:
                 error = str(failure)
-        if error:
+        if error is not None:
             self._group.report(f"warning: failed to write the checkpoint of step {pending.step}: {error}")
-            failed = CheckpointFailed(checkpoint=pending.checkpoint, reason=error, step=pending.step)
+            # The checkpoint service deletes the files of a failed checkpoint, but the retries of a result need them.
+            name = f"{pending.checkpoint}try" if pending is self._result else pending.checkpoint
+            failed = CheckpointFailed(checkpoint=name, reason=error, step=pending.step)
             agent_channel.send(self._agent, agent_channel.CheckpointEnded(failed))
-        return not error
 
-    def _commit(self, pending: _Pending, files: Sequence[StoredFile], *, finite: bool) -> None:
+    def _commit(self, pending: PendingCheckpoint, outcomes: Sequence[Outcome]) -> None:
+        if pending.is_committed:
+            return
         context = self._context
         root = storage_path(context.checkpoint_dir)
         if context.resume and not self._parent:
             # The ranks resumed from memory during a store outage. Retention needs the link to the resumed run.
-            self._latest(timeout=RETRY_TIMEOUT)
+            self._latest(list_checkpoints(context.checkpoint_dir, context.job))
         draft = draft_manifest(
-            files,
+            [file for outcome in outcomes for file in outcome.files],
             checkpoint=pending.checkpoint,
             job=context.job,
             run=context.run,
@@ -312,7 +472,7 @@ class Checkpoints:
             generation=pending.parts[0].snapshot[0],
             parent=self._parent,
             workers=len(pending.parts),
-            finite=finite,
+            finite=all(outcome.finite for outcome in outcomes),
             parts=encode_parts(pending.parts, CHUNK_BYTES),
             after_failure=pending.after_failure,
             measured=pending.evaluation,
@@ -332,14 +492,20 @@ class Checkpoints:
             finite=manifest.finite,
         )
         agent_channel.send(self._agent, agent_channel.CheckpointEnded(committed))
+        pending.is_committed = True
+        self._warnings.clear()
 
     def _remove_uncommitted(self, before_step: int) -> None:
         """Remove the leftover files of this run's failed or interrupted checkpoints."""
         root, job, run = storage_path(self._context.checkpoint_dir), self._context.job, self._context.run
         for path in (root / job).iterdir():
             step, checkpoint = parse_directory(path.name) or (0, "")
-            if run_of(checkpoint) == run and step < before_step and not (path / MANIFEST).exists():
+            if run_of(checkpoint) == run and step < before_step and not exists(path / MANIFEST):
                 if is_fenced(root, job, run, self.event_log):
                     return  # The nodes that have taken over may be writing these files.
                 remove_leftover_files(path, frozenset())
                 remove_directory(path)
+
+
+def _decode(gathered: Sequence[bytes]) -> list[Outcome]:
+    return [msgpack_codec.decode(data, Outcome) for data in gathered]

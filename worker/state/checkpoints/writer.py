@@ -26,7 +26,7 @@ import msgspec
 import xxhash
 
 from reknit.checkpoint.local_cache import PRIVATE, local_directory, prune_cache
-from reknit.checkpoint.manifest import INDEX_NUMBER, chunk_file, directory_name
+from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, chunk_file, directory_name
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Index
@@ -87,7 +87,7 @@ class Writer:
         self._post = post
         self.chunk_bytes = chunk_bytes
         self._finite = finite
-        self._requests: queue.SimpleQueue[_WriteRequest | None] = queue.SimpleQueue()
+        self._requests: deque[_WriteRequest] = deque()
         self._cancelled: set[str] = set()
         self._checks: dict[str, Callable[[], str]] = {}
         self._queued: list[str] = []  # The checkpoint ID of each unfinished request.
@@ -111,17 +111,31 @@ class Writer:
             writers: The workers among which the checkpoint's files are divided, in ring order.
             held: Whether to withhold all reports until `release` is called, because the state is not yet verified.
         """
-        if not chunks:
+        if not chunks or checkpoint in self._cancelled:
             return
         if not held and checkpoint not in self._checks:
             self.release(checkpoint)
+        digest = xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([one.size for one in snapshot.layout.entries]))
         with self._condition:
             self._queued.append(checkpoint)
-        digest = xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([one.size for one in snapshot.layout.entries]))
-        self._requests.put(_WriteRequest(snapshot, checkpoint, tuple(writers), tuple(chunks), digest))
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="checkpoint-writer", daemon=True)
-            self._thread.start()
+            self._requests.append(_WriteRequest(snapshot, checkpoint, tuple(writers), tuple(chunks), digest))
+            self._condition.notify_all()
+            if self._thread is None:
+                self._thread = threading.Thread(target=self._run, name="checkpoint-writer", daemon=True)
+                self._thread.start()
+
+    def describe(self, snapshot: Snapshot, checkpoint: str, chunk: int) -> StoredFile:
+        """Return the name, size and hash that a file will have, without accessing the storage."""
+        head, body = _contents(self._index(snapshot), snapshot, checkpoint, chunk)
+        hasher = xxhash.xxh3_128(head)
+        hasher.update(body)
+        name = chunk_file(chunk, self._worker)
+        return StoredFile(chunk, name, len(head) + len(body), hasher.hexdigest(), self._worker)
+
+    def allow_retry(self, checkpoint: str) -> None:
+        """Accept the files of a checkpoint again after it has failed."""
+        with self._condition:
+            self._cancelled.discard(checkpoint)
 
     def release(self, checkpoint: str, check: Callable[[], str] = str) -> None:
         """Allow a checkpoint's files to be reported as written, once the training state has been verified.
@@ -141,6 +155,11 @@ class Writer:
         with self._condition:
             self._cancelled.add(checkpoint)
             self._checks.pop(checkpoint, None)
+            # Requests that wait behind a write that hangs must not keep their snapshots in memory.
+            remaining = deque(request for request in self._requests if request.checkpoint != checkpoint)
+            for _ in range(len(self._requests) - len(remaining)):
+                self._queued.remove(checkpoint)
+            self._requests = remaining
             self._condition.notify_all()
 
     def close(self, timeout: float) -> bool:
@@ -150,12 +169,16 @@ class Writer:
         with self._condition:
             self._closing = True
             self._condition.notify_all()
-        self._requests.put(None)
         self._thread.join(timeout)
         return not self._thread.is_alive()
 
+    def _next_request(self) -> _WriteRequest | None:
+        with self._condition:
+            self._condition.wait_for(lambda: self._requests or self._closing)
+            return self._requests.popleft() if self._requests else None
+
     def _run(self) -> None:
-        while (request := self._requests.get()) is not None:
+        while (request := self._next_request()) is not None:
             try:
                 if request.checkpoint not in self._cancelled:
                     self._write(request)
@@ -228,34 +251,30 @@ class Writer:
             )
         )
 
-    def _write_file(self, directory: Path, request: _WriteRequest, chunk: int) -> CheckpointWritten:
-        started, used = time.monotonic(), time.thread_time()
-        snapshot = request.snapshot
-        index = Index(
+    def _index(self, snapshot: Snapshot) -> Index:
+        return Index(
             layout=snapshot.layout,
             chunk_bytes=self.chunk_bytes,
             chunk_starts=snapshot.chunk_starts,
             script=snapshot.script,
         )
+
+    def _write_file(self, directory: Path, request: _WriteRequest, chunk: int) -> CheckpointWritten:
+        started, used = time.monotonic(), time.thread_time()
+        snapshot = request.snapshot
+        index = self._index(snapshot)
         name = chunk_file(chunk, self._worker)
-        if chunk == INDEX_NUMBER:
-            head, body = index.encode(), memoryview(b"")
-        else:
-            first, end = index.span(chunk)
-            place = first - snapshot.first if snapshot.chunk_places is None else snapshot.chunk_places[chunk]
-            body = snapshot.memory[place : place + end - first]
-            head = safetensors_header(
-                len(body), checkpoint=request.checkpoint, step=snapshot.step, chunk=chunk, first=first
-            )
+        head, body = _contents(index, snapshot, request.checkpoint, chunk)
         hasher = xxhash.xxh3_128()
         with DurableFile(directory / name, direct=self._uploads is None) as file:
             for data in (memoryview(head), body):
                 for at in range(0, len(data), _PIECE):
-                    if request.checkpoint in self._cancelled:
-                        raise _Cancelled
                     piece = data[at : at + _PIECE]
                     hasher.update(piece)
                     file.write(piece)
+                    # The memory may change after a cancellation, so such a file must never get its final name.
+                    if request.checkpoint in self._cancelled:
+                        raise _Cancelled
         return CheckpointWritten(
             checkpoint=request.checkpoint,
             step=snapshot.step,
@@ -273,6 +292,16 @@ class Writer:
             finite=chunk != request.chunks[0] or self._finite(snapshot),
             cost=time.thread_time() - used,
         )
+
+
+def _contents(index: Index, snapshot: Snapshot, checkpoint: str, chunk: int) -> tuple[bytes, memoryview]:
+    """Return the header and the body of a checkpoint file."""
+    if chunk == INDEX_NUMBER:
+        return index.encode(), memoryview(b"")
+    first, end = index.span(chunk)
+    place = first - snapshot.first if snapshot.chunk_places is None else snapshot.chunk_places[chunk]
+    body = snapshot.memory[place : place + end - first]
+    return safetensors_header(len(body), checkpoint=checkpoint, step=snapshot.step, chunk=chunk, first=first), body
 
 
 def safetensors_header(size: int, **facts: int | str) -> bytes:

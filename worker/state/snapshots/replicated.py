@@ -6,7 +6,7 @@ import dataclasses
 import os
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 
@@ -133,12 +133,12 @@ class MemorySnapshots:
                 return False
         return True
 
-    def write(self, contents: PartContents, *, in_use: SnapshotId | None) -> WrittenPart:
+    def write(self, contents: PartContents, *, in_use: Collection[SnapshotId]) -> WrittenPart:
         """Write this rank's part of a snapshot after :meth:`prepare`, and start replicating it to another node.
 
         Args:
             contents: The part.
-            in_use: A snapshot whose memory must not be overwritten, because a checkpoint is being written from it.
+            in_use: The snapshots that must not be overwritten, because checkpoints are being written from them.
         """
         start_time = time.monotonic()
         target = self._next_file(in_use)
@@ -170,12 +170,12 @@ class MemorySnapshots:
             self._budget = self._context.snapshot_memory * 2**20 or int(_USABLE_MEMORY * (free_memory() + held))
         return self._budget
 
-    def _next_file(self, in_use: SnapshotId | None) -> _NamedFile:
+    def _next_file(self, in_use: Collection[SnapshotId]) -> _NamedFile:
         """Return the file for the next snapshot, and release obsolete files from before the restart."""
         if len(self._files) < 2:
             self._release_inherited()
             self._files.append(self._create_file(f"{self._generation}-{self._group.rank}-{len(self._files)}"))
-        elif in_use is not None and self._files[1].snapshot == in_use:
+        elif self._files[1].snapshot in in_use:
             self._files[1] = self._create_file(self._files[1].name)  # The writer keeps the old pages alive.
         self._files.reverse()
         return self._files[0]
