@@ -88,7 +88,9 @@ class Mirror(mfusepy.Operations):
         return fields
 
     def readdir(self, path, fh):
-        return [".", "..", *(entry.name for entry in self._reach(path).iterdir())]
+        # The C library skips entries without an inode number.
+        with os.scandir(self._reach(path)) as entries:
+            return [(entry.name, {"st_ino": entry.inode()}, 0) for entry in entries]
 
     def mkdir(self, path, mode):
         self._reach(path, allocates=True).mkdir(mode)
