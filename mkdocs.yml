@@ -117,6 +117,7 @@ nav:
   - Design:
       - architecture.md
       - design/restart-mode.md
+      - design/disturbances.md
       - design/standby-processes.md
       - design/state.md
       - design/transformers.md

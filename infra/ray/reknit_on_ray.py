@@ -74,6 +74,7 @@ def train(args: argparse.Namespace, endpoint: bytes, secret: str, stop: threadin
     """Maintain one actor per node until the run finishes, and return the run's exit code."""
     flags = [f"--job={args.job}", f"--nnodes={args.nnodes}", f"--nproc-per-node={args.gpus or args.cpus}"]
     flags += [f"--run-id=ray-{secrets.token_hex(4)}"]
+    flags += ["--rdzv-conf=join_timeout=0"]  # An actor may wait hours for its resources.
     # `pending` maps poll results to actors, `placed` holds the scheduled actors, and `codes` the nodes' exit codes.
     pending, placed, codes = {}, set(), []
     while placed or not (codes or stop.is_set()):

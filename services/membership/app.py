@@ -63,6 +63,8 @@ class TcpProber:
         if found is None:
             return
         refused, error = found
+        if not refused and not probe.reports_timeout:
+            return
         out = probe.failed(job, self._observer, error, refused=refused, unique=secrets.token_hex(6))
         try:
             await bus.publish(job, out.event, id=out.id)

@@ -8,6 +8,7 @@ decided together. A relevant event requests an immediate tick.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Collection
 
 import xxhash
 
@@ -39,7 +40,7 @@ from reknit.service_runner.reducer_types import (
     not_yet_requested,
 )
 
-from . import remediation, restart_mode, tracing
+from . import missing_nodes, remediation, restart_mode, tracing
 from .admission import (
     JOIN_SYNC_WINDOW,
     JOIN_WINDOW,
@@ -110,6 +111,7 @@ class TcpProbe:
     worker: str
     incarnation: int
     address: str
+    reports_timeout: bool = True  # If not, only a refusal is published.
 
     def failed(self, job: str, observer: str, error: str, *, refused: bool, unique: str) -> Publication:
         """Return the `worker.unreachable` event to publish when this TCP probe has failed.
@@ -200,18 +202,27 @@ def _conclude(state: MembershipState, now: float) -> Decision[MembershipState]:
             state, [_world_event(state, last, verdict=None)] if last else [], now, "the run has ended"
         )
     if log_state.mode != "ring":
-        return _conclude_restart_mode(state, now)
+        state, probes = _probe_agents(state, missing_nodes.unresponsive_nodes(log_state, state.local, now), now)
+        decision = _conclude_restart_mode(_update_restart_mode_timers(state, now), now)
+        return dataclasses.replace(decision, do=probes)
     return _conclude_ring_mode(state, now)
+
+
+def _update_restart_mode_timers(state: MembershipState, now: float) -> MembershipState:
+    log_state, local = state.log_state, state.local
+    assert log_state.spec is not None
+    lacks_nodes = missing_nodes.awaited_nodes(log_state, local, now) is not None
+    local = dataclasses.replace(local, missing_since=_since(local.missing_since, lacks_nodes, now))
+    enough_nodes = len(restart_mode.available_nodes(log_state, local, now)) >= log_state.spec.min_nodes
+    # The wait for further nodes starts after the previous attempt, however long a spare has been ready.
+    running = log_state.attempts.latest is not None and bool(log_state.attempts.latest.running)
+    could_start = enough_nodes and not running and not missing_nodes.is_waiting(log_state, local, now)
+    local = dataclasses.replace(local, ready_since=_since(local.ready_since, could_start, now))
+    return dataclasses.replace(state, local=local)
 
 
 def _conclude_restart_mode(state: MembershipState, now: float) -> Decision[MembershipState]:
     log_state = state.log_state
-    assert log_state.spec is not None
-    enough_nodes = len(restart_mode.available_nodes(log_state, state.local, now)) >= log_state.spec.min_nodes
-    # The wait for further nodes starts after the previous attempt, however long a spare has been ready.
-    running = log_state.attempts.latest is not None and bool(log_state.attempts.latest.running)
-    ready_since = _since(state.local.ready_since, enough_nodes and not running, now)
-    state = dataclasses.replace(state, local=dataclasses.replace(state.local, ready_since=ready_since))
     publications = _node_events(state, now)
     if (targets := propose_targets(state)) is not None:
         # The agents must know their new sizes before ranks are assigned.
@@ -355,6 +366,8 @@ def _lost_nodes(log_state: LogState, local: LocalObservations, now: float) -> li
         for worker in log_state.workers.values()
         if worker.key in log_state.living and worker.key not in log_state.leasing and log_state.mode == "ring"
     }
+    if (attempt := log_state.attempts.latest) is not None:  # `missing_nodes` decides about the nodes of running ranks.
+        living.update(member.node for member in attempt.running)
     return [
         node
         for node in log_state.nodes.values()
@@ -468,15 +481,32 @@ def _suspects(
 
 def _agent_disconnected(state: MembershipState, client: Disconnected, now: float) -> Decision[MembershipState]:
     """Probe an agent that has lost its broker connection in restart mode. Only a refusal stops the ranks early."""
-    log_state, attempt = state.log_state, state.log_state.attempts.latest
+    log_state = state.log_state
     role, _, name = client.name.partition("/")
     node = log_state.nodes.get(name)
     if role != "agent" or node is None or node.left:
         return Decision(state)
     local = dataclasses.replace(state.local, disconnected=put(state.local.disconnected, node_key(name), now))
-    ranks = [member for member in attempt.running if member.node == name] if attempt is not None else []
-    probes = (TcpProbe(ranks[0].worker, ranks[0].incarnation, node.liveness),) if ranks and node.liveness else ()
-    return Decision(dataclasses.replace(state, local=local), do=probes)
+    state, probes = _probe_agents(dataclasses.replace(state, local=local), {name}, now)
+    return Decision(state, do=probes)
+
+
+def _probe_agents(
+    state: MembershipState, nodes: Collection[str], now: float
+) -> tuple[MembershipState, tuple[TcpProbe, ...]]:
+    """Schedule TCP probes of agents that took part in the latest attempt, at most one per agent per second."""
+    attempt = state.log_state.attempts.latest
+    if attempt is None or not nodes:
+        return state, ()
+    checks = dict(state.local.checks)
+    probes = []
+    for member in attempt.members:
+        before = checks.get(node_key(member.node))
+        is_due = before is None or now - before.at >= PROBE_INTERVAL
+        if member.node in nodes and is_due and (address := state.log_state.nodes[member.node].liveness):
+            checks[node_key(member.node)] = PendingProbe(member.incarnation, now, urgent=False)
+            probes.append(TcpProbe(member.worker, member.incarnation, address, reports_timeout=False))
+    return dataclasses.replace(state, local=dataclasses.replace(state.local, checks=checks)), tuple(probes)
 
 
 def _start_probes(

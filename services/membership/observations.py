@@ -62,6 +62,7 @@ def apply_heartbeats(
     streams, latest, working = dict(local.streams), dict(local.heartbeats), dict(local.working)
     rtt, reports, stalls = dict(local.rtt), dict(local.reports), dict(local.stalls)
     disconnected, noticed, last_heartbeat = dict(local.disconnected), local.noticed, local.last_heartbeat
+    snapshot_parts = dict(local.snapshot_parts)
     interval = INTERVAL if log_state.mode == "ring" else RESTART_MODE_INTERVAL
     for heartbeat, now in heartbeats:
         # After a total outage, senders that are still reconnecting get a new timeout.
@@ -77,6 +78,7 @@ def apply_heartbeats(
                 reports[heartbeat.node] = (now, reported_unreachable(heartbeat))
             else:
                 reports.pop(heartbeat.node, None)
+            snapshot_parts[heartbeat.node] = heartbeat.snapshot_parts
             stalls[heartbeat.node] = {
                 (r.worker, r.incarnation): r.stall for r in heartbeat.ranks if r.stall is not None
             }
@@ -103,6 +105,7 @@ def apply_heartbeats(
         rtt=rtt,
         reports=reports,
         stalls=stalls,
+        snapshot_parts=snapshot_parts,
     )
 
 

@@ -44,18 +44,15 @@ from reknit.run.hangs import find_hang
 from reknit.runtime.formatting import format_count
 from reknit.status.exit_status import describe_exit_code
 
-from . import health, quarantine, resize_plan
+from . import health, missing_nodes, quarantine, resize_plan
 from .admission import quarantined_nodes
-from .failure_detector import compute_reachability, make_evidence
-from .observations import is_cut_off, node_is_gone
+from .failure_series import FailureSeries
+from .missing_nodes import live_nodes
+from .observations import node_is_gone
 from .progress import made_progress, steps_reached
 from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, put
 from .topology import natural_sort_key
 
-NODE_TIMEOUT = 10.0
-"""Seconds without heartbeats after which a node is lost, although the other ranks have not failed."""
-NODE_TIMEOUT_WHILE_STOPPING = 2.0
-"""Replaces `NODE_TIMEOUT` while all ranks are being stopped anyway, when a false alarm causes no extra restart."""
 RETURN_TIMEOUT = 150.0
 """Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new processes.
 
@@ -99,8 +96,10 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
     match event:
         case NodeReady(run=log_state.run):
             attempts = _record_node_exit(attempts, event.node, "its agent restarted the ranks")
+            attempts = dataclasses.replace(attempts, dead_agents=attempts.dead_agents - {event.node})
             return dataclasses.replace(attempts, ready=put(attempts.ready, event.node, event))
         case AgentJoined(run=log_state.run, again=0):
+            attempts = dataclasses.replace(attempts, dead_agents=attempts.dead_agents - {event.node})
             return _record_node_exit(attempts, event.node, "its agent was restarted")
         case AgentLeft() if log_state.has_left(event.node):
             return _record_node_exit(attempts, event.node, event.reason or "its agent exited")
@@ -114,11 +113,18 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             attempts = dataclasses.replace(attempts, latest=resize_plan.apply(attempts.latest, event))
         case WorkerLeaving() | WorkerExited():
             return _worker_reported(attempts, event)
-        case WorkerUnreachable(refused=True) if attempts.latest is not None:
-            # The probe went to the rank's agent. The kernel kills the ranks of an agent that has died.
-            for member in attempts.latest.running:
-                if (member.worker, member.incarnation) == (event.worker, event.incarnation):
-                    attempts = _record_node_exit(attempts, member.node, "its agent has died")
+        case WorkerUnreachable(refused=True):
+            attempts = _record_dead_agent(log_state, event.address)
+    return attempts
+
+
+def _record_dead_agent(log_state: LogState, address: str) -> Attempts:
+    """Record that an agent's port has refused a connection. The kernel kills the ranks of an agent that has died."""
+    attempts = log_state.attempts
+    for name, node in log_state.nodes.items():
+        if node.liveness == address:
+            attempts = _record_node_exit(attempts, name, "its agent has died")
+            attempts = dataclasses.replace(attempts, dead_agents=attempts.dead_agents | {name})
     return attempts
 
 
@@ -150,9 +156,13 @@ def _started(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
 
 
 def _stopping(attempts: Attempts, world: WorldChanged) -> Attempts:
+    if world.missing_nodes:
+        attempts = dataclasses.replace(attempts, timed_out=world.reason)
     attempt = attempts.latest
     if attempt is None:
         return attempts
+    if world.retry_at is not None:
+        attempt = dataclasses.replace(attempt, retry_at=world.retry_at)
     lost = {**attempt.lost, **{evidence.about: evidence.detail for evidence in world.evidence}}
     planned = attempt.planned or (world.reason if world.planned else "")
     return dataclasses.replace(attempts, latest=dataclasses.replace(attempt, stopping=True, lost=lost, planned=planned))
@@ -194,46 +204,84 @@ def _record_progress(log_state: LogState, attempt: Attempt) -> LogState:
     assert log_state.spec is not None
     # The time for which the ranks may have hung is not progress.
     seconds = log_state.clock - attempt.started_at - log_state.spec.stuck_after
-    if not made_progress(attempt, log_state.attempts.last_steps, seconds):
-        return log_state
-    attempts = dataclasses.replace(log_state.attempts, last_signature="", restarts_without_progress=0)
+    worked = max((exit_.worked_seconds for exit_ in attempt.exits.values()), default=0.0)
+    attempts = dataclasses.replace(log_state.attempts, worked_seconds=log_state.attempts.worked_seconds + worked)
+    if made_progress(attempt, attempts.last_steps, seconds):
+        attempts = dataclasses.replace(attempts, last_signature="", restarts_without_progress=0, series=None)
     return dataclasses.replace(log_state, attempts=attempts)
 
 
 def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
     """Decide whether to restart the ranks, quarantine the node or fail the run after a failed attempt has ended."""
-    attempts, spec = log_state.attempts, log_state.spec
-    assert spec is not None
+    log_state = _extend_series(log_state, attempt, failure)
+    attempts = log_state.attempts
+    assert log_state.spec is not None
     node = attempt.members[failure.rank].node
-    can_exclude_node = sum(not known.left for known in log_state.nodes.values()) > spec.min_nodes
+    can_exclude_node = sum(not known.left for known in log_state.nodes.values()) > log_state.spec.min_nodes
     repeated = bool(failure.signature) and failure.signature == attempts.last_signature
-    dampers, fatal = log_state.dampers, ""
-    if failure.fatal:
-        fatal = "a restart would not help"
-    elif not spec.stop_on_repeat and log_state.restarts >= spec.max_restarts:
-        fatal = f"the limit of {format_count(spec.max_restarts, 'restart')} was reached (--max-restarts)"
-    elif attempts.restarts_without_progress >= spec.max_restarts:
-        restarts = format_count(spec.max_restarts, "restart")
-        fatal = f"the job made no progress in {restarts} (set --max-restarts to keep restarting)"
-    elif repeated and node == attempts.last_node and can_exclude_node:
-        # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
-        dampers = quarantine.quarantine(
-            dampers, node, log_state.clock, f"the same failure occurred twice: {failure.error}"
-        )
-    elif repeated and spec.stop_on_repeat:
-        fatal = "the same failure occurred twice in a row without progress (set --max-restarts to keep restarting)"
-    elif failure.signature:
-        dampers = quarantine.failed(dampers, node, log_state.clock, failure.error, alone=not can_exclude_node)
+    fails_alone = attempts.series is not None and attempts.series.nodes == {node}
+    # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
+    suspects_node = repeated and fails_alone and can_exclude_node
+    fatal = _reason_to_give_up(log_state, failure, repeated=repeated and not suspects_node)
+    dampers = log_state.dampers
+    if failure.signature and not fatal:
+        attempts = _schedule_retry(log_state, attempt)
+        if suspects_node:
+            reason = f"the same failure occurred twice: {failure.error}"
+            dampers = quarantine.quarantine(dampers, node, log_state.clock, reason)
+        elif not repeated:
+            dampers = quarantine.failed(dampers, node, log_state.clock, failure.error, alone=not can_exclude_node)
     attempts = dataclasses.replace(
         attempts,
         last_signature=failure.signature,
         last_steps=steps_reached(attempt) or attempts.last_steps,
         restarts_without_progress=attempts.restarts_without_progress + 1,
-        last_node=node,
         fatal=fatal,
         fatal_failure=failure if fatal else None,
     )
     return dataclasses.replace(log_state, attempts=attempts, dampers=dampers, restarts=log_state.restarts + (not fatal))
+
+
+def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
+    if not failure.signature:  # The cause is outside the script.
+        return log_state
+    nodes = {attempt.members[failure.rank].node}
+    for exit_ in attempt.exits.values():
+        if exit_.error is not None and exit_.error.origin == failure.signature:
+            nodes.add(exit_.node)
+    series = log_state.attempts.series or FailureSeries(started_at=log_state.clock)
+    attempts = dataclasses.replace(log_state.attempts, series=series.with_failure(nodes))
+    return dataclasses.replace(log_state, attempts=attempts)
+
+
+def _reason_to_give_up(log_state: LogState, failure: WorkerFailed, *, repeated: bool) -> str:
+    """Return why a failure ends the run, or an empty string if the ranks restart."""
+    attempts, spec = log_state.attempts, log_state.spec
+    assert spec is not None
+    limit = format_count(spec.max_restarts, "restart")
+    if failure.fatal:
+        return "a restart would not help"
+    if not spec.stop_on_repeat:
+        is_reached = log_state.restarts >= spec.max_restarts
+        return f"the limit of {limit} was reached (--max-restarts)" if is_reached else ""
+    advice = "set --max-restarts to keep restarting"
+    if attempts.restarts_without_progress >= spec.max_restarts:
+        return f"the job made no progress in {limit} ({advice})"
+    series = attempts.series if failure.signature else None
+    if series is not None and series.is_exhausted(log_state.clock, attempts.worked_seconds, repeated=repeated):
+        seconds = log_state.clock - series.started_at
+        return f"the script failed {series.count} times in {seconds:.0f} s without progress ({advice})"
+    return ""
+
+
+def _schedule_retry(log_state: LogState, attempt: Attempt) -> Attempts:
+    attempts, spec = log_state.attempts, log_state.spec
+    assert spec is not None
+    assert attempts.series is not None
+    is_last_restart = not spec.stop_on_repeat and log_state.restarts + 1 == spec.max_restarts
+    pause = attempts.series.next_pause(log_state.clock, attempts.worked_seconds, is_last_restart=is_last_restart)
+    series = dataclasses.replace(attempts.series, total_pause=attempts.series.total_pause + pause)
+    return dataclasses.replace(attempts, series=series, latest=dataclasses.replace(attempt, retry_pause=pause))
 
 
 # --------------------------------------------------------------------------------------------------------- decisions
@@ -250,7 +298,7 @@ def available_nodes(log_state: LogState, local: LocalObservations, now: float) -
         if node not in unchecked
     ]
     excluded = quarantined_nodes(log_state, local, now)
-    healthy_nodes = [node for node in _live_nodes(log_state, local, now) if node not in excluded]
+    healthy_nodes = [node for node in live_nodes(log_state, local, now) if node not in excluded]
     if len(healthy_nodes) < log_state.spec.min_nodes:
         return ready
     return [report for report in ready if report.node not in excluded]
@@ -263,14 +311,25 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     is_overdue = attempt is not None and attempt.saves_snapshot and now - state.local.world_at > SAVE_TIMEOUT
     if attempt is not None and attempt.running and not is_overdue:
         return _supervise(state, attempt, now)
-    if attempt is not None and log_state.attempts.fatal_failure is not None:
-        return _give_up(state, attempt, log_state.attempts.fatal_failure, now)
+    if (end := _failed_end(log_state)) is not None:
+        return end if attempt is None else _give_up(state, attempt, end, now)
     if attempt is not None and attempt.failure is None and not attempt.planned and log_state.stop is None:
         failure = root_cause(attempt)
         return failure or JobFinished(run=log_state.run, outcome="completed", reason="all ranks exited with code 0")
     if log_state.stop is not None:
         return JobFinished(run=log_state.run, outcome="stopped", reason=log_state.stop.reason or "a stop was requested")
-    return _stop_unsupervised_ranks(state, now) or _start(state, now)
+    return _stop_unsupervised_ranks(state, now) or _wait_or_start(state, now)
+
+
+def _failed_end(log_state: LogState) -> JobFinished | None:
+    """Return the event that ends the run once its snapshot is saved, or ``None`` if the run has not given up."""
+    attempts = log_state.attempts
+    if attempts.timed_out is not None:
+        return JobFinished(run=log_state.run, outcome="failed", reason=attempts.timed_out, missing_nodes=True)
+    if (failure := attempts.fatal_failure) is not None:
+        reason = f"{failure.error}; {attempts.fatal}"
+        return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker)
+    return None
 
 
 def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged | None:
@@ -284,22 +343,22 @@ def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged
     if attempt is None or attempt.stopping or not attempt.planned:
         return None
     busy = {member.node for member in attempt.members if member.worker not in attempt.exits} - attempts.ready.keys()
-    if busy.isdisjoint(_live_nodes(state.log_state, state.local, now)):
+    if busy.isdisjoint(live_nodes(state.log_state, state.local, now)):
         return None
     return _world(state, "paused", attempt.planned, planned=True)
 
 
-def _give_up(state: MembershipState, attempt: Attempt, failure: WorkerFailed, now: float) -> Proposal | None:
+def _give_up(state: MembershipState, attempt: Attempt, end: JobFinished, now: float) -> Proposal | None:
     """Return the event that saves the latest snapshot of a failing run, and afterward the one that ends the run."""
     log_state, attempts = state.log_state, state.log_state.attempts
-    has_snapshot = attempts.last_steps is not None and attempts.last_steps.fastest > 0
+    steps = steps_reached(attempt) or attempts.last_steps
+    has_snapshot = steps is not None and steps.fastest > 0
     is_wanted = has_snapshot and not attempts.resume_differed and not attempt.saves_snapshot and log_state.stop is None
     # Quarantined nodes take part too, because they hold parts of the snapshot.
-    live = _live_nodes(log_state, state.local, now) - attempt.lost.keys()
+    live = live_nodes(log_state, state.local, now) - attempt.lost.keys()
     nodes = [node for node in dict.fromkeys(member.node for member in attempt.members) if node in live]
     if not is_wanted or not nodes:
-        reason = f"{failure.error}; {attempts.fatal}"
-        return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker)
+        return end
     if not attempts.ready.keys() >= set(nodes):
         return None
     members = tuple(member for node in nodes for member in attempts.ready[node].members)
@@ -371,7 +430,9 @@ def _failure(
 
 def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     """Return an event that stops all running ranks if a rank failed or hangs, or if nodes joined or left."""
-    if lost := _lost_nodes(state.log_state, state.local, attempt, now):
+    if lost := missing_nodes.lost_nodes(state.log_state, state.local, attempt, now):
+        if not attempt.saves_snapshot and missing_nodes.has_timed_out(state.log_state, state.local, now):
+            return _time_out(state, now, lost)
         return _world(state, "paused", f"node {lost[0].about} was lost: {lost[0].detail}", evidence=lost)
     if attempt.stopping:
         return None
@@ -386,6 +447,9 @@ def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal
 def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     log_state, local = state.log_state, state.local
     assert log_state.spec is not None
+    unresponsive = missing_nodes.unresponsive_nodes(log_state, local, now)
+    if any(member.node in unresponsive for member in attempt.running):
+        return None  # The node explains any hang, and its ranks could not save for a resize.
     if log_state.spec.stuck_after:
         stalls = [local.stalls.get(m.node, {}).get((m.worker, m.incarnation)) for m in attempt.members]
         # A node that has not preloaded the script's imports starts much later than the others. That is not a hang.
@@ -404,7 +468,7 @@ def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | 
     waiting = [report for report in available_nodes(log_state, local, now) if report.node not in nodes]
     joining = waiting[0] if waiting and len(nodes) < _max_nodes(log_state) else None
     if plan.layout or plan.requests or (joining is not None and joining.depends_on_rank):
-        counts = resize_plan.candidates(attempt, waiting, _live_nodes(log_state, local, now))
+        counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, local, now))
         reports = [NodeReady(node=node, run=log_state.run, members=()) for node in counts]
         chosen = [report.node for report in assign_nodes(reports, attempt.members, _max_nodes(log_state))]
         is_resize = (plan.requests or set(chosen) != nodes) and len(chosen) >= log_state.spec.min_nodes
@@ -417,16 +481,41 @@ def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | 
     return None
 
 
-def _lost_nodes(log_state: LogState, local: LocalObservations, attempt: Attempt, now: float) -> list[Evidence]:
-    if is_cut_off(local, now):
-        return []
-    unreachable = compute_reachability(log_state, local, now).out
-    lost = []
-    for node in dict.fromkeys(member.node for member in attempt.running):
-        timeout = NODE_TIMEOUT_WHILE_STOPPING if attempt.stopping or node in unreachable else NODE_TIMEOUT
-        if node_is_gone(local, node, now, at_least=timeout):
-            lost.append(make_evidence("heartbeat", node, "membership", f"no heartbeat for {timeout:g} s"))
-    return lost
+def _time_out(state: MembershipState, now: float, lost: Sequence[Evidence] = ()) -> WorldChanged:
+    """Return the event with which the run stops waiting for nodes."""
+    assert state.log_state.spec is not None
+    awaited = missing_nodes.awaited_nodes(state.log_state, state.local, now)
+    reason = (
+        f"timed out after {state.log_state.spec.join_timeout:g} s waiting for {awaited}; "
+        "requeue the job, or raise --rdzv-conf join_timeout"
+    )
+    return msgspec.structs.replace(_world(state, "paused", reason, evidence=lost), missing_nodes=True)
+
+
+def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
+    """Return the next event between two attempts, after any wait for nodes and any pause between retries."""
+    log_state, local = state.log_state, state.local
+    if missing_nodes.awaits_heartbeats(log_state, local, now):
+        return None
+    if missing_nodes.has_timed_out(log_state, local, now):
+        return _time_out(state, now)
+    if missing_nodes.is_waiting(log_state, local, now):
+        return _announce_waiting(state, now)
+    previous = log_state.attempts.latest
+    if previous is None or not previous.retry_pause:
+        return _start(state, now)
+    return _start_after_pause(state, previous, now)
+
+
+def _start_after_pause(state: MembershipState, previous: Attempt, now: float) -> WorldChanged | None:
+    broker_time = now + state.local.ahead
+    if previous.retry_at is None:
+        reason = f"the script failed again without progress, so the ranks restart in {previous.retry_pause:.0f} s"
+        return msgspec.structs.replace(_world(state, "paused", reason), retry_at=broker_time + previous.retry_pause)
+    # A longer remainder means that the broker's clock was set back.
+    if 0 < previous.retry_at - broker_time <= previous.retry_pause + quarantine.SLACK:
+        return None
+    return _start(state, now)
 
 
 def _start(state: MembershipState, now: float) -> WorldChanged | None:
@@ -438,20 +527,21 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     ready = sorted(available_nodes(log_state, local, now), key=lambda report: report.node not in planned)
     nodes = assign_nodes(ready, previous.members if previous is not None else (), _max_nodes(log_state))
     if len(nodes) < log_state.spec.min_nodes:
-        return _announce_waiting(state, now)
+        return None
     # The first attempt waits for nodes that may still come. Later attempts only wait for nodes that are known.
     awaited = _max_nodes(log_state)
     waited = now - local.ready_since if local.ready_since is not None else 0.0
     # These waits need no timeout, because the agents enforce that of the health check.
-    unchecked = health.being_checked(log_state.attempts) & _live_nodes(log_state, local, now)
+    unchecked = health.being_checked(log_state.attempts) & live_nodes(log_state, local, now)
     if previous is None and unchecked and len(nodes) < awaited:
         return None
     if previous is not None:
-        usable = _live_nodes(log_state, local, now) - quarantined_nodes(log_state, local, now).keys()
+        usable = live_nodes(log_state, local, now) - quarantined_nodes(log_state, local, now).keys()
         awaited = min(awaited, len(usable))
         # A waiting node is ready before the nodes that have just stopped their ranks. If the attempt started without
         # them, they would cause another restart as soon as they are ready, and the two groups would alternate forever.
         returning = usable & {member.node for member in previous.members if member.node not in previous.lost}
+        returning |= usable & missing_nodes.snapshot_holders(log_state, local, [report.node for report in nodes])
         if returning & unchecked or (returning - {report.node for report in ready} and waited < RETURN_TIMEOUT):
             return None
     if len(nodes) < awaited and waited < log_state.spec.last_call:
@@ -480,27 +570,12 @@ def assign_nodes(ready: Sequence[NodeReady], previous: Sequence[Member], limit: 
 
 
 def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None:
-    log_state, local = state.log_state, state.local
-    assert log_state.spec is not None
-    live = sorted(_live_nodes(log_state, local, now), key=natural_sort_key)
-    missing = log_state.spec.min_nodes - len(live)
-    unhealthy = sorted((n for n in log_state.attempts.unhealthy if not log_state.has_left(n)), key=natural_sort_key)
-    if not (live or unhealthy) or missing <= 0 or now - local.world_at < _ANNOUNCE_AFTER:
+    awaiting = missing_nodes.awaited_nodes(state.log_state, state.local, now)
+    if awaiting is None or awaiting == state.log_state.attempts.awaiting:
         return None
-    present = f"{len(live)} of {log_state.spec.min_nodes} present" + (f": {', '.join(live)}" if live else "")
-    failed = f"; failed the health check: {', '.join(unhealthy)}" if unhealthy else ""
-    awaiting = f"{format_count(missing, 'more node')} ({present}{failed})"
-    if awaiting == log_state.attempts.awaiting:
+    if now - state.local.world_at < _ANNOUNCE_AFTER:
         return None
     return _world(state, "paused", "there are too few nodes", awaiting=awaiting)
-
-
-def _live_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    return {
-        name
-        for name, node in log_state.nodes.items()
-        if not node.left and not node.draining and not node_is_gone(local, name, now) and log_state.targets.get(name, 1)
-    } - log_state.attempts.unhealthy
 
 
 def _max_nodes(log_state: LogState) -> int:

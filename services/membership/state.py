@@ -36,6 +36,7 @@ from reknit.events import (
 from reknit.events.heartbeats import INTERVAL
 from reknit.run import lifecycle
 
+from .failure_series import FailureSeries
 from .phi_accrual import Window
 from .quarantine import NodeFailureHistory
 
@@ -76,6 +77,13 @@ class Attempt:
     started_at: float = 0.0  # On the broker's clock.
     saves_snapshot: bool = False  # The run has failed, and the ranks only write its latest snapshot as a checkpoint.
     plan: ResizePlan = ResizePlan()
+    retry_pause: float = 0.0  # Seconds between the failure of this attempt and the start of the next one.
+    retry_at: float | None = None  # The end of that pause on the broker's clock, once it has been announced.
+
+    @property
+    def nodes(self) -> set[str]:
+        """The nodes on which the ranks were started."""
+        return {member.node for member in self.members}
 
     @property
     def running(self) -> tuple[Member, ...]:
@@ -97,7 +105,10 @@ class Attempts:
     last_signature: str = ""  # Signature of the latest failure; empty if the job has made progress since.
     last_steps: StepRange | None = None  # The steps reached at the latest failure for which they are known.
     restarts_without_progress: int = 0
-    last_node: str = ""  # Node of the latest failure.
+    series: FailureSeries | None = None
+    worked_seconds: float = 0.0  # The time for which the attempts that have ended were training.
+    dead_agents: frozenset[str] = frozenset()  # The nodes whose agents have refused a connection.
+    timed_out: str | None = None  # If the run is ending because it has too few nodes, the reason.
     fatal: str = ""  # Why the latest failure ends the run; empty if the ranks are restarted.
     fatal_failure: WorkerFailed | None = None  # That failure, if it ends the run.
     resume_differed: bool = False  # A resume of this run has given different results, so its snapshots are suspect.
@@ -440,6 +451,9 @@ class LocalObservations:
     """
     stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(default_factory=dict)
     """The stalled ranks of each node, from its latest heartbeat (restart mode)."""
+    snapshot_parts: Mapping[str, tuple[tuple[int, int], ...]] = dataclasses.field(default_factory=dict)
+    """The latest `NodeHeartbeat.snapshot_parts` of each node (restart mode)."""
+    missing_since: float | None = None  # Since when the run has lacked nodes that it needs.
     last_heartbeat: float = 0.0  # Time of the latest heartbeat from any sender.
     heartbeat_interval: float = INTERVAL  # Seconds between two heartbeats of an agent in this job's mode.
     world_at: float = -1e9

@@ -156,6 +156,7 @@ class Agent:
             training_mode=context.mode,
             node_rank=context.ranks.node_rank,
             allow_remote=context.ranks.allow_remote_ranks,
+            unresponsive_timeout=context.unresponsive_timeout,
             failure_grace=context.failure_grace,
             health=Health() if context.health_check else None,
         )

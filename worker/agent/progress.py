@@ -5,10 +5,15 @@ from __future__ import annotations
 import collections
 from collections.abc import Mapping, Sequence
 
-from reknit.events import LoggedValue, NodeProgress, merge_metrics
+import msgspec
+
+from reknit.events import LoggedValue, NodeProgress, Stall, merge_metrics
 from reknit.worker.process.step_counter import UNKNOWN, Reading
 
+from .decision.frozen_process import MAX_SAMPLE_GAP
+
 _WINDOW = 10.0  # Seconds over which a rate is averaged.
+_ASSUMED_SETUP = 60.0  # Seconds after which a program that shows neither steps nor collectives counts as working.
 
 
 class RateMeter:
@@ -16,10 +21,18 @@ class RateMeter:
 
     def __init__(self) -> None:
         self._points: collections.deque[tuple[float, int]] = collections.deque()
+        self.first_at: float | None = None
+        """The time of the first observation."""
+        self.changed_at = 0.0
+        """The time of the latest observation that had a new value."""
 
     def observe(self, at: float, count: int) -> None:
         """Record the value of the counter at a monotonic time. If it has decreased, the measurement starts again."""
         points = self._points
+        if self.first_at is None:
+            self.first_at = at
+        if not points or count != points[-1][1]:
+            self.changed_at = at
         if points and count < points[-1][1]:
             points.clear()
         points.append((at, count))
@@ -42,6 +55,9 @@ class RankProgress:
         self.counter = Reading()
         self.metrics: Mapping[str, LoggedValue] = {}
         self.steps, self.collectives = RateMeter(), RateMeter()
+        self._loop_started_at: float | None = None
+        self._checked_at = 0.0
+        self._idle_seconds = 0.0
 
     def observe_counter(self, counter: Reading) -> None:
         """Record the contents of the rank's step counter."""
@@ -55,6 +71,38 @@ class RankProgress:
         self.metrics = metrics
         if collectives is not None:
             self.collectives.observe(now, collectives)
+
+    def observe_looping(self, now: float, *, looping: bool) -> None:
+        """Record whether the script is in ``state.loop()``."""
+        if not looping:
+            self._loop_started_at = None
+        elif self._loop_started_at is None:
+            self._loop_started_at = now
+
+    def worked_seconds(self, lifetime: float) -> float:
+        """Return how much of the rank's lifetime it has spent training, as opposed to starting or hanging."""
+        uses_state = self.counter.step != UNKNOWN
+        meter = self.steps if uses_state else self.collectives
+        if meter.first_at is not None:
+            return meter.changed_at - meter.first_at
+        return 0.0 if uses_state else max(0.0, lifetime - _ASSUMED_SETUP)
+
+    def with_idle_time(self, stall: Stall | None, now: float, stall_after: float) -> Stall | None:
+        """Add the time without a step or a collective to the rank's own report, once it exceeds ``stall_after``.
+
+        The agent calls this for each heartbeat. The time for which the whole node is suspended does not count.
+        """
+        if self._loop_started_at is None:
+            return stall
+        active_at = max(self._loop_started_at, self.counter.step_at, self.collectives.changed_at)
+        observed = min(now - self._checked_at, MAX_SAMPLE_GAP)
+        idle = min(now - active_at, self._idle_seconds + observed)
+        self._idle_seconds = idle
+        self._checked_at = now
+        if idle < stall_after:
+            return stall
+        first_step = self.counter.step_at < self._loop_started_at
+        return msgspec.structs.replace(stall or Stall(seconds=idle), idle_seconds=idle, first_step=first_step)
 
 
 def node_progress(ranks: Sequence[RankProgress]) -> NodeProgress | None:

@@ -205,8 +205,6 @@ class Ranks:
             OSError: If the log directory cannot be created.
         """
         self._generation, self._spec = world.generation, spec
-        # Reporting a stall is slow, so a rank waits for half of the shortest hang timeout before it reports one.
-        stall_after = min(spec.hang_alert_after, spec.stuck_after or spec.hang_alert_after) / 2
         local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
         self._in_rank_order = [worker for _, worker in local]
         if not keep_ports:
@@ -226,7 +224,7 @@ class Ranks:
                 environment,
                 local_rank,
                 streams,
-                stall_after,
+                self._stall_after,
                 spec.require_hang_detection and not world.saves_snapshot,
                 world.saves_snapshot,
                 numa_binding.cpus_of(self._cpus, local_rank),
@@ -235,6 +233,12 @@ class Ranks:
             process.started_at = time.monotonic()
             with suppress(ConnectionError):  # The process has died, and its exit will be reported.
                 agent_channel.send(process.channel, start, [self._console[stream] for stream in streams])
+
+    @property
+    def _stall_after(self) -> float:
+        # Reporting a stall is slow, so a rank waits for half of the shortest hang timeout before it reports one.
+        spec = self._spec
+        return min(spec.hang_alert_after, spec.stuck_after or spec.hang_alert_after) / 2
 
     def _route_output(self, running: WorkerProcess, rank: int, local_rank: int, directory: Path | None) -> list[int]:
         """Route a rank's stdout and stderr to the console and to log files.
@@ -318,8 +322,11 @@ class Ranks:
         stack = process.progress.stack if process.progress is not None else ""
         stall = process.progress.stall if process.progress is not None else None
         idle_seconds = stall.seconds if stall is not None and stall.collective else None
+        process.training.observe_counter(counter)
+        lifetime = 0.0 if process.started_at is None else exited.now - process.started_at
         return dataclasses.replace(
             exited,
+            worked_seconds=process.training.worked_seconds(lifetime),
             error=process.error,
             unsaved_result=process.unsaved_result,
             stack=stack,
@@ -337,6 +344,8 @@ class Ranks:
             if process.started_at is None:
                 continue
             stall = process.progress.stall if process.progress is not None else None
+            process.training.observe_counter(step_counter.read(process.step_counter))
+            stall = process.training.with_idle_time(stall, time.monotonic(), self._stall_after)
             if stall is not None and process.progress is not None:
                 stall = msgspec.structs.replace(stall, stack=process.progress.stack)
             heartbeats.append(
@@ -351,7 +360,7 @@ class Ranks:
                     rss=procfs.resident_bytes(self._running[worker].handle.pid),
                     stall=stall,
                     waits=waits.get(worker),
-                    saving_seconds=step_counter.read(process.step_counter).saving_before,
+                    saving_seconds=process.training.counter.saving_before,
                 )
             )
         return tuple(heartbeats)
@@ -447,6 +456,7 @@ class Ranks:
     def _set_looping(self, worker: str, message: agent_channel.Looping) -> None:
         process = self._processes[worker]
         process.looping, process.replaces_sigterm = message.looping, message.replaces_sigterm
+        process.training.observe_looping(time.monotonic(), looping=message.looping)
         if message.sigterm_pending:
             process.deferred_signal = process.deferred_signal or signal.SIGTERM
         if not process.looping:

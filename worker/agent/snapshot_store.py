@@ -26,6 +26,7 @@ class SnapshotMetrics(TypedDict):
 
     copied: int
     copied_bytes: int
+    snapshot_parts: tuple[tuple[int, int], ...]
 
 
 class SnapshotStore:
@@ -71,9 +72,11 @@ class SnapshotStore:
         return tuple(map(_path, self._ring_files))
 
     def heartbeat_fields(self) -> SnapshotMetrics:
-        """Return the step of the latest snapshot of ring mode, or -1, and the memory that its files use."""
+        """Return the step and the memory of ring mode's latest snapshot, and the parts of restart mode's snapshots."""
         headers = [header.read(file, header.RingHeader) for file in self._ring_files]
+        owners = {header.owner_of(name) for name in self.paths()}
         return SnapshotMetrics(
+            snapshot_parts=tuple(owner for owner in owners if owner is not None),
             copied=max((one.step for one in headers if one is not None), default=-1),
             copied_bytes=512 * sum(os.fstat(file).st_blocks for file in self._ring_files),
         )

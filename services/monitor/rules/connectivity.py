@@ -42,12 +42,11 @@ def _already_raised(view: View) -> Iterable[Finding]:
 
 
 def _workers(view: View, now: float) -> Iterable[Finding]:
-    if not _running(view):
+    # In restart mode, the agent sends the heartbeats of its ranks, so one alert covers the whole node.
+    if not _running(view) or view.status.mode != "ring":
         return
     for worker in view.status.members:
-        # In restart mode, a process sends no heartbeats while it waits for its rank.
-        since = worker.since if view.status.mode == "ring" else max(worker.since, view.status.began)
-        last = max(worker.last_heartbeat or 0.0, since, view.listening or 0.0)
+        last = max(worker.last_heartbeat or 0.0, worker.since, view.listening or 0.0)
         if worker.state not in ("finished", "dead") and now - last > TIMEOUT:
             phase = f" (last phase: {worker.heartbeat.phase})" if worker.heartbeat else ""
             reason = f"no heartbeat from {worker.worker} on {worker.node} for more than {TIMEOUT:.0f} s{phase}"
@@ -57,11 +56,18 @@ def _workers(view: View, now: float) -> Iterable[Finding]:
 
 def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
     """Report agents that have stopped sending heartbeats, on nodes whose workers are still part of the job."""
-    needed = {worker.node for worker in view.status.members}
+    needed_since = {worker.node: worker.since for worker in view.status.members}
     for node in view.status.nodes.values():
-        if node.up and node.node in needed and now - max(node.last_heartbeat or 0.0, view.listening or 0.0) > TIMEOUT:
+        if not node.up or node.node not in needed_since:
+            continue
+        last = max(node.last_heartbeat or needed_since[node.node], view.listening or 0.0)
+        if now - last > TIMEOUT:
             reason = f"no heartbeat from the agent of {node.node} for more than {TIMEOUT:.0f} s"
             hint = f"check that {node.host or node.node} is reachable and that its agent is running"
+            if view.status.mode != "ring":
+                hint += (
+                    "; the ranks keep running until --unresponsive-timeout, or join_timeout if the job needs the node"
+                )
             yield Finding(AlertType.HEARTBEATS_MISSED, node.node, reason, hint, release=HEARTBEAT_RELEASE)
 
 

@@ -37,6 +37,10 @@ class Stall(Part, frozen=True):
     shapes: str = ""  # Input shapes of that collective.
     initializing: bool = False  # The rank waits in `init_process_group`.
     stack: str = ""  # Python stack of the main thread.
+    idle_seconds: float | None = (
+        None  # While the rank is in `state.loop()`, the time since its last step or collective.
+    )
+    first_step: bool = False  # The rank has not completed a step in that loop yet.
 
 
 WAIT_WINDOW_SECONDS = 10.0
@@ -154,6 +158,8 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     cpu_seconds: float = 0.0  # CPU time that the agent process has used.
     copied: int = -1  # Step count of the latest state snapshot in the node's memory, or -1 if there is none.
     copied_bytes: int = 0  # Memory used by state snapshots.
+    snapshot_parts: tuple[tuple[int, int], ...] = ()
+    """Restart mode: the generation and the number of each rank whose snapshot or replica the node holds."""
     bandwidth: dict[str, float] = {}  # Bytes per second from each other node, measured before training started.
     ranks: tuple[WorkerHeartbeat, ...] = ()  # Restart mode: ranks have no broker connection, so the agent reports them.
     standbys: StandbyStatus = "off"

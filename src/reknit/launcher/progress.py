@@ -226,6 +226,8 @@ def _restart_mode(event: WorldChanged | WorkerFailed) -> tuple[str, Color] | Non
         return (f"root cause: {event.error}{_indented(event.traceback)}", "red") if event.rank >= 0 else None
     if event.status == "running":
         return event.reason, "yellow" if event.removed else ""
+    if event.retry_at is not None:
+        return event.reason, "yellow"
     return (f"waiting for {event.awaiting}", "yellow") if event.awaiting else None
 
 

@@ -8,7 +8,15 @@ from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
 Phase = Literal[
-    "startup", "detection", "stopping", "waiting_for_nodes", "setup", "restoring", "repeated_steps", "saving"
+    "startup",
+    "detection",
+    "stopping",
+    "waiting_for_nodes",
+    "waiting_to_retry",
+    "setup",
+    "restoring",
+    "repeated_steps",
+    "saving",
 ]
 Kind = Literal["start", "end", "failure", "hang", "node lost", "resize", "planned restart", "preemption", "stop"]
 

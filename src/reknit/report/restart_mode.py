@@ -82,6 +82,8 @@ def _started(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
 
 def _paused(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
     timeline = disrupt(timeline, at)
+    if world.retry_at is not None:
+        return timeline.with_incident(timeline.incident.enter("waiting_to_retry", at))
     if world.awaiting:
         return timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
     return _planned(timeline, world.reason, "") if world.planned else timeline

@@ -21,6 +21,7 @@ LABELS: Mapping[str, str] = {
     "detection": "detection",
     "stopping": "stopping",
     "waiting_for_nodes": "waiting for nodes",
+    "waiting_to_retry": "waiting to retry",
     "setup": "the script's setup",
     "restoring": "restoring",
     "repeated_steps": "repeated steps",

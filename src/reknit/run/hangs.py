@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from reknit.events import Stall
 from reknit.runtime.formatting import format_names
 
+FIRST_STEP_FACTOR = 5.0  # The first step of a loop can include compilation, or skipping the batches before a resume.
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hang:
@@ -27,7 +29,8 @@ def find_hang(stalls: Sequence[Stall | None], timeout: float) -> Hang | None:
     """Detect whether ranks are stuck in a collective operation, and identify the rank that is probably at fault.
 
     The suspects are the ranks that do not wait in any collective. If all ranks wait, the suspects are the ranks whose
-    collective differs from the most common one.
+    collective differs from the most common one. If no rank waits, the job hangs if all ranks are idle in
+    ``state.loop()``.
 
     Args:
         stalls: The latest report of each rank, indexed by rank. ``None`` means that the rank is not stalled, has
@@ -36,7 +39,9 @@ def find_hang(stalls: Sequence[Stall | None], timeout: float) -> Hang | None:
     """
     waiting = {rank: stall for rank, stall in enumerate(stalls) if stall is not None and stall.collective}
     longest = max(waiting.values(), key=lambda stall: stall.seconds, default=None)
-    if longest is None or longest.seconds < timeout:
+    if longest is None:
+        return _idle_ranks(stalls, timeout)
+    if longest.seconds < timeout:
         return None
     suspects = [rank for rank in range(len(stalls)) if rank not in waiting]
     if suspects:
@@ -48,6 +53,21 @@ def find_hang(stalls: Sequence[Stall | None], timeout: float) -> Hang | None:
         suspects, description = _mismatch(waiting, longest.seconds)
     stall = stalls[suspects[0]]
     return Hang(suspects[0], description, stall.stack if stall is not None else "")
+
+
+def _idle_ranks(stalls: Sequence[Stall | None], timeout: float) -> Hang | None:
+    """Return a hang if every rank is in its training loop, but has neither completed a step nor run a collective."""
+    stacks = []
+    for stall in stalls:
+        if stall is None or stall.idle_seconds is None:
+            return None
+        limit = timeout * FIRST_STEP_FACTOR if stall.first_step else timeout
+        if stall.idle_seconds < limit:
+            return None
+        stacks.append(stall.stack)
+    if not stacks:
+        return None
+    return Hang(0, f"no rank has completed a step or entered a collective for more than {timeout:g} s", stacks[0])
 
 
 def _mismatch(waiting: dict[int, Stall], seconds: float) -> tuple[list[int], str]:

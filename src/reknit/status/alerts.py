@@ -180,7 +180,8 @@ class AlertType(enum.Enum):
         name="no-progress",
         variant="collective",
         severity="warning",
-        description="In restart mode, ranks have waited in a collective for longer than `--hang-alert-after`.",
+        description="In restart mode, ranks have waited in a collective for longer than `--hang-alert-after`, or no "
+        "rank in `state.loop()` has run a step or a collective for that long.",
         action="Read the stack in the alert. If `--stuck-after` is set, a hung job restarts automatically.",
     )
     NO_PROGRESS = AlertDefinition(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import time
 from typing import Any
 
 from reknit.config.host_list import HostIndex
@@ -66,6 +67,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             "reason": world.reason if world else "",
             "planned": world.planned if world else False,
             "awaiting": world.awaiting if world else "",
+            "retry_at": world.retry_at if world else None,
             "restarts": world.restarts if world else 0,
         },
         "workers": [
@@ -157,6 +159,9 @@ def _reason(status: Status) -> str:
         return status.finished.reason
     if status.interrupted:
         return "all nodes have left"  # The last membership is paused, but no process remains to wait for a worker.
+    if status.world is not None and status.world.retry_at is not None:
+        clock_time = time.strftime("%H:%M:%S", time.localtime(status.world.retry_at))
+        return f"the script keeps failing; the next attempt starts at {clock_time}"
     awaiting = (
         f"waiting for {status.world.awaiting}" if status.world and status.world.awaiting and not status.ringless else ""
     )

@@ -185,3 +185,10 @@ def test_autoscaler_requests_a_node_from_slurm(slurm: Slurm) -> None:
     assert len(events(slurm, "monitor.nodes")) == 1
     slurm("reknit", "drain", "--job=t", "slurm-2-0")  # The monitor releases a surplus node in the same way.
     until(lambda: slurm.states("t") == ["COMPLETED", "RUNNING"], "the node is released", 120, 0.5)
+
+
+def test_job_is_requeued_a_bounded_number_of_times_when_a_node_is_missing(slurm: Slurm) -> None:
+    flags = ("--nnodes=3", "--rdzv-conf=join_timeout=10", "--no-python", "true")
+    job = slurm("sbatch", "--parsable", "-Jt", "-N1", FILES / "nodes.sbatch", *flags, MAX_REQUEUES="1").strip()
+    until(lambda: slurm.states("t") == ["FAILED"], "the job has given up", 240, 0.5)
+    assert {"Restarts=1", "ExitCode=69:0"} <= set(slurm("scontrol", "show", "job", job).split())

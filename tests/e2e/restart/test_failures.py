@@ -14,7 +14,7 @@ from support.timeouts import TIMEOUT
 
 def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
-    node = job.start_node("--nproc-per-node", "3", "--stuck-after", "8")
+    node = job.start_node("--nproc-per-node", "3", "--stuck-after", "8", "--unresponsive-timeout", "3")
     ranks = job.ranks(0, 3)
     status = until(lambda: (found := job.status())["mode"] == "restart" and found, "restart mode", TIMEOUT)
     assert [(w["rank"], w["pid"], w["state"]) for w in status["workers"]] == [

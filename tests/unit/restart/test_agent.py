@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from reknit.events import NodeReady, NodeUnhealthy, WorkerFailed, WorldChanged
+from reknit.events import AgentLeft, NodeReady, NodeUnhealthy, WorkerFailed, WorldChanged
 from reknit.worker.agent.decision.health import RETRY_SECONDS
 from reknit.worker.agent.decision.shutdown import REAP_SECONDS
 from reknit.worker.agent.decision.state import Blocked, CheckHealth, End, Fork, Health, HealthChecked, Kill, Signaled
@@ -141,3 +141,30 @@ def test_unhealthy_node_is_not_announced_until_a_repeated_check_passes() -> None
     assert node.tick(1) == [CheckHealth()]
     node.feed(HealthChecked(node.now))
     assert node.last(NodeReady).checked == 0
+
+
+def test_suspended_rank_is_killed_after_the_unresponsive_timeout() -> None:
+    node = start(idle_node())
+    for _ in range(60):
+        node.tick(1, "T")
+    assert not node.all(Kill)
+    node.tick(1, "T")
+    assert node.all(Kill)
+
+
+def test_suspension_of_the_whole_node_does_not_count_against_its_ranks() -> None:
+    node = start(idle_node())
+    node.tick(1, "T")
+    node.tick(3600, "T")
+    node.tick(1, "R")
+    assert not node.all(Kill)
+
+
+def test_idle_node_announces_itself_again_when_it_was_declared_lost() -> None:
+    node = idle_node()
+    node.receive(AgentLeft(node=node.state.node, lost=True))
+    assert len(node.all(Kill)) == 2
+    node.exit(0)
+    node.exit(1)
+    node.fork()
+    assert len(node.all(NodeReady)) == 2

@@ -173,3 +173,25 @@ def test_failed_health_check_raises_an_alert_with_the_output_until_the_node_is_r
     job.tick()
     assert [alert.state for alert in job.events(Alert) if alert.alert == "node-quarantined"] == ["raised", "cleared"]
     assert nodes(job.state.status)[-1]["state"] == "up"
+
+
+def test_unresponsive_node_raises_one_alert_and_its_time_counts_from_its_arrival() -> None:
+    job = Job()
+    job.change(status="paused")
+    for second in range(80):
+        if second == 60:
+            job.publish(AgentJoined(node="a", run="r", host="a", pid=1, nproc=2))
+            job.start()
+        if second == 70:
+            assert not job.raised("heartbeats-missed")
+        job.heartbeat(NodeHeartbeat(node="b"))
+        job.tick(1.0)
+    assert [alert.subject for alert in job.raised("heartbeats-missed")] == ["a"]
+
+
+def test_status_shows_the_next_attempt() -> None:
+    job = Job()
+    job.change(status="paused", retry_at=1e9)
+    found = report(job.state.status)
+    assert found["world"]["retry_at"] == 1e9
+    assert "the next attempt starts at" in dict(status_lines.summary_lines(found))["state"]

@@ -26,10 +26,11 @@ from reknit.events import (
     WorkerFailed,
     WorkerHeartbeat,
     WorkerLeaving,
+    WorkerStarted,
     WorldChanged,
 )
 from reknit.run.hangs import find_hang
-from reknit.service_runner.service import Disconnected, ReducerInput
+from reknit.service_runner.service import Decision, Disconnected, ReducerInput
 from reknit.services.membership.decide import decide
 from reknit.services.membership.progress import PROGRESS_SECONDS
 from reknit.services.membership.restart_mode import RETURN_TIMEOUT
@@ -45,9 +46,12 @@ class Cluster:
     """Simulates the agents of a job with two ranks per node."""
 
     def __init__(self, nodes: str, **spec: Any) -> None:
-        self.broker_time = 0.0
+        self.broker_time = 0.0  # The offset of the broker's clock.
+        self._stored_at: dict[int, float] = {}
+        self.worked = 0.0  # The seconds of training that the ranks report when they exit.
+        self.parts: dict[str, tuple[tuple[int, int], ...]] = {}  # The snapshot parts of each node.
         self.desk = ReducerHarness(
-            lambda state, item: decide(state, dataclasses.replace(item, at=self.broker_time)),
+            self._decide,
             MembershipState("j", "membership"),
             now=0.0,
         )
@@ -59,6 +63,16 @@ class Cluster:
         size = {"min_nodes": len(nodes), "max_nodes": len(nodes), "nproc_per_node": 2, "stuck_after": 0}
         self.desk.publish(JobSubmitted(run="r", script="train.py", mode="restart", **size | spec))
         self.join(nodes)
+
+    def _decide(self, state: MembershipState, item: ReducerInput) -> Decision[MembershipState]:
+        at = self.broker_time + item.now
+        if item.seq:
+            at = self._stored_at.setdefault(item.seq, at)
+        return decide(state, dataclasses.replace(item, at=at))
+
+    @property
+    def world(self) -> WorldChanged:
+        return self.desk.events(WorldChanged)[-1]
 
     @property
     def attempts(self) -> list[WorldChanged]:
@@ -102,13 +116,13 @@ class Cluster:
                     for rank, m in enumerate(members)
                     if m.node == node
                 )
-                self.desk.heartbeat(NodeHeartbeat(node=node, ranks=ranks))
+                self.desk.heartbeat(NodeHeartbeat(node=node, ranks=ranks, snapshot_parts=self.parts.get(node, ())))
             self.desk.tick()
 
     def exit(self, rank: int, code: int, error: RankError | None = None, *, expected: bool = False) -> None:
         m = self.attempts[-1].members[rank]
         details = {"expected": expected, "error": error, "last_step": self.steps.get(rank, -1), "stderr_tail": "output"}
-        self.desk.publish(WorkerExited(m.worker, m.incarnation, m.node, 2, code, **details))
+        self.desk.publish(WorkerExited(m.worker, m.incarnation, m.node, 2, code, worked_seconds=self.worked, **details))
         self.wait(0.25)
 
     def stop_others(self, *but: int) -> None:
@@ -121,6 +135,8 @@ class Cluster:
         self.exit(rank, code, error)
         self.stop_others(rank)
         self.ready(nodes)
+        while self.world.retry_at is not None:
+            self.wait(0.25)
         self.finish_saving()
 
     def finish_saving(self) -> None:
@@ -566,3 +582,253 @@ def test_only_a_refused_probe_of_a_disconnected_agent_ends_the_attempt_without_a
         cluster.ready("a")
         assert cluster.layout == "aa"
         assert [failure.error for failure in cluster.failures] == ["node b was lost: its agent has died"]
+
+
+# --------------------------------------------------------------------------------------- Unresponsive and missing nodes
+
+
+def outage(cluster: Cluster, nodes: str, seconds: float) -> None:
+    """Let some nodes stop sending heartbeats. They stay absent until the test adds them to `alive` again."""
+    cluster.wait(3)
+    cluster.alive = [node for node in cluster.alive if node not in nodes]
+    cluster.wait(seconds)
+
+
+def refuse_probe(cluster: Cluster, node: str) -> None:
+    probe = next(probe for probe in cluster.desk.done if probe.address == f"{node}:1")
+    cluster.desk.publish(probe.failed("j", "membership", "refused", refused=True, unique="").event)
+    cluster.wait(0.25)
+
+
+@pytest.mark.parametrize(
+    ("spec", "seconds"),
+    [
+        ({"min_nodes": 1}, 59),
+        ({"min_nodes": 1, "unresponsive_timeout": 200}, 199),
+        ({"join_timeout": 100}, 99),
+        ({"join_timeout": 0}, 610),
+        ({"join_timeout": 10}, 59),
+    ],
+)
+def test_repeated_outages_within_the_timeout_have_no_effect(spec: dict[str, Any], seconds: float) -> None:
+    cluster = Cluster("ab", **spec)
+    events = len(cluster.desk.log)
+    for _ in range(2):
+        outage(cluster, "b", seconds)
+        cluster.alive.append("b")
+    cluster.wait(5)
+    assert cluster.desk.log[events:] == []
+
+
+@pytest.mark.parametrize(("min_nodes", "spares", "layout"), [(1, "", "aa"), (2, "c", "aacc")])
+def test_job_restarts_without_an_unresponsive_node_after_the_timeout(min_nodes: int, spares: str, layout: str) -> None:
+    cluster = Cluster("ab", min_nodes=min_nodes)
+    cluster.join(spares)
+    outage(cluster, "b", 61)
+    cluster.stop_others(2, 3)
+    cluster.ready("a")
+    assert cluster.layout == layout
+
+
+def test_refused_probe_ends_the_wait_for_a_node_that_has_rebooted() -> None:
+    cluster = Cluster("ab")
+    outage(cluster, "b", 30)
+    cluster.desk.done.clear()
+    cluster.wait(2)
+    refuse_probe(cluster, "b")
+    assert cluster.world.status == "paused"
+
+
+def test_unresponsive_node_is_not_reported_as_a_hang() -> None:
+    cluster = Cluster("ab", stuck_after=10)
+    outage(cluster, "b", 5)
+    cluster.stalls = {0: waits("all_reduce"), 1: waits("all_reduce")}
+    cluster.wait(40)
+    assert cluster.world.status == "running"
+
+
+def test_short_outage_does_not_interrupt_the_save_of_a_planned_stop() -> None:
+    cluster = Cluster("ab", max_nodes=3, last_call=0)
+    cluster.join("c")
+    outage(cluster, "b", 10)
+    assert cluster.world.planned
+
+
+@pytest.mark.parametrize("limit", [{}, {"max_restarts": 0, "stop_on_repeat": False}])
+def test_job_saves_and_ends_when_a_needed_node_is_unresponsive_for_join_timeout(limit: dict[str, Any]) -> None:
+    cluster = Cluster("ab", join_timeout=100, **limit)
+    cluster.steps = {0: 9, 1: 9}
+    outage(cluster, "b", 50)
+    cluster.desk.tick(5)  # A pause of all heartbeats must not restart the timer.
+    cluster.wait(62)
+    cluster.stop_others(2, 3)
+    cluster.ready("a")
+    assert cluster.attempts[-1].saves_snapshot
+    cluster.finish_saving()
+    assert (cluster.end.outcome, cluster.end.missing_nodes) == ("failed", True)
+
+
+@pytest.mark.parametrize("join_timeout", [20, 0])
+def test_wait_for_a_node_that_never_joins_ends_after_join_timeout(join_timeout: float) -> None:
+    cluster = Cluster("a", min_nodes=2, max_nodes=2, join_timeout=join_timeout)
+    cluster.wait(19)
+    assert cluster.end is None
+    cluster.wait(2 if join_timeout else 700)
+    assert (cluster.end is not None and cluster.end.missing_nodes) == bool(join_timeout)
+
+
+def test_spare_never_times_out() -> None:
+    cluster = Cluster("a", join_timeout=5)
+    cluster.join("b")
+    cluster.wait(100)
+    assert (cluster.world.generation, cluster.end) == (1, None)
+
+
+def test_run_without_any_node_does_not_time_out() -> None:
+    cluster = Cluster("a", min_nodes=2, max_nodes=2, join_timeout=5)
+    cluster.desk.publish(AgentLeft(node="a"))
+    outage(cluster, "a", 100)
+    cluster.join("b")
+    assert cluster.end is None
+
+
+def replicated_cluster(**spec: Any) -> Cluster:
+    """Return an elastic job in which a and b hold each other's replicas, and so do c and d."""
+    cluster = Cluster("abcd", min_nodes=2, **spec)
+    parts = tuple((cluster.world.generation, rank) for rank in range(8))
+    cluster.parts = dict.fromkeys("ab", parts[:4]) | dict.fromkeys("cd", parts[4:])
+    return cluster
+
+
+@pytest.mark.parametrize(("nodes", "status"), [("bd", "paused"), ("cd", "running")])
+def test_ranks_keep_running_when_only_unresponsive_nodes_hold_a_part_of_the_snapshot(nodes: str, status: str) -> None:
+    cluster = replicated_cluster()
+    outage(cluster, nodes, 90)
+    assert cluster.world.status == status
+
+
+@pytest.mark.parametrize("restart_service", [False, True])
+@pytest.mark.parametrize(("fate", "layout"), [("return", "aabbccdd"), ("die", "aabb"), ("vanish", "aabb")])
+def test_restart_waits_for_the_nodes_that_hold_the_snapshot(fate: str, layout: str, restart_service: bool) -> None:
+    cluster = replicated_cluster(join_timeout=0)
+    outage(cluster, "cd", 5)
+    for rank in range(4):
+        cluster.exit(rank, 1, PEER_LOST)
+    cluster.ready("ab")
+    if restart_service:
+        cluster.desk.restart(MembershipState("j", "other"))
+        cluster.desk.tick()
+    cluster.wait(RETURN_TIMEOUT + 30)
+    assert len(cluster.attempts) == 1
+    if fate == "return":
+        cluster.alive += "cd"
+        cluster.desk.publish(*(WorkerStarted(f"{node}-0", 99, node, 2) for node in "cd"))
+        cluster.wait(10)
+        cluster.ready("cd")
+    elif fate == "die":
+        refuse_probe(cluster, "c")
+        refuse_probe(cluster, "d")
+    else:
+        cluster.wait(430)
+    assert (cluster.layout, len(cluster.attempts)) == (layout, 2)
+
+
+# -------------------------------------------------------------------------------------------------------------- Retries
+
+
+def fail_during(cluster: Cluster, seconds: float, *, worked: float) -> list[float]:
+    """Fail every attempt that starts within some seconds, and return the pauses before the restarts."""
+    cluster.worked = worked
+    end = cluster.desk.now + seconds
+    pauses = []
+    while cluster.end is None and cluster.desk.now < end:
+        start = cluster.desk.now
+        cluster.fail(0)
+        cluster.worked = 0.0
+        pauses.append(cluster.desk.now - start)
+    return pauses
+
+
+@pytest.mark.parametrize("limit", [{}, {"stop_on_repeat": False}])
+def test_first_restart_is_immediate_and_later_pauses_grow(limit: dict[str, Any]) -> None:
+    pauses = fail_during(Cluster("a", **limit), 180, worked=WEEK)
+    assert pauses == pytest.approx([0, 10, 20, 40, 60, 60], abs=1)
+
+
+@pytest.mark.parametrize(
+    ("worked", "seconds", "survives"),
+    [
+        (0, 3, False),
+        (2, 8, True),
+        (2, 30, False),
+        (60, 70, True),
+        (60, 150, False),
+        (WEEK, 600, True),
+        (WEEK, 670, False),
+    ],
+)
+def test_retry_period_grows_with_the_work_of_the_run(worked: float, seconds: float, survives: bool) -> None:
+    cluster = Cluster("a")
+    fail_during(cluster, seconds, worked=worked)
+    assert (cluster.end is None) == survives
+
+
+@pytest.mark.parametrize("limit", [2, 3])
+def test_few_permitted_restarts_outlast_the_retry_period(limit: int) -> None:
+    cluster = Cluster("a", max_restarts=limit, stop_on_repeat=False)
+    fail_during(cluster, 590, worked=WEEK)
+    assert (cluster.end, cluster.world.restarts) == (None, limit)
+
+
+def test_progress_makes_the_next_restart_immediate() -> None:
+    cluster = Cluster("a")
+    fail_during(cluster, 60, worked=WEEK)
+    cluster.steps = {0: 9, 1: 9}
+    assert fail_during(cluster, 5, worked=1) == pytest.approx([0, 10], abs=1)
+
+
+def test_alternating_failures_end_the_run() -> None:
+    cluster = Cluster("a")
+    codes = itertools.cycle([1, 2])
+    while cluster.end is None:
+        cluster.fail(0, next(codes), None)
+    assert cluster.desk.now < 20
+
+
+def test_outage_of_a_data_source_quarantines_at_most_one_node() -> None:
+    cluster = Cluster("abcd", min_nodes=1)
+    fail_during(cluster, 40, worked=WEEK)
+    assert len(cluster.desk.events(NodeQuarantined)) == 1
+
+
+@pytest.mark.parametrize("event", ["stop", "clock set back"])
+def test_pause_between_retries_can_end_early(event: str) -> None:
+    cluster = Cluster("a")
+    cluster.broker_time = cluster.worked = WEEK
+    cluster.fail(0)
+    cluster.exit(0, 1, VALUE_ERROR)
+    cluster.stop_others(0)
+    cluster.ready("a")
+    assert cluster.world.retry_at == pytest.approx(WEEK + cluster.desk.now + 10, abs=1)
+    if event == "stop":
+        cluster.desk.publish(JobStopRequested())
+    else:
+        cluster.broker_time = 0
+    cluster.wait(1)
+    assert cluster.end is not None if event == "stop" else cluster.world.status == "running"
+
+
+@pytest.mark.parametrize(
+    ("idle", "first_step", "hangs"),
+    [(40, False, True), (20, False, False), (None, False, False), (40, True, False), (150, True, True)],
+)
+def test_stuck_after_fires_when_all_ranks_are_idle_in_their_loop(
+    idle: float | None, first_step: bool, hangs: bool
+) -> None:
+    cluster = Cluster("a", stuck_after=30)
+    cluster.stalls = {
+        0: Stall(seconds=200, idle_seconds=200),
+        1: Stall(seconds=200, idle_seconds=idle, first_step=first_step),
+    }
+    cluster.wait(1)
+    assert bool(cluster.failures) == hangs

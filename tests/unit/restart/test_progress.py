@@ -111,3 +111,25 @@ def test_curve_gets_one_point_for_a_value_that_several_heartbeats_repeat() -> No
         history, before = history.with_progress(before, now, float(step)), now
     assert [point.step for point in history.loss[0]] == [10, 20, 30]
     assert [point.step for point in history.logged["val_loss"][0]] == [5]
+
+
+def test_worked_time_excludes_the_setup_and_a_final_hang() -> None:
+    rank = RankProgress()
+    assert rank.worked_seconds(lifetime=20) == 0
+    for now, collectives in [(100, 1), (130, 9), (900, 9)]:
+        rank.observe_report(now, collectives, {})
+    assert rank.worked_seconds(lifetime=900) == 30
+    for step, at in [(0, 100), (1, 120), (5, 130)]:
+        rank.observe_counter(Reading(step, at))
+    assert rank.worked_seconds(lifetime=900) == 10
+
+
+def test_idle_time_counts_only_in_the_loop_and_while_the_agent_runs() -> None:
+    rank = RankProgress()
+    rank.observe_looping(0, looping=True)
+    rank.observe_counter(Reading(1, 1.0))
+    assert rank.with_idle_time(None, 3600, stall_after=5) is None
+    stalls = [rank.with_idle_time(None, now, stall_after=5) for now in range(3601, 3611)]
+    assert stalls[-1].idle_seconds == 12
+    rank.observe_looping(3611, looping=False)
+    assert rank.with_idle_time(None, 3612, stall_after=5) is None

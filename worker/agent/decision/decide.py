@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from reknit.events import (
     AgentJoined,
+    AgentLeft,
     DrainRequested,
     Event,
     JobFinished,
@@ -158,6 +159,8 @@ def _on_event_since_joining(state: State, event: Event, now: float) -> Decision:
             return membership.on_refused(state, event, now)
         case WorkerUnreachable(lost=True):
             return membership.on_declared_lost(state, event, now)
+        case AgentLeft(node=state.node, lost=True) if state.training_mode != "ring":
+            return ranks.replace_idle_processes(state, now)  # The new processes show that the node has returned.
         case WorkerFailed() | WorkerFinished() | WorkerLeaving() if state.training_mode == "ring":
             return _on_worker_event(state, event)
         case AgentJoined(node=state.node, run=state.run, host=host, pid=pid) if (host, pid) != (state.host, state.pid):

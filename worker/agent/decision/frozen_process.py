@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 STUCK_AFTER = 0.5
 """Seconds that a process must stay stopped, traced or uninterruptible before it is reported as stuck."""
+MAX_SAMPLE_GAP = 2.0  # Seconds. After a longer gap, the agent itself was probably suspended.
 MEANING = {"T": "stopped", "t": "traced", "D": "uninterruptible"}
 
 
@@ -24,6 +25,8 @@ class StallState:
     sample: ProcessSample | None = None  # The latest sample; None while the process runs.
     since: float | None = None  # When the process was first seen not running; None while it runs.
     reported: bool = False  # Whether the process has been reported as stuck.
+    sampled_at: float = 0.0
+    suspended_seconds: float = 0.0  # The time for which the agent has seen the process stopped by a signal.
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +44,18 @@ def update_stall(before: StallState, sample: ProcessSample, now: float) -> tuple
     """
     if not _is_stalled(before.sample, sample):
         # A single sample in state D only counts if the next sample shows that the process did not run in between.
-        fresh = StallState(sample, now) if sample.letter in MEANING else StallState()
+        fresh = StallState(sample, now, sampled_at=now) if sample.letter in MEANING else StallState()
         if before.reported and before.since is not None:
             return fresh, StuckReport("R running", now - before.since)
         return fresh, None
     since = now if before.since is None else before.since
+    suspended = 0.0
+    if sample.letter == "T":
+        suspended = before.suspended_seconds + min(now - before.sampled_at, MAX_SAMPLE_GAP)
+    stall = StallState(sample, since, before.reported, now, suspended)
     if not before.reported and now - since > STUCK_AFTER:
-        return StallState(sample, since, True), StuckReport(f"{sample.letter} {MEANING[sample.letter]}", now - since)
-    return StallState(sample, since, before.reported), None
+        return replace(stall, reported=True), StuckReport(f"{sample.letter} {MEANING[sample.letter]}", now - since)
+    return stall, None
 
 
 def _is_stalled(before: ProcessSample | None, sample: ProcessSample) -> bool:

@@ -26,8 +26,6 @@ from reknit.status.exit_status import signal_name
 from . import shutdown
 from .state import Blocked, Connecting, Decision, Exited, Post, RestartRequested, StartRanks, State, WorkerRecord
 
-STOPPED_AFTER = 3.0
-"""Seconds for which a rank may be suspended by a signal before it counts as failed. Debugger stops are exempt."""
 _RESTART = "the ranks restart"
 _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.
 
@@ -122,6 +120,7 @@ def on_exit(state: State, exited: Exited) -> Decision:
         idle_seconds=exited.idle_seconds,
         saving_before=exited.saving_before,
         saving_after=exited.saving_after,
+        worked_seconds=exited.worked_seconds,
     )
     post = Post(event, f"exited/{record.worker}/{record.incarnation}")
     vacant = WorkerRecord(record.worker, "empty", record.wanted, attempt=record.attempt, incarnation=record.incarnation)
@@ -181,10 +180,9 @@ def _supervise(state: State, now: float) -> Decision:
     if state.mode == "running" and wanted != [member.worker for member in state.announced]:
         return restart(state, now, f"the number of ranks on node {state.node} changed to {len(wanted)}")
     for record in state.records:
-        still = record.stall
-        stopped = still.sample is not None and still.sample.letter == "T" and still.since is not None
-        if record.phase == "alive" and record.rank >= 0 and stopped and now - (still.since or now) >= STOPPED_AFTER:
-            summary = f"the process was stopped by a signal for {STOPPED_AFTER:g} s"
+        is_running = record.phase == "alive" and record.rank >= 0
+        if is_running and record.stall.suspended_seconds >= state.unresponsive_timeout:
+            summary = f"the process was stopped by a signal for {state.unresponsive_timeout:g} s"
             return _kill_failed(
                 state, replace(record, rank_error=RankError(summary=summary, traceback="", origin="")), now
             )

@@ -149,6 +149,7 @@ class State:
     others_run: bool = False  # Whether the latest membership has the status `running`.
     depends_on_rank: bool = False  # Whether the standbys may have read their rank or the world size.
     resize: Resize = Resize()
+    unresponsive_timeout: float = 60.0  # Seconds for which a rank may be suspended.
     failure_grace: float = 5.0  # Replaces `grace` after a failure.
     health: Health | None = None  # None without `--health-check`.
 
@@ -269,9 +270,10 @@ class Exited:
     log: str = ""  # Path of the worker's log file.
     error: RankError | None = None  # The exception that a rank reported.
     stack: str = ""  # The latest Python stack that a rank reported.
-    idle_seconds: float | None = None  # This field and the next two are those of `WorkerExited`.
+    idle_seconds: float | None = None  # This field and the next three are those of `WorkerExited`.
     saving_before: float = 0.0
     saving_after: float = 0.0
+    worked_seconds: float = 0.0
     unsaved_result: str | None = None  # Why the final checkpoint of `reknit.State` is not durable.
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import struct
 from typing import TypeVar
 
@@ -49,3 +50,14 @@ def read(descriptor: int, kind: type[H]) -> H | None:
             header: H = msgpack_codec.decode(encoded, kind)
             return header
     return None
+
+
+def file_name(generation: int, rank: int, number: int) -> str:
+    """Return the name under which agents hold one of a rank's snapshot files, or its replica."""
+    return f"{generation}-{rank}-{number}"
+
+
+def owner_of(name: str) -> tuple[int, int] | None:
+    """Return the generation and the rank in a :func:`file_name`, or ``None`` if a peer has sent another name."""
+    match = re.fullmatch(r"(\d{1,18})-(\d{1,18})-\d+", name)
+    return (int(match[1]), int(match[2])) if match else None

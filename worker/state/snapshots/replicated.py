@@ -174,7 +174,8 @@ class MemorySnapshots:
         """Return the file for the next snapshot, and release obsolete files from before the restart."""
         if len(self._files) < 2:
             self._release_inherited()
-            self._files.append(self._create_file(f"{self._generation}-{self._group.rank}-{len(self._files)}"))
+            name = header.file_name(self._generation, self._group.rank, len(self._files))
+            self._files.append(self._create_file(name))
         elif self._files[1].snapshot in in_use:
             self._files[1] = self._create_file(self._files[1].name)  # The writer keeps the old pages alive.
         self._files.reverse()
