@@ -14,7 +14,7 @@ from support.launcher_comparison import reknit_run, result_line, run, run_in_seq
 from support.launchers import WITH_TORCH, Command, Sandbox
 from support.timeouts import TIMEOUT
 
-LAUNCHER = reknit_run(2, "--job=signaled", "--node=a", f"--grace={2 * TIMEOUT}")
+LAUNCHER = reknit_run(2, "--job=signaled", "--node=a", f"--grace={2 * TIMEOUT}", "--unresponsive-timeout=3")
 
 
 @pytest.fixture(scope="module")
