@@ -30,6 +30,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "freeze": ("recovery.py", "--event", "freeze", "--count", "3"),
     "drain": ("recovery.py", "--event", "drain", "--count", "3"),
     "all_killed": ("all_killed.py", "--kills", "2"),
+    "disturbances": ("disturbances.py", "--only", "repeated-outages,data-outage,checkpoint-eio-kill,state-hang"),
     "goodput": ("goodput.py", "--quick"),
     "state": ("state.py", "--scripts", "ema", "fsdp", "mlp"),
     "late_resume": ("late_resume.py",),

@@ -19,6 +19,7 @@ class Machine:
         role: `node`, `broker`, `reduction`, `store`, or the name of a service.
         command: The program, which must be set before the machine starts.
         env: The program's additional environment variables.
+        log: The file that receives the output of the program.
         signaled: Whether the soak test has signaled the current process, or one of its children, to exit.
     """
 
@@ -31,7 +32,7 @@ class Machine:
         self.process: subprocess.Popen[bytes] | None = None
         self.signaled = False
         self._tracker = tracker
-        self._log = directory / "logs" / f"{name}.log"
+        self.log = directory / "logs" / f"{name}.log"
         self._holds = 0
 
     def start(self) -> None:
@@ -39,7 +40,7 @@ class Machine:
         path = self.disk.path
         env = {"REKNIT_HOME": str(path / "home"), "TMPDIR": str(path / "tmp"), **self.env}
         command = [*self.host.prefix, *self.command]
-        self.process = self._tracker.start(command, tag=self.name, log=self._log, env=env, cwd=path)
+        self.process = self._tracker.start(command, tag=self.name, log=self.log, env=env, cwd=path)
         self.signaled = False
 
     @property
