@@ -190,8 +190,8 @@ def _read(path: StoragePath) -> RunRecord | None:
 
 def _write(path: StoragePath, record: RunRecord, *, overwrite: bool) -> bool:
     """Write a record atomically. Return False if `overwrite` is false and another launcher has created the file."""
-    # Unlike msgspec, the json module accepts arguments that are not valid UTF-8.
-    data = json.dumps(msgspec.structs.asdict(record), indent=2).encode() + b"\n"
+    # Unlike msgspec, the json module accepts paths that are not valid UTF-8.
+    data = json.dumps(msgspec.structs.asdict(record.redacted()), indent=2).encode() + b"\n"
     if isinstance(path, ObjectPath):
         if not overwrite:
             return path.create(data)

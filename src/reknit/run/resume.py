@@ -6,6 +6,8 @@ next to the job's checkpoints, and the decisions here use that record. They do n
 
 from __future__ import annotations
 
+import hashlib
+import json
 from collections.abc import Collection
 
 import msgspec
@@ -14,6 +16,8 @@ from reknit.events import JobSubmitted
 from reknit.runtime.errors import UsageError
 
 from .lifecycle import RunState, first_difference
+
+_HASH_ITERATIONS = 100_000  # Makes guessing a password among the arguments expensive.
 
 
 class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,7 +28,8 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     run: str
     script: str
-    args: tuple[str, ...] = ()
+    args: tuple[str, ...] = ()  # Known only from the event log, or from a record of version 0.3 or earlier.
+    args_hash: str | None = None  # Replaces `args` in a stored record.
     slots: int = 0
     init_from: str = ""
     resume_run: str = ""
@@ -37,10 +42,36 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Create the record to store next to the checkpoints for a newly submitted run."""
         return msgspec.convert(spec, cls, from_attributes=True)
 
+    def redacted(self) -> RunRecord:
+        """Return the record with a hash in place of the script's arguments, which may contain secrets.
+
+        A file mode cannot protect them: object stores have none, and the checkpoint service may run as another user.
+        """
+        if not self.args:
+            return self
+        return msgspec.structs.replace(self, args=(), args_hash=_hash_args(self.args, self.run))
+
+    def difference_from(self, command: JobSubmitted) -> str:
+        """Describe how a new command differs from the one that started this run; empty if they match."""
+        args = self.args
+        if self.args_hash is not None:
+            if self.args_hash != _hash_args(command.args, self.run):
+                return "list of script arguments"
+            args = command.args
+        recorded = msgspec.structs.replace(
+            command, script=self.script, args=args, slots=self.slots, init_from=self.init_from
+        )
+        return first_difference(recorded, command)
+
     @property
     def runs(self) -> tuple[str, ...]:
         """The ID of this run, followed by the ID of the run that it resumed, if any."""
         return tuple(filter(None, (self.run, self.resume_run)))
+
+
+def _hash_args(args: tuple[str, ...], salt: str) -> str:
+    # One hash covers all arguments, so that they cannot be guessed one at a time.
+    return hashlib.pbkdf2_hmac("sha256", json.dumps(args).encode(), salt.encode(), _HASH_ITERATIONS).hex()
 
 
 def is_outdated(run_state: RunState, record: RunRecord | None) -> bool:
@@ -70,10 +101,7 @@ def run_to_resume(job: str, command: JobSubmitted, previous: RunRecord | None, s
     if previous is None or previous.completed:
         return ""
     run = next((run for run in previous.runs if run in saved), "")
-    theirs = msgspec.structs.replace(
-        command, script=previous.script, args=previous.args, slots=previous.slots, init_from=previous.init_from
-    )
-    if run and (difference := first_difference(theirs, command)):
+    if run and (difference := previous.difference_from(command)):
         raise UsageError(
             f"job {job!r} has an unfinished run in {command.checkpoint_dir} with a different {difference}",
             hint="add --resume latest to resume that run with this command, add --resume never to start at step 0, "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,8 +15,8 @@ from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import is_fenced, read_record, record_completion, record_start
 from reknit.events import JobSubmitted
-from reknit.run.resume import RunRecord
-from reknit.runtime.errors import CheckpointError
+from reknit.run.resume import RunRecord, run_to_resume
+from reknit.runtime.errors import CheckpointError, UsageError
 
 
 class Job:
@@ -139,3 +140,16 @@ async def test_record_of_an_earlier_version_is_used_until_a_new_run_starts(job: 
     assert job.record() == RunRecord.of(job.spec("old"))
     await job.submit("new")
     assert job.record() == RunRecord.of(job.spec("new"))
+
+
+async def test_record_hides_the_arguments_but_recognizes_them(job: Job) -> None:
+    spec = msgspec.structs.replace(job.spec("run"), args=("--password", "hunter2", "\udcff"))
+    await record_start(spec, "job", lambda: asyncio.sleep(0, "run"))
+    stored = storage_path(job.checkpoint_dir) / "job" / "run-records" / "00000001.json"
+    assert b"hunter2" not in stored.read_bytes()
+
+    for record in (job.record(), RunRecord.of(spec)):  # Earlier versions stored the second form.
+        assert run_to_resume("job", spec, record, {"run"}) == "run"
+        for args in ((), ("--password", "other", "\udcff"), ("--passwordhunter2", "\udcff")):
+            with pytest.raises(UsageError, match="script argument"):
+                run_to_resume("job", msgspec.structs.replace(spec, args=args), record, {"run"})
