@@ -14,7 +14,9 @@
 #     docker compose up -d --build reduction
 #
 # Web interfaces: the reknit dashboard at http://CONTROL:8080, Jaeger at http://CONTROL:16686, Prometheus at
-# http://CONTROL:9090, and Grafana at http://CONTROL:3000.
+# http://CONTROL:9090, and Grafana at http://CONTROL:3000. The dashboard asks for this token:
+#
+#     docker compose exec monitor cat /var/lib/reknit/monitor.token
 
 name: reknit
 
@@ -75,6 +77,7 @@ services:
       <<: *environment
       REKNIT_MONITOR_HOST: 0.0.0.0
       REKNIT_MONITOR_PORT: "8080"
+      REKNIT_MONITOR_ALLOWED_HOSTS: ${REKNIT_MONITOR_ALLOWED_HOSTS:-}
       REKNIT_ALERT_WEBHOOK: ${REKNIT_ALERT_WEBHOOK:-}
       REKNIT_ALERT_SEVERITY: ${REKNIT_ALERT_SEVERITY:-}
     ports: ["8080:8080"]

@@ -25,7 +25,7 @@ from reknit.service_runner.service import Runner, Service, run_process, run_serv
 from reknit.status.json_report import report
 from reknit.status.status import Status
 
-from .dashboard.auth import load_token
+from .dashboard.auth import load_policy
 from .dashboard.routes import Jobs, worker_output
 from .dashboard.server import application, serving
 from .decide import QUIET_TICK, decide, is_quiet
@@ -135,15 +135,6 @@ def _nanoseconds(seconds: float) -> int:
 # ------------------------------------------------------------------------------------------------------------ Dashboard
 
 
-def _token(file: str) -> str:
-    """Load the dashboard's access token. On failure, return an empty string, which makes the dashboard read-only."""
-    try:
-        return load_token(file)
-    except UsageError as error:
-        _log.error("dashboard is read-only: failed to load the access token", reason=str(error), hint=error.hint)
-        return ""
-
-
 def _dashboard(
     bus: Bus, runner: Runner[View], collector: MetricsCollector, settings: MonitorSettings
 ) -> AbstractAsyncContextManager[None]:
@@ -151,13 +142,15 @@ def _dashboard(
     jobs = Jobs(
         views=lambda: runner.states,
         clock=time.monotonic,
-        token=_token(settings.monitor_token_file),
         publish=bus.publish,
         output=functools.partial(worker_output, bus),
-        secured=bool(from_env(ENDPOINT, Endpoint).key),
     )
+    policy, token_file = load_policy(settings, secured=bool(from_env(ENDPOINT, Endpoint).key))
 
     def on_listening(address: str, port: int) -> None:
-        runner.about.update(http=address, port=port, token_file=settings.monitor_token_file)
+        _log.info("serving the dashboard", url=address, token_file=str(token_file))
+        runner.about.update(http=address, port=port, hostname=socket.gethostname())
+        if token_file is not None:
+            runner.about.update(token_file=str(token_file))
 
-    return serving(application(jobs, collector, lambda: runner.ready and bus.connected), settings, on_listening)
+    return serving(application(jobs, collector, lambda: runner.ready and bus.connected, policy), settings, on_listening)

@@ -1,36 +1,53 @@
-"""The access token, which a browser needs to control jobs and to read the output of workers."""
+"""Loads the dashboard's access token, and applies the access policy to every HTTP request."""
 
 from __future__ import annotations
 
-import hmac
+import os
 import secrets
-from collections.abc import Mapping
+import socket
 from pathlib import Path
 
-from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response
+from starlette.datastructures import Headers
+from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from reknit.config.home import write_private
+from reknit.config.home import Home, write_private
+from reknit.config.settings import MonitorSettings
+from reknit.config.value_types import split_list
+from reknit.runtime import log
 from reknit.runtime.errors import UsageError
+from reknit.security.dashboard_token import TOKEN_FILE
+
+from .access import AccessPolicy
+
+_log = log.get("monitor")
 
 
-def load_token(name: str) -> str:
-    """Read the dashboard's access token from the file ``name``, creating the file with a random token if needed.
+def load_policy(settings: MonitorSettings, *, secured: bool) -> tuple[AccessPolicy, Path | None]:
+    """Return the access policy and the file that holds its token.
 
-    Returns an empty string if ``name`` is empty.
+    If the token cannot be loaded, the dashboard is locked and the file is None. The alerts must work regardless.
     """
-    if not name:
-        return ""
-    file = Path(name)
-    if not file.exists():
-        write_private(file, f"{secrets.token_urlsafe(24)}\n".encode())
+    names = (socket.gethostname(), *split_list(f"{settings.monitor_host},{settings.monitor_allowed_hosts}"))
     try:
+        file = Path(settings.monitor_token_file or Home.at(os.environ.get("REKNIT_HOME", "")).root / TOKEN_FILE)
+        return AccessPolicy(_load_token(file), names, secured), file.absolute()
+    except UsageError as error:
+        _log.error("dashboard is locked: failed to load the access token", reason=str(error), hint=error.hint)
+        return AccessPolicy(None, names, secured), None
+
+
+def _load_token(file: Path) -> str:
+    """Read the access token from a file, which is created with a random token if it does not exist."""
+    try:
+        if not file.exists():
+            file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_private(file, f"{secrets.token_urlsafe(24)}\n".encode())
         found = file.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(
-            f"cannot read the token file {file}: {error}",
-            hint="make the file readable by the user that runs the monitor",
+            f"cannot use the token file {file}: {error}",
+            hint="set REKNIT_MONITOR_TOKEN_FILE to a file that the monitor can read or create",
         ) from error
     if not found:
         raise UsageError(
@@ -40,37 +57,12 @@ def load_token(name: str) -> str:
     return found
 
 
-def is_authorized(token: str, headers: Mapping[str, str]) -> bool:
-    """Return whether an HTTP request has the dashboard's access token and does not come from another website.
-
-    The token is sent in the `Authorization` header, which browsers do not add to cross-site requests automatically.
-    """
-    presented = headers.get("authorization", "").removeprefix("Bearer ")
-    site = headers.get("sec-fetch-site", "none")
-    return bool(token) and site in ("same-origin", "none") and hmac.compare_digest(presented.encode(), token.encode())
-
-
-def require_token(app: ASGIApp, token: str) -> ASGIApp:
-    """Wrap `app` so that everything except static files and health probes requires the access token.
-
-    This middleware is used in secured clusters. A browser cannot add headers to an `EventSource` request, so `/login`
-    sets a cookie that grants read-only access.
-    """
-    proof = hmac.digest(token.encode(), b"looks", "sha256").hex()
-    # The name is unique because all ports of a host share their cookies.
-    name, value = f"reknit-{proof[:8]}", proof[8:]
+def enforce(app: ASGIApp, policy: AccessPolicy) -> ASGIApp:
+    """Wrap `app` so that it receives only the requests that `policy` permits."""
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
-        request, path = Request(scope), scope["path"]
-        by_cookie = {**request.headers, "authorization": request.cookies.get(name, "")}
-        authorized = bool(token) and (is_authorized(token, request.headers) or is_authorized(value, by_cookie))
-        handler = app
-        if not authorized and path not in ("/", "/livez", "/readyz") and not path.startswith("/page/"):
-            handler = PlainTextResponse("the dashboard's access token is required", 401)
-        elif path == "/login":
-            response = Response(status_code=204, headers={"Cache-Control": "no-store"})
-            response.set_cookie(name, value, httponly=True, samesite="strict")
-            handler = response
+        rejection = policy.check(scope["path"], Headers(scope=scope))
+        handler = app if rejection is None else PlainTextResponse(rejection.message, rejection.status)
         await handler(scope, receive, send)
 
     return guarded

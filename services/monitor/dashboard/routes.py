@@ -1,4 +1,4 @@
-"""The HTTP routes of the dashboard.
+"""The HTTP routes of the dashboard. `access` decides which requests reach them.
 
 | Path | Response |
 |---|---|
@@ -8,8 +8,8 @@
 | `/change?job=&generation=` | The spans of one membership change. |
 | `/report?job=` | The goodput, the incidents and the advice, as in `reknit report --json`. |
 | `/runs?job=` | The loss of each run, by step. |
-| `/output?job=&worker=` | The latest output of a worker. Requires the token. |
-| `POST /ask` | Requests a drain, scale, checkpoint, stop or silence. Requires the token. |
+| `/output?job=&worker=` | The latest output of a worker. |
+| `POST /ask` | Requests a drain, scale, checkpoint, stop or silence. |
 """
 
 from __future__ import annotations
@@ -36,7 +36,6 @@ from reknit.runtime.errors import ReknitError
 from reknit.services.monitor.state import View
 
 from .actions import action_to_event, read
-from .auth import is_authorized
 from .event_stream import JobStream, messages
 from .snapshot import curves, runs, snapshot, spans, state_of
 
@@ -57,11 +56,9 @@ class Jobs:
 
     views: Callable[[], Mapping[str, View]]  # Returns the state of each job, by name.
     clock: Callable[[], float]  # Returns the time on the clock that the views use.
-    token: str = ""  # The access token. If it is empty, actions and worker output are disabled.
     publish: Callable[[str, Event], Awaitable[object]] | None = None  # None if the dashboard is read-only.
     output: Callable[[View, str], Awaitable[str]] | None = None  # Returns the latest output of a worker.
     live: bool = True  # False if the jobs are not running, and only their event log is available.
-    secured: bool = False  # Whether viewing also requires the token.
 
 
 def routes(jobs: Jobs) -> list[Route]:
@@ -150,17 +147,15 @@ class _Handlers:
         view = self._view(request)
         return JSONResponse(runs(view.history, view.status), headers=_LIVE)
 
-    # --------------------------------------------------------------------------------- Routes that require the token
+    # -------------------------------------------------------------------------- Routes that require the access token
 
     async def output(self, request: Request) -> Response:
-        self._check(request)
         view, worker = self._view(request), request.query_params.get("worker", "")
         if worker not in view.status.workers or self._jobs.output is None:
             raise HTTPException(404, "worker not found")
         return Response(await self._jobs.output(view, worker), media_type="text/plain", headers=_LIVE)
 
     async def ask(self, request: Request) -> Response:
-        self._check(request)
         if self._jobs.publish is None:
             return JSONResponse({"error": "the dashboard is read-only because the job is not running"}, 409)
         try:
@@ -173,12 +168,6 @@ class _Handlers:
         except ReknitError as error:
             return JSONResponse({"error": str(error), "hint": error.hint}, 409)
         return JSONResponse({"message": message})
-
-    def _check(self, request: Request) -> None:
-        if not self._jobs.token:
-            raise HTTPException(403, "the dashboard is read-only because the monitor has no access token")
-        if not is_authorized(self._jobs.token, request.headers):
-            raise HTTPException(401, "the dashboard's access token is required")
 
 
 # -------------------------------------------------------------------------------------------------------- Worker output

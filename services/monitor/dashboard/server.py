@@ -24,11 +24,12 @@ from reknit.runtime import log
 from reknit.runtime.errors import UsageError
 from reknit.services.monitor.exporter import MetricsCollector
 
-from .auth import require_token
+from .access import AccessPolicy
+from .auth import enforce
 from .routes import Jobs, routes
 
 
-def application(jobs: Jobs, collector: MetricsCollector, ready: Callable[[], bool]) -> Starlette:
+def application(jobs: Jobs, collector: MetricsCollector, ready: Callable[[], bool], policy: AccessPolicy) -> Starlette:
     """Create the ASGI application that serves the dashboard, the Prometheus metrics and the health probes."""
 
     async def metrics(request: Request) -> Response:
@@ -48,7 +49,7 @@ def application(jobs: Jobs, collector: MetricsCollector, ready: Callable[[], boo
             Route("/livez", livez),
             Route("/readyz", readyz),
         ],
-        middleware=[Middleware(require_token, jobs.token)] if jobs.secured else [],
+        middleware=[Middleware(enforce, policy)],
     )
 
 
@@ -112,7 +113,6 @@ async def _serve(server: _Server, settings: MonitorSettings, on_listening: Calla
     address = f"http://{join(host, port)}"
     on_listening(address, port)
     _write_port_file(settings.monitor_port_file, str(port))
-    _log.info("serving the dashboard", url=address)
     await server.serve(sockets=[listener])
 
 

@@ -26,7 +26,7 @@ from reknit.services.monitor.state import View, flush_heartbeats, with_event, wi
 from reknit.status.liveness import with_exited_launchers
 from reknit.status.status import Status
 
-from .auth import load_token
+from .auth import load_policy
 from .routes import Jobs, worker_output
 from .server import application, serving
 
@@ -66,14 +66,13 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
     jobs = Jobs(
         views=lambda: views,
         clock=time.monotonic,
-        token=load_token(settings.monitor_token_file),
         publish=bus.publish if live else None,
         output=functools.partial(worker_output, bus if live else None),
         live=live,
-        secured=bool(from_env(ENDPOINT, Endpoint).key),
     )
+    policy, _ = load_policy(settings, secured=bool(from_env(ENDPOINT, Endpoint).key))
     collector = MetricsCollector(jobs.views, jobs.clock)
-    async with serving(application(jobs, collector, lambda: True), settings, lambda _address, _port: None):
+    async with serving(application(jobs, collector, lambda: True, policy), settings, lambda _address, _port: None):
         await stopped.wait()
     await bus.close()
 

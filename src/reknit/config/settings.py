@@ -582,14 +582,20 @@ class MonitorSettings:
     monitor_host: str = _exported(
         "", "Address on which the dashboard and the metrics are served. Default: the loopback address.", modes=BOTH
     )
+    monitor_allowed_hosts: str = _exported(
+        "",
+        "Comma-separated host names, without ports, under which browsers open the dashboard, such as that of a proxy. "
+        "IP addresses, localhost and this machine's hostname are always allowed.",
+        modes=BOTH,
+    )
     monitor_port: Port = _exported(0, "Port of the dashboard and the metrics. 0 selects a free port.", modes=BOTH)
     monitor_port_file: str = _exported(
         "", "File to which `reknit service monitor` writes the dashboard's port.", modes=BOTH
     )
     monitor_token_file: str = _exported(
         "",
-        "File in which `reknit service monitor` stores the dashboard's access token. If this is not set, the "
-        "dashboard is read-only.",
+        "File in which `reknit service monitor` stores the dashboard's access token. Default: monitor.token in the "
+        "state directory.",
         modes=BOTH,
     )
 

@@ -15,6 +15,7 @@ import contextlib
 import dataclasses
 import math
 import signal
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -26,10 +27,12 @@ from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, JobDirectory, ProcessId
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
+from reknit.security.dashboard_token import TOKEN_FILE
 from reknit.security.key_file import read_key
 from reknit.service_runner.service import INSTANCE, JOB, PING
 
-from . import broker_lookup
+from . import broker_lookup, output
+from .dashboard_url import read_token, with_token
 from .embedded_broker import Broker, Credentials
 from .job_reader import ping_all
 from .process_supervisor import ProcessSupervisor, module
@@ -38,7 +41,6 @@ SERVICES = ("membership", "shards", "checkpoint", "monitor")
 STANDBY = "membership-standby"
 """Name of the second instance of the membership service, which `--standby` starts."""
 DASHBOARD_PORT_FILE = "monitor.port"
-TOKEN_FILE = "monitor.token"  # noqa: S105 - a file name
 EXTERNAL_SERVICE_TIMEOUT = 3.0  # Seconds without a reply from an external service before a local one is started.
 LOCAL_SERVICE_TIMEOUT = 10.0
 """Seconds without a reply after which a local service that has replied before is killed and restarted."""
@@ -116,7 +118,7 @@ class ControlPlane:
 
         The message is empty unless this launcher runs the monitor service.
         """
-        return read_dashboard_message(self._logs) if self._services["monitor"].ours else ("", False)
+        return read_dashboard_message(self._logs, self.endpoint) if self._services["monitor"].ours else ("", False)
 
     def use(self, endpoint: Endpoint) -> None:
         """Select an existing NATS broker instead of starting one."""
@@ -213,6 +215,9 @@ class ControlPlane:
             env[JOB] = self.directory.name
         if name == "monitor":
             self._dashboard_port_file.unlink(missing_ok=True)
+            if isinstance(self.directory, JobDirectory):
+                # A page that stayed open has sent the previous token to any process that took over the port.
+                (self._logs.path / TOKEN_FILE).unlink(missing_ok=True)
             env[_PORT_FILE] = str(self._dashboard_port_file)
             env[_TOKEN_FILE] = str(self._logs.path / TOKEN_FILE)
             env["REKNIT_HOME"] = str(self._logs.home)  # The monitor reads the workers' log files from there.
@@ -336,7 +341,7 @@ class ControlPlane:
             self._broker.kill()
 
 
-def read_dashboard_message(directory: ControlDirectory) -> tuple[str, bool]:
+def read_dashboard_message(directory: ControlDirectory, endpoint: Endpoint | None) -> tuple[str, bool]:
     """Return a message with the dashboard's URL or error, and whether the dashboard is available.
 
     The message is empty until the monitor service has started.
@@ -345,8 +350,12 @@ def read_dashboard_message(directory: ControlDirectory) -> tuple[str, bool]:
         content = (directory.path / DASHBOARD_PORT_FILE).read_text().strip()
     except OSError:
         return "", False
-    return (
-        (f"dashboard: http://{join(loopback(), int(content))}/", True)
-        if content.isdecimal()
-        else (f"dashboard unavailable: {content}", False)
+    if not content.isdecimal():
+        return f"dashboard unavailable: {content}", False
+    url = with_token(
+        f"http://{join(loopback(), int(content))}/",
+        read_token(directory.path / TOKEN_FILE),
+        on_terminal=output.is_terminal(sys.stderr),
+        secured=endpoint is None or bool(endpoint.key),
     )
+    return f"dashboard: {url}", True

@@ -6,14 +6,14 @@ import asyncio
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.request
 from pathlib import Path
-from urllib.error import HTTPError, URLError
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 from reknit.config import child_process_env
 from reknit.config.address import join
@@ -21,9 +21,12 @@ from reknit.config.address_family import loopback
 from reknit.config.settings import Settings
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.runtime.prctl import with_parent_death_signal
+from reknit.security.dashboard_token import view_token
 
 from . import output
+from .dashboard_url import read_token, with_token
 from .job_reader import JobReader, open_job
+from .local_addresses import WILDCARDS, is_loopback
 
 _STARTUP_TIMEOUT = 1800.0  # Seconds allowed for replaying the event log, which can span months.
 _NOTICE_DELAY = 3.0  # Seconds after which the user is informed that the replay is still running.
@@ -59,28 +62,38 @@ async def _find(settings: Settings, directory: Path) -> subprocess.Popen[bytes] 
             return None
         process = _serve(reader, directory)
         port = await _port(process, directory / "port")
-        _print_url(f"http://{join(loopback(), port)}", str(directory / "token"), reader)
+        _print_url(f"http://{join(loopback(), port)}", directory / "token", reader)
         return process
 
 
-async def _find_monitor(reader: JobReader) -> tuple[str, str] | None:
+async def _find_monitor(reader: JobReader) -> tuple[str, Path] | None:
     """Return the address and token file of a reachable monitor service that knows the job, or None."""
     if not reader.live:
         return None
     try:
         about = json.loads(await reader.bus.request("monitor", "ping", timeout=1.0))
         address = str(about["http"])
-        await asyncio.to_thread(_probe, f"{address}/runs?{urlencode({'job': reader.job})}")
-    except HTTPError as error:
-        if error.code != 401 or not os.access(about.get("token_file", ""), os.R_OK):
+        token_file = Path(about["token_file"])
+        token = read_token(token_file)
+        if token is None or not _leads_to_monitor(address, about["hostname"]):
             return None
-    except (ControlPlaneUnreachable, URLError, OSError, KeyError, ValueError):
-        return None  # No monitor is running, or it listens only on another machine's loopback address.
-    return address, str(about.get("token_file", ""))
+        await asyncio.to_thread(_probe, f"{address}/runs?{urlencode({'job': reader.job})}", token)
+    except (ControlPlaneUnreachable, OSError, KeyError, ValueError):
+        return None
+    return address, token_file
 
 
-def _probe(url: str) -> None:
-    with urllib.request.urlopen(url, timeout=2.0) as response:  # noqa: S310 - the URL comes from the monitor service
+def _leads_to_monitor(address: str, hostname: str) -> bool:
+    """Return False for a local address of another machine. On this machine, any user could listen on that port."""
+    host = urlsplit(address).hostname or ""
+    is_local = host in WILDCARDS or is_loopback(host)
+    return hostname == socket.gethostname() or not is_local
+
+
+def _probe(url: str, token: str) -> None:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # A proxy must not receive the token.
+    opener.addheaders = [("Authorization", f"Bearer {view_token(token)}")]
+    with opener.open(url, timeout=2.0) as response:
         response.read()
 
 
@@ -118,12 +131,9 @@ async def _port(process: subprocess.Popen[bytes], file: Path) -> int:
     raise ControlPlaneUnreachable("failed to start the dashboard: its server exited or timed out")
 
 
-def _print_url(address: str, token_file: str, reader: JobReader) -> None:
+def _print_url(address: str, token_file: Path, reader: JobReader) -> None:
     url = f"{address}/?{urlencode({'job': reader.job})}"
-    if reader.endpoint.key:  # Keep the token out of the URL, because URLs are shared and stay in the browser's history.
-        shown = Path(token_file).read_text().strip() if output.is_terminal(sys.stderr) else f"see {token_file}"
-        output.note(f"dashboard token: {shown}")
-    elif token_file and output.is_terminal(sys.stdout) and os.access(token_file, os.R_OK):
-        # Browsers do not send the fragment to the server, so the token appears in no log.
-        url += f"#token={Path(token_file).read_text().strip()}"
-    output.data(url)
+    on_terminal = output.is_terminal(sys.stdout)
+    if not on_terminal:
+        output.note(f"the token that controls the job is printed only on a terminal; it is in {token_file}")
+    output.data(with_token(url, read_token(token_file), on_terminal=on_terminal, secured=bool(reader.endpoint.key)))

@@ -13,6 +13,8 @@ from reknit.config.address_family import loopback
 from reknit.config.value_types import MAX_NODE
 from reknit.runtime.errors import UsageError
 
+WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are recognized, not bound
+
 
 def route_to(url: str) -> str:
     """Return this machine's address on the route to a broker, which other clients of that broker can reach.

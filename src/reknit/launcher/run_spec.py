@@ -32,13 +32,12 @@ from reknit.runtime.errors import Unauthorized, UsageError
 from reknit.security.key_file import Key, key_path, read_key
 
 from . import broker_lookup, output, process_supervisor
-from .local_addresses import check_host, is_loopback, node_name
+from .local_addresses import WILDCARDS, check_host, is_loopback, node_name
 from .preflight import check_checkpoint_dir, check_data_dir, count_workers
 from .rendezvous import RendezvousRole, derive
 from .torchrun_flags import TorchrunConfig, name_from
 from .user_script import Script
 
-_WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are rejected, not bound
 AGENT = "agent"
 _MAX_ENV_BYTES = 100_000
 """Size in bytes above which the agent's context is passed in a file. Linux limits a variable to 128 KiB."""
@@ -192,7 +191,7 @@ def build_launch_spec(
 def check_node_address(host: str) -> None:
     """Raise `UsageError` unless this machine can listen on `host`, and other machines can use it as an address."""
     check_host(host)
-    if host in _WILDCARDS:
+    if host in WILDCARDS:
         raise UsageError(
             f"invalid --host {host}: other machines cannot connect to a wildcard address",
             hint="set --host to one of this machine's own addresses (`hostname -I` lists them)",

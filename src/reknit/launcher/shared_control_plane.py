@@ -91,7 +91,7 @@ def _background(directory: ControlDirectory, host: str, control_settings: Contro
             output.note(
                 f"started the broker at {endpoint.url if endpoint else '?'} and the services {', '.join(services)}"
             )
-            dashboard, available = read_dashboard_message(directory)
+            dashboard, available = read_dashboard_message(directory, endpoint)
             if dashboard:
                 (output.note if available else output.warn)(dashboard)
             return 0

@@ -68,7 +68,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
     script = sandbox.script("train.py", SCRIPT)
     run = sandbox.start("run", "--ring", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script))
     run.until("http://", 120.0)
-    address = re.search(r"(http://\S+)", run.shown)
+    address = re.search(r"(http://\S+)#token=", run.shown)
     assert address is not None
     token = (sandbox.home / "jobs" / "seen" / "monitor.token").read_text().strip()
     with chromium() as driver:

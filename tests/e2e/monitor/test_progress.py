@@ -113,7 +113,8 @@ def test_job_with_state_shows_its_progress_without_storing_events(sandbox: Sandb
     later = progress_when(sandbox, lambda p: p["metrics"]["position"] > step + 300)
     assert len(stored_events()) == len(before) > 0
 
-    charts = httpx.get(f"{url}charts", params={"job": "t"}).json()
+    token = re.findall(r"#token=(\S+)", run.shown)[0]
+    charts = httpx.get(f"{url}charts", params={"job": "t"}, headers={"Authorization": f"Bearer {token}"}).json()
     assert set(charts["loss"]["mean"]) == {0.5}
     assert charts["logged"]["position"]["mean"] == charts["logged"]["position"]["step"]
     assert len(charts["step_seconds"]["mean"]) > 1

@@ -25,6 +25,7 @@ from reknit.links import peer_authentication
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_authentication import Hello, Refused
 from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
+from reknit.security.dashboard_token import view_token
 from reknit.security.key_file import Key, read_key
 from support.agents import until
 from support.buses import joined
@@ -144,13 +145,12 @@ def test_recorded_sessions_are_encrypted_and_cannot_be_replayed(job: SecuredJob)
 def test_dashboard_rejects_requests_without_the_token_or_from_other_sites(job: SecuredJob) -> None:
     with job.dashboard() as (client, token):
         bearer = {"authorization": f"Bearer {token}"}
-        for path in (*DASHBOARD_PATHS, "/stream", "/output", "/login", f"/runs?token={token}"):
+        for path in (*DASHBOARD_PATHS, "/stream", "/output", "/report", f"/runs?token={token}"):
             for headers in ({}, {"authorization": "Bearer x"}, bearer | {"sec-fetch-site": "same-site"}):
                 assert client.get(path, headers=headers).status_code == 401
         assert client.get("/page/%2e%2e/runs").status_code == 404
-        client.get("/login", headers=bearer)
+        client.headers.update(bearer)
         assert client.get("/runs").is_success
-        assert client.post("/ask", json={}).status_code == 401  # The cookie grants read access only.
         assert client.get("/runs", headers={"sec-fetch-site": "cross-site"}).status_code == 401
 
 
@@ -165,8 +165,8 @@ def test_rejected_peers_do_not_disturb_the_ring(job: SecuredJob) -> None:
 def test_job_leaks_no_secret(job: SecuredJob) -> None:
     sandbox = job.sandbox
     with job.dashboard() as (client, token):
-        cookie = client.get("/login", headers={"authorization": f"Bearer {token}"}).headers["set-cookie"]
-        dashboard = cookie + "".join(client.get(path).raise_for_status().text for path in DASHBOARD_PATHS)
+        client.headers["authorization"] = f"Bearer {token}"
+        dashboard = "".join(client.get(path).raise_for_status().text for path in DASHBOARD_PATHS)
     events, processes, violations = job.events(), sandbox.processes(), permission_violations(sandbox.home)
     environments = b"".join(Path(f"/proc/{pid}/environ").read_bytes() for pid in processes)
     sandbox.call("stop", f"--job={JOB}")
@@ -185,6 +185,7 @@ def test_job_leaks_no_secret(job: SecuredJob) -> None:
     private_key_line, signing_keys = credentials.identity.splitlines()[-3], credentials.signing.values()
     texts = (
         token,
+        view_token(token),
         key.secret,
         credentials.gossip,
         private_key_line,

@@ -130,6 +130,10 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(endpoint: Endp
                 assert 'reknit_step{job_name="j"} 3.0' in (await http.get("/metrics")).text
                 library = await http.get("/page/vendor/uPlot.esm.js")
                 assert library.headers["content-type"].startswith("text/javascript")
+                assert (await http.get("/stream?job=j")).status_code == 401
+                token_file = Path(reply["token_file"])
+                assert token_file.stat().st_mode & 0o077 == 0
+                http.headers["Authorization"] = f"Bearer {token_file.read_text().strip()}"
                 assert (await http.get("/else")).status_code == 404
                 async with http.stream("GET", "/stream?job=j") as stream:
                     updates = server_sent_events(stream)

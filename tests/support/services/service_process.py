@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
 import subprocess
 import sys
+import tempfile
 from types import TracebackType
 from typing import Any, Self
 
@@ -25,9 +27,11 @@ class ServiceProcess:
     def __init__(self, name: str, endpoint: Endpoint, **env: str) -> None:
         self.name = name
         self._env = os.environ | {ENDPOINT: to_env(endpoint), "REKNIT_LOG_LEVEL": "info"} | env
+        self._cleanup = contextlib.ExitStack()
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:
+        self._env.setdefault("REKNIT_HOME", self._cleanup.enter_context(tempfile.TemporaryDirectory()))
         self.start()
         return self
 
@@ -35,6 +39,7 @@ class ServiceProcess:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.kill()
+        self._cleanup.close()
 
     @property
     def pid(self) -> int:

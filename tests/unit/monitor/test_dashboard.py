@@ -24,9 +24,11 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.sampling.micro_batch_assignment import split
+from reknit.security.dashboard_token import view_token
 from reknit.service_runner.reducer_types import ReducerInput, Tick
+from reknit.services.monitor.dashboard.access import AccessPolicy
 from reknit.services.monitor.dashboard.event_stream import UPDATE_INTERVAL, JobStream, patch
-from reknit.services.monitor.dashboard.routes import Jobs
+from reknit.services.monitor.dashboard.routes import Jobs, routes
 from reknit.services.monitor.dashboard.server import application
 from reknit.services.monitor.dashboard.snapshot import snapshot
 from reknit.services.monitor.decide import decide
@@ -36,6 +38,7 @@ from reknit.status.status import Status, Worker
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
 
+POLICY = AccessPolicy("secret", ("here",))
 TOKEN = {"Authorization": "Bearer secret"}
 VALUES = st.recursive(
     st.integers(0, 3) | st.sampled_from(["", "x"]) | st.lists(st.integers(0, 2), max_size=2),
@@ -144,11 +147,20 @@ def http(published: list[Event]) -> httpx.AsyncClient:
     async def output(_view: View, worker: str) -> str:
         return f"output of {worker}"
 
-    jobs = Jobs(views=lambda: {"j": view}, clock=lambda: 20.0, token="secret", publish=publish, output=output)
+    jobs = Jobs(views=lambda: {"j": view}, clock=lambda: 20.0, publish=publish, output=output)
     return httpx.AsyncClient(
-        transport=httpx.ASGITransport(application(jobs, MetricsCollector(jobs.views, jobs.clock), lambda: True)),
+        transport=httpx.ASGITransport(
+            application(jobs, MetricsCollector(jobs.views, jobs.clock), lambda: True, POLICY)
+        ),
         base_url="http://here",
     )
+
+
+async def test_only_static_files_are_served_without_a_token(http: httpx.AsyncClient) -> None:
+    for path in {route.path for route in routes(Jobs(dict, float))} - {"/", "/page/{name:path}"}:
+        assert (await http.get(path)).status_code == 401, path
+    assert (await http.get("/page/%2e%2e/report")).status_code == 404
+    assert (await http.get("/", headers={"Host": "evil.example"})).status_code == 403
 
 
 async def test_actions_require_token_and_same_origin(http: httpx.AsyncClient, published: list[Event]) -> None:
@@ -181,6 +193,7 @@ async def test_invalid_action_returns_error_with_hint(http: httpx.AsyncClient, p
 
 
 async def test_charts_and_changes_are_served_as_columns(http: httpx.AsyncClient) -> None:
+    http.headers["Authorization"] = f"Bearer {view_token('secret')}"
     charts = (await http.get("/charts?job=j&most=100")).json()
     assert charts["loss"] == {"time": [104.0], "step": [5], "mean": [0.5]}
     assert charts["workers"]["mean"] == [2.0]
@@ -189,7 +202,7 @@ async def test_charts_and_changes_are_served_as_columns(http: httpx.AsyncClient)
     assert (await http.get("/runs?job=j")).json() == {"r1": charts["loss"]}
     assert (await http.get("/charts?job=j&since=x")).status_code == 400
     assert (await http.get("/charts?job=k")).status_code == 404
-    assert (await http.get("/page/../app.py")).status_code == 404
+    assert (await http.get("/page/../app.py", headers=TOKEN)).status_code == 404
 
 
 def test_snapshot_awaits_no_worker_when_paused_job_has_no_processes() -> None:

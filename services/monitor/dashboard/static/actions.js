@@ -2,30 +2,26 @@
 
 import { $, count, make, number } from "./elements.js";
 import { job, on } from "./job_state.js";
+import { fetchWithToken, saveToken, tokenOf } from "./token.js";
 
-const TOKEN_KEY = "reknit token"; // The key in sessionStorage, which is private to this tab.
-
-// `reknit dashboard` puts the token in the URL fragment, which browsers never send to a server.
-const linkToken = new URLSearchParams(location.hash.slice(1)).get("token");
-if (linkToken) {
-  sessionStorage.setItem(TOKEN_KEY, linkToken);
-  history.replaceState(null, "", location.pathname + location.search);
-}
-
-/** Send a request with the access token, prompting for it if necessary. Return the response, or null if the user cancels. */
-export async function withToken(request) {
-  for (;;) {
-    const token = sessionStorage.getItem(TOKEN_KEY);
-    const response = token ? await request(token) : null;
-    if (response && response.status !== 401) return response;
+/** Like `fetch`, but prompt for the access token if the saved one is not sufficient. Return null if the user cancels. */
+export async function fetchOrPrompt(url, options) {
+  let response = await fetchWithToken(url, options);
+  let reason = "This needs the dashboard's access token. The URL in a job's log only permits viewing.";
+  while (response.status === 401) {
     const values = await dialog("Access token required", [
-      make("p", {}, response ? "The token was rejected. The monitor may have restarted with a different token." : "The token is required to control a job, read worker output, or view a secured cluster."),
-      make("p", {}, "To print the token, run ", make("code", {}, "reknit dashboard"), " on the monitor's machine."),
-      make("label", {}, "Token", make("input", { type: "password", name: "token", required: "", autocomplete: "off" })),
+      make("p", {}, reason),
+      make("p", {}, "To print a URL with the token, run ", make("code", {}, "reknit dashboard"), " in a terminal on the monitor's machine."),
+      make("label", {}, "Token or URL", make("input", { type: "password", name: "token", required: "", pattern: "[ -~]+", autocomplete: "off" })),
     ], "Continue");
     if (!values) return null;
-    sessionStorage.setItem(TOKEN_KEY, values.get("token").trim());
+    const entered = values.get("token").trim();
+    const token = tokenOf(entered) ?? entered;
+    response = await fetchWithToken(url, options, token);
+    if (response.status !== 401) saveToken(token); // A mistake must not replace a token that permits viewing.
+    reason = "The token was rejected. The monitor may have restarted with a different token.";
   }
+  return response;
 }
 
 /** Show a modal dialog. Resolve to its form data, or to null if the user cancels. */
@@ -40,9 +36,9 @@ function dialog(title, parts, confirmLabel, danger = false) {
 }
 
 async function submit(body) {
-  const response = await withToken(token => fetch("ask", {
-    method: "POST", headers: { Authorization: `Bearer ${token}`, "Content-Type": "application/json" }, body: JSON.stringify({ job: job.job, ...body }),
-  }));
+  const response = await fetchOrPrompt("ask", {
+    method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify({ job: job.job, ...body }),
+  });
   if (!response) return;
   const result = await response.json().catch(() => ({ error: `The monitor returned HTTP status ${response.status}.` }));
   if (result.error) await dialog("Request failed", [make("p", {}, result.error), result.hint ? make("p", { class: "soft" }, result.hint) : ""], "OK");

@@ -1,9 +1,11 @@
 // The browser's copy of the job's state, which the monitor streams as one snapshot followed by patches.
 
+import { fetchWithToken } from "./token.js";
+
 export const job = {}; // See services/monitor/dashboard/snapshot.py for the fields.
 const subscribers = [];
 const RETRY_DELAY = 3000; // Milliseconds.
-let source = null, changed = new Set(), frameRequest = 0, receivedAt = 0, retryTimer = 0;
+let controller = null, changed = new Set(), frameRequest = 0, receivedAt = 0, retryTimer = 0;
 
 /** Call `draw` whenever one of these top-level fields of the job changes. */
 export function on(parts, draw) {
@@ -31,36 +33,54 @@ function scheduleRender() {
   });
 }
 
-/** Stream the named job, or the latest one if `name` is empty. `onConnection(connected, refused)` reports the connection's state. */
-export function connect(name, onConnection) {
+/** Yield the type and data of each server-sent event. EventSource cannot be used, because it cannot send the token. */
+async function* events(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let incomplete = "";
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const messages = (incomplete + chunk.value).split("\n\n");
+    incomplete = messages.pop();
+    for (const message of messages) {
+      const match = /^event: (\w+)\ndata: (.*)$/s.exec(message); // Keep-alive comments do not match.
+      if (match) yield match.slice(1);
+    }
+  }
+}
+
+function update(type, text) {
+  if (!frameRequest) receivedAt = performance.now();
+  const data = JSON.parse(text);
+  if (type === "whole") for (const part of Object.keys(job)) { delete job[part]; changed.add(part); }
+  merge(job, data);
+  for (const part of Object.keys(data)) changed.add(part);
+  scheduleRender();
+}
+
+/** Stream the named job, or the latest one if `name` is empty. `onConnection` receives "connected", "lost" or "unauthorized". */
+export async function connect(name, onConnection) {
   clearTimeout(retryTimer);
-  source?.close();
-  source = new EventSource("stream" + (name ? `?job=${encodeURIComponent(name)}` : ""));
-  source.addEventListener("whole", event => {
-    receivedAt = performance.now();
-    const whole = JSON.parse(event.data);
-    for (const part of Object.keys(job)) if (!(part in whole)) { delete job[part]; changed.add(part); }
-    for (const part of Object.keys(whole)) { job[part] = whole[part]; changed.add(part); }
-    onConnection(true);
-    scheduleRender();
-  });
-  source.addEventListener("patch", event => {
-    if (!frameRequest) receivedAt = performance.now();
-    const patch = JSON.parse(event.data);
-    merge(job, patch);
-    for (const part of Object.keys(patch)) changed.add(part);
-    scheduleRender();
-  });
-  source.onerror = () => {
-    onConnection(false, source.readyState === EventSource.CLOSED);
-    // EventSource reconnects by itself after a network error, but not after an HTTP error, as from a monitor that is still starting.
-    if (source.readyState === EventSource.CLOSED) retryTimer = setTimeout(() => connect(name, onConnection), RETRY_DELAY);
-  };
+  controller?.abort();
+  controller = new AbortController();
+  const { signal } = controller;
+  try {
+    const response = await fetchWithToken(`stream?${new URLSearchParams({ job: name })}`, { signal });
+    if (response.status === 401) return onConnection("unauthorized");
+    for await (const [type, text] of events(response)) {
+      if (signal.aborted) return;
+      update(type, text);
+      if (type === "whole") onConnection("connected");
+    }
+  } catch (error) {
+    if (!signal.aborted) console.warn("The stream of updates failed:", error);
+  }
+  if (signal.aborted) return;
+  onConnection("lost");
+  retryTimer = setTimeout(() => connect(name, onConnection), RETRY_DELAY);
 }
 
 /** Fetch JSON data about the current job from the monitor. */
 export async function fetchJson(path, parameters = {}) {
-  const response = await fetch(`${path}?${new URLSearchParams({ job: job.job, ...parameters })}`);
+  const response = await fetchWithToken(`${path}?${new URLSearchParams({ job: job.job, ...parameters })}`);
   if (!response.ok) throw new Error(await response.text());
   return response.json();
 }

@@ -6,7 +6,7 @@ import "./report.js";
 import "./ring.js";
 import "./timeline.js";
 import "./workers.js";
-import { withToken } from "./actions.js";
+import { fetchOrPrompt } from "./actions.js";
 import { $, bytes, syncChildren, make, number, setText, seconds, short } from "./elements.js";
 import { job, connect, on } from "./job_state.js";
 
@@ -56,19 +56,15 @@ function stats() {
   $("progress").hidden = !steps && !leases.length;
 }
 
-let loginPending = false;
-
-/** Prompt for the access token if the cluster is secured, where viewing also requires it. */
-async function login() {
-  if (loginPending || (await fetch("login")).status !== 401) return;
-  loginPending = true;
-  const response = await withToken(token => fetch("login", { headers: { Authorization: `Bearer ${token}` } })).finally(() => loginPending = false);
-  if (response) connect(new URLSearchParams(location.search).get("job") ?? "", connection);
-}
-
-function connection(connected, refused) {
-  if (refused) login().catch(() => {}); // The next attempt to connect also retries the login.
-  setText($("connection"), connected ? "" : "The monitor is not responding. Reconnecting; the data shown may be outdated.");
+async function connection(state) {
+  setText($("connection"), {
+    connected: "",
+    lost: "The monitor is not responding. Reconnecting; the data shown may be outdated.",
+    unauthorized: "The access token is required. Open the URL that reknit dashboard prints.",
+  }[state]);
+  if (state !== "unauthorized") return;
+  const canceled = await fetchOrPrompt("runs").then(response => !response, () => false);
+  if (!canceled) connect(new URLSearchParams(location.search).get("job") ?? "", connection);
 }
 
 $("jobs").addEventListener("change", event => {

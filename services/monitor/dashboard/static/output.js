@@ -1,6 +1,6 @@
 // Displays the latest output of a worker, which the monitor fetches from the worker's agent.
 
-import { withToken } from "./actions.js";
+import { fetchOrPrompt } from "./actions.js";
 import { $, make } from "./elements.js";
 import { job, on } from "./job_state.js";
 
@@ -21,7 +21,7 @@ export function output(name) {
 }
 
 async function read(name) {
-  const response = await withToken(token => fetch(`output?${new URLSearchParams({ job: job.job, worker: name })}`, { headers: { Authorization: `Bearer ${token}` } }));
+  const response = await fetchOrPrompt(`output?${new URLSearchParams({ job: job.job, worker: name })}`);
   if (worker !== name) return;
   const lines = $("output").querySelector("pre");
   const text = response ? await response.text() : "Worker output requires the access token. Run reknit dashboard to get a link that includes it.";

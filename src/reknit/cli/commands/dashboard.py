@@ -13,6 +13,7 @@ def dashboard(*, job: options.JobFlag = None, nats: options.NatsFlag = None) -> 
     """Print the URL of a job's dashboard.
 
     If the run has finished, this command serves the dashboard from the event log until Ctrl-C. On a terminal, the URL
-    includes the token that lets the dashboard control the job. In a secured cluster, the token is printed separately.
+    includes the access token, which can also control the job. In a pipe or a file, it includes a token that only
+    permits viewing, or no token in a secured cluster.
     """
     return open_dashboard(options.settings(job=job, nats=nats))
