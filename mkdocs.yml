@@ -128,6 +128,7 @@ nav:
       - design/reproducibility.md
       - design/membership.md
       - design/event-log.md
+      - design/state-directory.md
       - design/shards.md
       - design/checkpoints.md
       - design/monitor.md

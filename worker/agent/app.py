@@ -15,6 +15,7 @@ import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from multiprocessing.context import ForkServerProcess
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -78,18 +79,19 @@ from .decision.state import (
 from .forkserver import Forkserver
 from .gossip_transport import GossipTransport
 from .health_check import HealthCheck
-from .node_resources import Disk, available_memory, measure_resources, worker_capacity
+from .node_resources import available_memory, measure_resources, worker_capacity
 from .orphans import OrphanKiller
-from .output import Console, Log, SeenTracebacks
+from .output import Console, SeenTracebacks
 from .ranks import RankProcess, Ranks
 from .snapshot_store import SnapshotStore
 from .standbys import Host, Role, Standbys
 from .tracing import TracingPublisher
+from .worker_logs import WorkerLogs
 from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerProcess, worker_spec
 
 _OBSERVE_SECONDS = 1.0
 """Seconds between two scans of the process table and of the node's free resources."""
-_MEASURE_DISK_SECONDS = 5.0  # Each measurement starts a thread.
+_MEASURE_DISK_SECONDS = 5.0
 _PREPARING_STANDBY_CHECK = 0.25
 _STANDBY_CHECK = 1.0
 _FLUSH_SECONDS = 5.0
@@ -111,8 +113,9 @@ class Agent:
         self._subscribed: set[str] = set()
         self._orphan_killer = OrphanKiller()
         self._health_check = HealthCheck(context.health_check, context.health_check_timeout)
-        self._disk = Disk(context.log_dir)
-        self._resources = measure_resources((), self._disk, context.memory_bytes)
+        self._logs = WorkerLogs(Path(context.log_dir) if context.log_dir else None, context.log_bytes or None)
+        self._state_directory_problem: str | None = None
+        self._resources = measure_resources((), context.memory_bytes)
         self._snapshots = SnapshotStore(context)
         self._liveness_locks = LivenessLocks(self._report)
         self._publisher = TracingPublisher(context.node, context.run)
@@ -200,11 +203,13 @@ class Agent:
                 endpoints.serve_probes(context.host, context.health_port, lambda: self._state, self._report)
             )
         await self._ranks.find_cpus()
+        if context.mode != "ring":
+            await self._ranks.create_log_directory()
         bus = await Bus.connect(context.endpoint, source=f"agent/{context.node}")
         self._bus = bus
         await endpoints.check_name_is_free(bus, context.job, context.node, self._report)
         await endpoints.serve_name(bus, context.job, context.node, context.host, self._is_leaving)
-        await endpoints.serve_output(bus, context.job, context.node, context.log_dir)
+        await endpoints.serve_output(bus, context.job, context.node, self._logs)
         if problem := liveness_lock.unsupported_reason():
             self._liveness_locks.missing(problem)
         if problem := await self._gossip.open(context.host):
@@ -351,17 +356,24 @@ class Agent:
             }
             self._dispatch(Ticked(time.monotonic(), samples))
             if count % round(_MEASURE_DISK_SECONDS / interval) == 1:
-                self._disk.refresh()
+                self._logs.refresh()
+            self._report_state_directory()
             if count % round(_OBSERVE_SECONDS / interval) == 1:
                 self._orphan_killer.observe(self._pids(), self._forkserver.guard)
-                self._resources = measure_resources(self._pids().values(), self._disk, self._context.memory_bytes)
-            self._gossip.use_key(self._context.endpoint.key, self._context.job)
+                self._resources = measure_resources(self._pids().values(), self._context.memory_bytes)
+            self._gossip.use_key(self._context.endpoint.key, self._context.job, wait=False)
             self._process_states = {worker: sample.letter for worker, sample in samples.items()}
             if message := contact.poll(bus.connected, time.monotonic()):
                 self._report(message)
             if not self._event_cache.over and (message := self._deaths.poll(self._event_cache.world)):
                 self._report(message)
             await self._send_heartbeat(bus)
+
+    def _report_state_directory(self) -> None:
+        problem = self._logs.problem
+        if (problem is None) != (self._state_directory_problem is None):
+            self._report(problem or "the state directory works again")
+        self._state_directory_problem = problem
 
     async def _maintain_standbys(self) -> None:
         """Keep the standbys up to date. This is not part of a tick, because a fork may wait for an import of torch."""
@@ -411,6 +423,8 @@ class Agent:
             rss=self._process.memory_info().rss,
             cpu_seconds=time.process_time(),
             **self._resources,
+            disk_free=self._logs.free_bytes or 0,
+            state_directory_problem=self._state_directory_problem,
             bandwidth=self._bandwidth.measured,
             **self._gossip.report(),
             **self._snapshots.heartbeat_fields(),
@@ -581,16 +595,15 @@ class Agent:
                 self._dispatch(ForkFailed(worker, f"{type(error).__name__}: {error}", time.monotonic()))
                 return
         handle, line = process.handle, process.line
-        log = Log(self._context.log_dir, worker, self._context.log_bytes)
-        log.write(f"--- {worker}, incarnation {incarnation}, pid {handle.pid} ---\n".encode())
+        self._logs.write(worker, f"--- {worker}, incarnation {incarnation}, pid {handle.pid} ---\n".encode())
         running = WorkerProcess(
-            worker, handle, ExitWatcher(line, handle.pid), log, display=self._display, seen=self._seen
+            worker, handle, ExitWatcher(line, handle.pid), self._logs, display=self._display, seen=self._seen
         )
         running.oom_kills = oom_kills
         self._running[worker], self._forked[worker] = running, process
         self._deaths.forked(worker, handle.pid, line)
         self._tasks.start(self._subscribe_heartbeats(worker))
-        running.hook(asyncio.get_running_loop(), lambda: self._on_exit(worker, running), self._report)
+        running.hook(asyncio.get_running_loop(), lambda: self._on_exit(worker, running))
         address = ""
         if port is not None and process.channel is not None:
             rank = RankProcess(process.channel, port, incarnation)

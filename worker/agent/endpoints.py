@@ -12,11 +12,12 @@ from http import HTTPStatus
 import msgspec
 
 from reknit.bus.bus import Bus
-from reknit.config.worker_log_tail import read_tail, service_of
+from reknit.config.worker_log_tail import service_of
 from reknit.events.subjects import valid_name
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 
 from .decision.state import State
+from .worker_logs import WorkerLogs
 
 # ---------------------------------------------------------------------------------------- Health probes (--health-port)
 # Neither probe depends on the broker. Nodes keep training during a broker outage and must not be restarted for it.
@@ -128,11 +129,11 @@ async def serve_name(bus: Bus, job: str, node: str, host: str, leaving: Callable
 # -------------------------------------------------------------------------------------- Worker output for the dashboard
 
 
-async def serve_output(bus: Bus, job: str, node: str, directory: str) -> None:
+async def serve_output(bus: Bus, job: str, node: str, logs: WorkerLogs) -> None:
     """Start replying to requests for the latest lines of a local worker's log file."""
 
     async def read_log(request: bytes) -> bytes:
         worker = valid_name(request.decode(errors="replace"), "worker")
-        return await asyncio.to_thread(read_tail, directory, worker) if directory else b""
+        return await logs.tail(worker)
 
     await bus.serve(service_of(job), node, read_log)

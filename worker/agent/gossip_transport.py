@@ -44,13 +44,13 @@ class GossipTransport(asyncio.DatagramProtocol):
         self._alarm: asyncio.TimerHandle | None = None
         self._last_warning, self._quiet_until = "", 0.0
 
-    def use_key(self, key_file: str, job: str) -> None:
+    def use_key(self, key_file: str, job: str, *, wait: bool = True) -> None:
         """Load the keys that authenticate gossip packets from a credentials file, if one is given.
 
-        The agent calls this periodically, because the credentials may be rotated.
+        The agent calls this periodically, because the credentials may be rotated. See `read_key` for `wait`.
         """
         if key_file:
-            key = read_key(key_file)
+            key = read_key(key_file, wait=wait)
             self._seal.use(*(key.for_job(one.gossip, job) for one in key.credentials))
 
     def report(self) -> dict[str, Any]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import tempfile
 import time
 from contextlib import suppress
 
+from reknit.runtime import memfd
 from reknit.status.exit_status import describe_exit_code
 
 from .decision.state import HealthChecked
@@ -29,7 +29,7 @@ class HealthCheck:
             return HealthChecked(time.monotonic(), f"timed out, and its process {self._process.pid} cannot be killed")
         try:
             # A background process of the command could keep a pipe open.
-            with tempfile.TemporaryFile() as file:
+            with os.fdopen(memfd.create("reknit-health-check"), "w+b") as file:
                 error = await self._execute(file.fileno())
                 file.seek(max(0, file.seek(0, os.SEEK_END) - _MAX_OUTPUT_BYTES))
                 output = file.read(_MAX_OUTPUT_BYTES).decode(errors="replace").strip()

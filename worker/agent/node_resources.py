@@ -1,10 +1,8 @@
-"""Measures the node's free memory, free disk space and CPU load for the agent's heartbeats."""
+"""Measures the node's free memory and CPU load for the agent's heartbeats."""
 
 from __future__ import annotations
 
 import os
-import shutil
-import threading
 from collections.abc import Collection
 from pathlib import Path
 from typing import TypedDict
@@ -22,38 +20,13 @@ class ResourceMetrics(TypedDict):
 
     load: float
     memory_free: int
-    disk_free: int
     pressure: dict[str, float]
 
 
-class Disk:
-    """Tracks the free space on the file system of a directory.
-
-    A background thread takes the measurement, so that an unresponsive file server cannot block the heartbeats.
-    """
-
-    def __init__(self, directory: str) -> None:
-        self._directory = directory or "."
-        self._thread: threading.Thread | None = None
-        self.free = 0  # Free bytes; 0 if unknown.
-
-    def refresh(self) -> None:
-        """Start measuring the free disk space in the background, unless a measurement is still running."""
-        if self._thread is None or not self._thread.is_alive():
-            self._thread = threading.Thread(target=self._measure, name="disk", daemon=True)
-            self._thread.start()
-
-    def _measure(self) -> None:
-        try:
-            self.free = shutil.disk_usage(self._directory).free
-        except OSError:
-            self.free = 0
-
-
-def measure_resources(pids: Collection[int], disk: Disk, limit: int) -> ResourceMetrics:
+def measure_resources(pids: Collection[int], limit: int) -> ResourceMetrics:
     """Measure the node's resources. `limit` is the total memory allowed for its workers in bytes, or 0 for no limit."""
     free = available_memory(pids, limit)
-    return ResourceMetrics(load=os.getloadavg()[0], memory_free=free, disk_free=disk.free, pressure=pressure())
+    return ResourceMetrics(load=os.getloadavg()[0], memory_free=free, pressure=pressure())
 
 
 def available_memory(pids: Collection[int], limit: int) -> int:

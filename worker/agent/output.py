@@ -5,22 +5,23 @@ from __future__ import annotations
 import os
 import re
 import sys
-import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
+from reknit.runtime.background_writer import BackgroundWriter
 from reknit.runtime.non_utf8_text import BYTES
+
+if TYPE_CHECKING:  # The agent imports asyncio only after it has started the forkserver.
+    from .worker_logs import WorkerLogs
 
 # ---------------------------------------------------------------------------------------------------------- The console
 # A blocked reader (Ctrl-S, a full pipe) must not delay heartbeats or training. Lines that do not fit in the buffer are
 # dropped and counted. The workers' log files still contain all lines.
 
 
-_LIMIT = 4 * 1024 * 1024
-"""Maximum number of bytes buffered for the console."""
+_MAX_QUEUED_BYTES = 16 << 20
 
 
 class Console:
@@ -28,22 +29,15 @@ class Console:
 
     def __init__(self, out: BinaryIO | None = None, err: BinaryIO | None = None) -> None:
         self._files = {False: out or sys.stdout.buffer, True: err or sys.stderr.buffer}
-        self._queue: deque[tuple[bool, bytes]] = deque()
-        self._waiting = 0
+        self._writer = BackgroundWriter("console", _MAX_QUEUED_BYTES)
         self._dropped = 0
-        self._closed = False
-        self._ready = threading.Condition()
-        self._thread = threading.Thread(target=self._write, name="display", daemon=True)
-        self._thread.start()
+        self._reported_dropped = 0
 
     def line(self, source: str, text: bytes, *, error: bool) -> None:
         """Queue one line for the console, prefixed with the name of the worker or node that produced it."""
         whole = b"[%s] %s\n" % (source.encode(), text)
-        with self._ready:
-            if self._waiting + len(whole) > _LIMIT:
-                self._dropped += 1
-                return
-            self._put(error, whole)
+        if not self._writer.offer(lambda: self._write(self._files[error], whole), len(whole)):
+            self._dropped += 1
 
     def report(self, source: str, text: str) -> None:
         """Print a message from the agent on stderr, with a prefix on each line."""
@@ -51,31 +45,14 @@ class Console:
             self.line(source, line.encode(errors=BYTES), error=True)
 
     def close(self, seconds: float) -> None:
-        """Flush the buffered console output and stop the writer thread, waiting at most `seconds`."""
-        with self._ready:
-            self._closed = True
-            self._ready.notify()
-        self._thread.join(seconds)
+        """Wait up to `seconds` for the queued output to be written."""
+        self._writer.flush(seconds)
 
-    def _put(self, error: bool, whole: bytes) -> None:
-        self._queue.append((error, whole))
-        self._waiting += len(whole)
-        self._ready.notify()
-
-    def _write(self) -> None:
-        while True:
-            with self._ready:
-                while not self._queue and not self._closed:
-                    self._ready.wait()
-                batch, self._queue = self._queue, deque()
-                self._waiting = 0
-                if self._dropped:
-                    batch.append((True, b"[reknit] %d lines not shown, see the logs\n" % self._dropped))
-                    self._dropped = 0
-                if not batch:
-                    return
-            for error, whole in batch:
-                self._write_one(self._files[error], whole)
+    def _write(self, file: BinaryIO, whole: bytes) -> None:
+        self._write_one(file, whole)
+        if unreported := self._dropped - self._reported_dropped:
+            self._reported_dropped += unreported
+            self._write_one(self._files[True], b"[reknit] %d lines not shown, see the logs\n" % unreported)
 
     def _write_one(self, file: BinaryIO, whole: bytes) -> None:
         try:
@@ -159,7 +136,7 @@ class TracebackFilter:
         return whole if self._seen.note(b"\n".join(whole)) else [error + b" (same error again; see the log)"]
 
 
-# -------------------------------------------------------------------------------------------------- Log files and pipes
+# ---------------------------------------------------------------------------------------------------------------- Pipes
 
 
 TAIL_LINES = 40
@@ -172,81 +149,24 @@ _PIPE = 1024 * 1024
 """Maximum capacity of a pipe in bytes, which bounds the unread output of a process that has exited."""
 
 
-class Log:
-    """The log file `<directory>/<worker>.log`, to which all processes of one worker ID append.
-
-    The file is rotated to `.1` when it reaches `max_bytes`; 0 disables rotation. If `directory` is empty, output is
-    discarded.
-    """
-
-    def __init__(self, directory: str, worker: str, max_bytes: int = 0) -> None:
-        self._max_bytes = max_bytes
-        self._size = 0
-        self.path = str(Path(directory) / f"{worker}.log") if directory else ""
-        self._problem = ""
-        self._reported = False
-        self._file: int | None = None
-        if self.path:
-            try:
-                Path(directory).mkdir(0o700, parents=True, exist_ok=True)
-                self._open()
-            except OSError as error:
-                self._problem = f"failed to open log file {self.path}: {error}"
-
-    def pop_error(self) -> str:
-        """Return the first error from writing the log file, or an empty string if there is none or it was reported."""
-        if self._reported or not self._problem:
-            return ""
-        self._reported = True
-        return self._problem
-
-    def write(self, data: bytes) -> None:
-        """Append data to the log file. Errors such as a full disk are not raised; `pop_error` reports them."""
-        if self._max_bytes and self._size + len(data) > self._max_bytes:
-            self._rotate()
-        self._size += len(data)
-        while self._file is not None and data:
-            try:
-                data = data[os.write(self._file, data) :]
-            except OSError as error:
-                self._problem = self._problem or f"log file {self.path} is incomplete: {error}"
-                return
-
-    def _open(self) -> None:
-        self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        self._size = os.fstat(self._file).st_size
-
-    def _rotate(self) -> None:
-        """Rotate the log file, replacing the previous backup. If that fails, the file keeps growing."""
-        self._size = 0
-        if self._file is None:
-            return
-        try:
-            Path(self.path).replace(f"{self.path}.1")
-            os.close(self._file)
-            self._file = None
-            self._open()
-        except OSError as error:
-            self._problem = self._problem or f"failed to rotate log file {self.path}: {error}"
-
-    def close(self) -> None:
-        """Close the log file."""
-        if self._file is not None:
-            os.close(self._file)
-            self._file = None
-
-
 class Output:
     """Reads one output stream of a worker process from a non-blocking pipe."""
 
     def __init__(
-        self, fd: int, source: str, log: Log, display: Console, *, error: bool, seen: SeenTracebacks | None = None
+        self,
+        fd: int,
+        source: str,
+        logs: WorkerLogs,
+        display: Console,
+        *,
+        error: bool,
+        seen: SeenTracebacks | None = None,
     ) -> None:
         self.fd = fd
         self.ended = False
         self.forward: Callable[[bytes], None] | None = None
         """If set, a callback that receives the worker's output instead of the console, and `b""` at EOF."""
-        self._source, self._log, self._display, self._error = source, log, display, error
+        self._source, self._logs, self._display, self._error = source, logs, display, error
         self._rest = b""
         self._tracebacks = TracebackFilter(seen if seen is not None else SeenTracebacks())
         self._tail: deque[bytes] = deque(maxlen=TAIL_LINES)
@@ -274,7 +194,7 @@ class Output:
                 self._end()
                 return
             taken += len(data)
-            self._log.write(data)
+            self._logs.write(self._source, data)
             if self.forward is not None:
                 self.forward(data)
             self._split(data)

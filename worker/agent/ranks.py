@@ -10,6 +10,7 @@ import dataclasses
 import os
 import signal
 import socket
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -33,6 +34,7 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
+from reknit.runtime import _stdlib_compat
 from reknit.worker.process import agent_channel, step_counter
 from reknit.worker.process.agent_channel import Progress
 from reknit.worker.restart import numa_binding, output
@@ -115,7 +117,8 @@ class Ranks:
         self._resume_tests: dict[str, agent_channel.ResumeTest] = {}  # By worker.
         self._master_port: socket.socket | None = None
         self._console = context.ranks.console or (0, 1, 2)
-        self._logs = output.LogDirectory(context.ranks.log_dir or context.log_dir or os.devnull, context.ranks.run_id)
+        self._log_directory: Path | None = None
+        self._log_directory_error: OSError | None = None
         self._writer = output.Writer()
         self._cpus: list[tuple[int, ...]] = []  # By GPU.
         self._warnings: set[str] = set()  # Every rank of every attempt sends the same ones.
@@ -138,6 +141,34 @@ class Ranks:
         """Determine the CPUs of each local rank, if ``--numa-binding`` is set. Raises ``UsageError`` on failure."""
         if self._options.numa_binding != "off":
             self._cpus = await numa_binding.find_cpus(self._options.numa_binding)
+
+    async def create_log_directory(self) -> None:
+        """Create the directory for the ranks' error files and redirected output. As in torchrun, it defaults to TMPDIR.
+
+        A failure is reported when the ranks start, so that the job's other nodes see it.
+        """
+        options = self._options
+        if options.log_dir == os.devnull:
+            return
+        is_redirected = any(options.redirects.values()) or any(options.tee.values())
+        # The agent removes its own temporary directory when it exits, but redirected output must remain.
+        default = tempfile.gettempdir() if is_redirected else _stdlib_compat.temp_dir()
+        try:
+            root = options.log_dir or default
+            self._log_directory = await asyncio.to_thread(output.create_log_directory, root, options.run_id)
+        except OSError as error:
+            self._log_directory_error = error
+            return
+        if is_redirected and not options.log_dir:
+            notice = f"reknit: the ranks' log files are in {self._log_directory}; set --log-dir to change that\n"
+            self._writer.write(self._console[2], os.fsencode(notice))
+
+    def _directory_of(self, restart_count: int, local_rank: int) -> Path | None:
+        if self._log_directory_error is not None:
+            raise self._log_directory_error
+        if self._log_directory is None:
+            return None
+        return self._log_directory / f"attempt_{restart_count}" / str(local_rank)
 
     def roles(self, nodes: Sequence[str], workers: Sequence[str]) -> dict[str, Role]:
         """Return the settings of this node's ``workers`` that do not depend on the attempt, given each rank's node."""
@@ -202,7 +233,7 @@ class Ranks:
 
         Raises:
             UsageError: If the launch options cannot be applied to a rank.
-            OSError: If the log directory cannot be created.
+            OSError: If the log directory could not be created.
         """
         self._generation, self._spec = world.generation, spec
         local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
@@ -214,11 +245,11 @@ class Ranks:
                 self._master_port.close()
                 self._master_port = None
         for local_rank, (rank, worker) in enumerate(local):
-            directory = self._logs.of_rank(world.restarts, local_rank)
+            directory = self._directory_of(world.restarts, local_rank)
             environment = rank_environment(
                 world, rank, self._options, max_restarts=self._context.max_restarts, inherited=os.environ
             )
-            environment["TORCHELASTIC_ERROR_FILE"] = str(directory.absolute() / "error.json") if directory else ""
+            environment["TORCHELASTIC_ERROR_FILE"] = str(directory / "error.json") if directory else ""
             streams = (0, *self._route_output(self._running[worker], rank, local_rank, directory))
             start = agent_channel.Start(
                 environment,

@@ -14,7 +14,7 @@ import sys
 
 from reknit.config import socket_directory
 from reknit.config.child_process_env import AGENT, AgentContext, from_env
-from reknit.runtime import _stdlib_compat, log
+from reknit.runtime import _stdlib_compat, log, state_files
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.formatting import format_names
 from reknit.runtime.prctl import adopt_orphans
@@ -61,11 +61,13 @@ def _run_agent(context: AgentContext) -> int:
 
     telemetry.setup("reknit-agent", instance=context.node, job=context.job, run=context.run, node=context.node)
     try:
-        return asyncio.run(supervise(context, forkserver, display, threads))
+        with log.in_background():
+            return asyncio.run(supervise(context, forkserver, display, threads))
     finally:
         forkserver.stop(2.0)
         telemetry.flush()
         display.close(2.0)
+        state_files.writer.flush(state_files.FLUSH_TIMEOUT)
 
 
 def _prepare_environment(context: AgentContext, display: Console) -> int:

@@ -19,7 +19,8 @@ from reknit.worker.process.script_runner import WorkerSpec
 from . import procfs
 from .decision.state import Exited, Fork
 from .forkserver import ProcessHandle
-from .output import Console, Log, Output, SeenTracebacks
+from .output import Console, Output, SeenTracebacks
+from .worker_logs import WorkerLogs
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -166,21 +167,24 @@ class WorkerProcess:
         worker: str,
         handle: ProcessHandle,
         watch: ExitWatcher,  # Detects the death of the process before it is reaped.
-        log: Log,
+        logs: WorkerLogs,
         *,
         display: Console,
         seen: SeenTracebacks,
     ) -> None:
-        self.handle, self.watch, self.log = handle, watch, log
-        self.out = Output(handle.stdout.fileno(), worker, log, display, error=False, seen=seen)
-        self.err = Output(handle.stderr.fileno(), worker, log, display, error=True, seen=seen)
+        self.handle = handle
+        self.watch = watch
+        self._worker = worker
+        self._logs = logs
+        self.out = Output(handle.stdout.fileno(), worker, logs, display, error=False, seen=seen)
+        self.err = Output(handle.stderr.fileno(), worker, logs, display, error=True, seen=seen)
         self.step = -1  # Latest step in the worker's heartbeats; -1 before the first one.
         self.oom_kills = 0, 0  # OOM kill counters of the cgroup and of the machine at the time of the fork.
         self.ended = False  # Whether the process has been reaped.
         self.is_congested: Callable[[], bool] = lambda: False  # While true, the output is left in the pipes.
         self._loop: AbstractEventLoop | None = None
 
-    def hook(self, loop: AbstractEventLoop, exited: Callable[[], object], report: Callable[[str], object]) -> None:
+    def hook(self, loop: AbstractEventLoop, exited: Callable[[], object]) -> None:
         """Register the worker's output pipes and its exit callback with an event loop."""
         self._loop = loop
 
@@ -194,8 +198,6 @@ class WorkerProcess:
                 loop.call_later(_CONGESTION_PAUSE, resume, stream)
                 return
             stream.read()
-            if trouble := self.log.pop_error():
-                report(trouble)
             if stream.ended:
                 loop.remove_reader(stream.fd)
 
@@ -225,7 +227,7 @@ class WorkerProcess:
             orphaned=orphaned,
             stderr_tail=self.err.tail,
             step=self.step,
-            log=self.log.path,
+            log=str(self._logs.path(worker) or ""),
         )
 
     def signal(self, number: int) -> None:
@@ -250,5 +252,5 @@ class WorkerProcess:
         self.finish()
         self.handle.stdout.close()
         self.handle.stderr.close()
-        self.log.close()
+        self._logs.close(self._worker)
         self.handle.process.close()

@@ -12,17 +12,14 @@ import os
 import select
 import string
 import tempfile
-import threading
-from collections import deque
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from reknit.config.child_process_env import RankOptions
+from reknit.runtime.background_writer import BackgroundWriter
 
 STREAM_NAMES = {1: "stdout", 2: "stderr"}
 _PREFIX_TEMPLATE = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
-_MAX_BACKLOG_BYTES = 4 << 20
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -50,74 +47,45 @@ def line_prefix(options: RankOptions, rank: int, local_rank: int, environ: Mappi
     return template.safe_substitute(role_name=options.role, rank=rank, local_rank=local_rank)
 
 
-class LogDirectory:
-    """The log directory of one run on one node. It is created on first use."""
-
-    def __init__(self, root: str, run_id: str) -> None:
-        self._root, self._run_id = root, run_id
-        self._path: Path | None = None
-
-    def of_rank(self, restart_count: int, local_rank: int) -> Path | None:
-        """Create and return a rank's log directory, or return ``None`` if the log root is ``/dev/null``."""
-        if self._root == os.devnull:
-            return None
-        if self._path is None:
-            Path(self._root).mkdir(parents=True, exist_ok=True)
-            self._path = Path(tempfile.mkdtemp(prefix=f"{self._run_id.replace('/', '_')}_", dir=self._root))
-        directory = self._path / f"attempt_{restart_count}" / str(local_rank)
-        directory.mkdir(parents=True, exist_ok=True)
-        return directory
+def create_log_directory(root: str, run_id: str) -> Path:
+    """Create and return the log directory of one run on one node."""
+    Path(root).mkdir(parents=True, exist_ok=True)
+    return Path(tempfile.mkdtemp(prefix=f"{run_id.replace('/', '_')}_", dir=root)).absolute()
 
 
 class Writer:
-    """Writes the output of ranks to log files and the console on a background thread, preserving its order.
-
-    A write to a terminal or a network file system can block for a long time, which must not delay the agent's
-    heartbeats.
-    """
+    """Writes the output of ranks to log files and the console in the background, and drops none of it."""
 
     def __init__(self) -> None:
-        self._queue: deque[tuple[int | Path, bytes]] = deque()
-        self._backlog = 0
-        self._changed = threading.Condition()
-        threading.Thread(target=self._run, name="rank-output", daemon=True).start()
+        self._console = BackgroundWriter("rank-console")
+        self._files = BackgroundWriter("rank-files")
 
     @property
     def full(self) -> bool:
         """Whether too much output is queued, in which case the caller should pause reading from the ranks."""
-        return self._backlog > _MAX_BACKLOG_BYTES
+        return self._console.full or self._files.full
 
     def write(self, destination: int | Path, data: bytes) -> None:
         """Queue data for a file descriptor, or for appending to a file."""
-        with self._changed:
-            self._queue.append((destination, data))
-            self._backlog += len(data)
-            self._changed.notify_all()
+        if isinstance(destination, Path):
+            self._files.submit(lambda: _append(destination, data), len(data))
+        else:
+            self._console.submit(lambda: _write(destination, data), len(data))
 
     def flush(self) -> None:
         """Wait until all queued output has been written."""
-        with self._changed:
-            self._changed.wait_for(lambda: not self._queue)
-
-    def _run(self) -> None:
-        while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._queue)
-                destination, data = self._queue[0]
-            # A closed console or a full disk must not stop the training.
-            with suppress(OSError):
-                _write(destination, data)
-            with self._changed:
-                self._queue.popleft()
-                self._backlog -= len(data)
-                self._changed.notify_all()
+        self._console.flush()
+        self._files.flush()
 
 
-def _write(destination: int | Path, data: bytes) -> None:
-    if isinstance(destination, Path):
-        with destination.open("ab") as file:
-            file.write(data)
-        return
+def _append(path: Path, data: bytes) -> None:
+    if not path.parent.is_dir():
+        path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("ab") as file:
+        file.write(data)
+
+
+def _write(destination: int, data: bytes) -> None:
     while data:
         try:
             data = data[os.write(destination, data) :]

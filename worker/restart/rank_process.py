@@ -13,6 +13,7 @@ import sys
 import tempfile
 import time
 import traceback
+from collections.abc import Mapping
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -99,6 +100,7 @@ def main(
     if start.cpus and (order.standby is None or order.standby.cpus != start.cpus):
         os.sched_setaffinity(0, start.cpus)
     environment = {name: for_os(value) for name, value in start.environment.items()}
+    _create_log_directory(start.environment)
     if is_bound and not expected.items() <= environment.items():
         assert imports is not None
         fresh.environment.update(environment)
@@ -106,6 +108,13 @@ def main(
     # An import may have changed one of the variables that a standby already had.
     os.environ.update(environment.items() - expected.items())
     _start(order, start, agent, None if imports is None else _Recording(imports, inherited), no_python=no_python)
+
+
+def _create_log_directory(environment: Mapping[str, str]) -> None:
+    """Create the directory of this rank's error file. The agent does not, because it must not wait for a disk."""
+    if error_file := environment.get("TORCHELASTIC_ERROR_FILE"):
+        with suppress(OSError):  # The agent receives errors through its channel, so the rank can train without it.
+            Path(for_os(error_file)).parent.mkdir(parents=True, exist_ok=True)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

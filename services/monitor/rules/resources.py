@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from reknit.runtime.formatting import format_names
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.services.monitor.trends import MIN_TREND_SECONDS, Trend, is_exhaustion_imminent
@@ -99,7 +100,22 @@ def _full_soon(view: View, node: str) -> str:
     )
 
 
+def _state_directory_failing(view: View, _now: float) -> Iterable[Finding]:
+    """Report the nodes that cannot write to their state directory. They usually share it, so they share an alert."""
+    problems = {
+        name: node.heartbeat.state_directory_problem
+        for name, node in view.status.nodes.items()
+        if node.up and node.heartbeat is not None and node.heartbeat.state_directory_problem is not None
+    }
+    if problems:
+        nodes = sorted(problems)
+        reason = f"on {format_names(nodes, 4)}, {problems[nodes[0]]}"
+        hint = "check the free space, the quota and the file server of REKNIT_HOME"
+        yield Finding(AlertType.STATE_DIRECTORY_FAILING, view.job, reason, hint)
+
+
 RULES = (
+    Rule((AlertType.STATE_DIRECTORY_FAILING,), _state_directory_failing, clears_at_end=True, heartbeat_seconds=2.0),
     Rule((AlertType.MEMORY_GROWTH,), _memory_growth, clears_at_end=True, heartbeat_seconds=MIN_TREND_SECONDS),
     Rule((AlertType.MEMORY_PRESSURE,), _memory_pressure, clears_at_end=True, heartbeat_seconds=MIN_TREND_SECONDS),
     Rule((AlertType.DISK_SPACE_LOW,), _disk_space_low, clears_at_end=True, heartbeat_seconds=MIN_TREND_SECONDS),

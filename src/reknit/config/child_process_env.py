@@ -120,7 +120,7 @@ class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
     no_python: bool = False
     virtual_local_rank: bool = False
     numa_binding: str = "off"
-    log_dir: str = ""  # Empty selects a directory next to the worker logs.
+    log_dir: str = ""  # Empty selects a temporary directory.
     redirects: dict[int, int] = {}
     """The output to redirect to log files, as a bit mask (1 is stdout, 2 is stderr) per local rank, or -1 for all."""
     tee: dict[int, int] = {}  # Same format as `redirects`.

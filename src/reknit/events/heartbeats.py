@@ -145,6 +145,7 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     load: float = 0.0
     memory_free: int = 0  # Bytes available to the workers, given the machine, cgroup and configured limits.
     disk_free: int = 0  # Free bytes on the disk that holds the logs, or 0 if unknown.
+    state_directory_problem: str | None = None  # Why the node cannot write to its state directory.
     pressure: dict[str, float] = {}
     """Linux pressure stall information for `memory` and `io`.
 

@@ -20,6 +20,7 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import urljoin
 
+from reknit.runtime.background_writer import BackgroundWriter
 from reknit.runtime.errors import MALFORMED, UsageError
 
 POLL_INTERVAL = 2.0
@@ -63,6 +64,8 @@ class PreemptionWatcher:
         self._notify = notify
         self._unreachable: set[str] = set()
         self._machine = ""
+        self._reader = BackgroundWriter("preemption-file")
+        self._reading: asyncio.Future[str] | None = None
 
     def check(self) -> None:
         """Raise `UsageError` if the preemption file already exists, because no run should start on such a machine."""
@@ -80,12 +83,22 @@ class PreemptionWatcher:
 
     async def poll(self) -> str:
         """Check once for a preemption notice, and return its text, or an empty string if there is none."""
-        if self._file is not None and os.path.exists(self._file):  # noqa: PTH110 - Path.exists raises on mount errors
-            return _first_line(self._file) or f"the preemption file {self._file} exists"
+        if self._file is not None and (reason := await self._poll_file(self._file)):
+            return reason
         for url in self._urls:
             if reason := await asyncio.to_thread(self._poll_url, url):
                 return reason
         return ""
+
+    async def _poll_file(self, file: Path) -> str:
+        """Check the preemption file. If its file system is slow, a later call returns the result."""
+        reading = self._reading or asyncio.wrap_future(self._reader.call(lambda: _notice_in(file)))
+        self._reading = reading
+        await asyncio.wait({reading}, timeout=POLL_INTERVAL)
+        if not reading.done():
+            return ""
+        self._reading = None
+        return reading.result()
 
     def _poll_url(self, url: str) -> str:
         try:
@@ -101,6 +114,12 @@ class PreemptionWatcher:
             self._unreachable.discard(url)
             self._notify(f"{url} is responding again, so preemption notices will be received", False)
         return reason
+
+
+def _notice_in(file: Path) -> str:
+    if not os.path.exists(file):  # noqa: PTH110 - Path.exists raises on mount errors
+        return ""
+    return _first_line(file) or f"the preemption file {file} exists"
 
 
 def _first_line(file: Path) -> str:

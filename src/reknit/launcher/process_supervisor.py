@@ -23,6 +23,7 @@ from reknit.config.home import ProcessId
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.runtime.non_utf8_text import BYTES
 from reknit.runtime.prctl import adopt_orphans, with_parent_death_signal
+from reknit.runtime.state_files import LogFile
 from reknit.status.exit_status import signal_name
 
 _TAIL = 4096
@@ -140,6 +141,7 @@ class ProcessSupervisor:
         self._tasks: dict[str, asyncio.Task[int]] = {}
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._marks: dict[str, ProcessId] = {}
+        self._tails: dict[str, bytes] = {}  # The latest output of each program that has a log file.
         self._final: dict[str, ExitPredicate | None] = {}
 
     async def start(self, program: Program, final: ExitPredicate | None = None) -> None:
@@ -222,25 +224,20 @@ class ProcessSupervisor:
 
     async def _spawn(self, program: Program) -> asyncio.subprocess.Process:
         inherited = {name: value for name, value in os.environ.items() if name not in program.unset}
-        out: int = asyncio.subprocess.PIPE
-        if program.log is not None:
-            out = os.open(program.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         # Schedulers send these signals to warn the ranks. They must not terminate a program that is still starting.
         signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
         try:
             process = await asyncio.create_subprocess_exec(
                 *with_parent_death_signal(program.argv),
                 stdin=asyncio.subprocess.DEVNULL,
-                stdout=out,
-                stderr=out,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.PIPE if program.log is None else asyncio.subprocess.STDOUT,
                 env={**inherited, **program.env},
                 start_new_session=True,
                 pass_fds=program.pass_fds,
             )
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, USER_SIGNALS)
-            if program.log is not None:
-                os.close(out)
         self._processes[program.name] = process
         self._marks[program.name] = ProcessId.of(process.pid, program.name)
         self._on_change(Notice(program.name, "started", process.pid))
@@ -259,7 +256,7 @@ class ProcessSupervisor:
                     return code
                 failures = 1 if time.monotonic() - started >= self._backoff.healthy else failures + 1
                 pause = self._backoff.pause(failures)
-                tail = _tail(program.log)
+                tail = _last_line(self._tails.pop(name, b""))
                 if pause is None:
                     self._on_change(Notice(name, "given up", process.pid, code, tail=tail))
                     return code
@@ -273,7 +270,7 @@ class ProcessSupervisor:
 
     async def _wait_for_exit(self, program: Program, process: asyncio.subprocess.Process) -> int:
         readers = [
-            asyncio.create_task(self._read(program.name, stream, error))
+            asyncio.create_task(self._read(program, stream, error))
             for stream, error in ((process.stdout, False), (process.stderr, True))
             if stream is not None
         ]
@@ -285,7 +282,17 @@ class ProcessSupervisor:
                 task.cancel()
         return code
 
-    async def _read(self, name: str, stream: asyncio.StreamReader, error: bool) -> None:
+    async def _read(self, program: Program, stream: asyncio.StreamReader, error: bool) -> None:
+        if program.log is None:
+            await self._read_lines(program.name, stream, error)
+            return
+        # If the program wrote to the file itself, it would depend on the state directory.
+        with contextlib.closing(LogFile(program.log)) as log:
+            while data := await stream.read(_CHUNK):
+                log.write(data)
+                self._tails[program.name] = (self._tails.get(program.name, b"") + data)[-_TAIL:]
+
+    async def _read_lines(self, name: str, stream: asyncio.StreamReader, error: bool) -> None:
         rest = b""
         while data := await stream.read(_CHUNK):
             *complete, rest = (rest + data).split(b"\n")
@@ -298,15 +305,8 @@ class ProcessSupervisor:
             self._lines(name, error, [rest.decode(errors=BYTES)])
 
 
-def _tail(log: Path | None) -> str:
-    if log is None:
-        return ""
-    try:
-        with log.open("rb") as file:
-            file.seek(max(0, log.stat().st_size - _TAIL))
-            lines = file.read().decode(errors="replace").strip().splitlines()
-    except OSError:
-        return ""
+def _last_line(output: bytes) -> str:
+    lines = output.decode(errors="replace").strip().splitlines()
     return lines[-1].strip() if lines else ""
 
 

@@ -10,20 +10,26 @@ to the script.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import os
 import sys
 import traceback
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import PurePath
+
+from .background_writer import BackgroundWriter
 
 FORMAT = "REKNIT_LOG_FORMAT"
 LEVEL = "REKNIT_LOG_LEVEL"
 _SEVERITY = {"debug": 0, "info": 1, "warning": 2, "error": 3}
 _FRAMES = 3
+_FLUSH_TIMEOUT = 2.0
 
 _process: dict[str, str] = {}
+_background: BackgroundWriter | None = None
 
 
 class Logger:
@@ -51,6 +57,19 @@ def setup(service: str, **fields: str) -> None:
     _process.update({"service": service, **fields})
 
 
+@contextlib.contextmanager
+def in_background() -> Iterator[None]:
+    """Write records on a thread while the context is active, because stderr may be a file or a pipe that blocks."""
+    global _background  # noqa: PLW0603 - a process has one stderr
+    writer = BackgroundWriter("log")
+    _background = writer
+    try:
+        yield
+    finally:
+        _background = None
+        writer.flush(_FLUSH_TIMEOUT)
+
+
 def _write(level: str, part: str, event: str, /, *, exc_info: object = None, **fields: object) -> None:
     if _SEVERITY[level] < _SEVERITY.get(os.environ.get(LEVEL, "").lower(), _SEVERITY["info"]):
         return
@@ -67,6 +86,13 @@ def _write(level: str, part: str, event: str, /, *, exc_info: object = None, **f
         source = f"{fields.pop('service', 'reknit')}/{part}"
         details = "".join(f"  {name}={_format_value(value)}" for name, value in fields.items())
         line = f"{time} {level:<7} {source}: {event}{details}".replace("\r", "\\r").replace("\n", "\\n")
+    if (writer := _background) is not None:
+        writer.offer(lambda: _print(line), len(line))
+    else:
+        _print(line)
+
+
+def _print(line: str) -> None:
     sys.stderr.write(f"{line}\n")  # A single write keeps the lines of different threads apart.
     sys.stderr.flush()
 

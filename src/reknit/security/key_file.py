@@ -17,6 +17,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from reknit.runtime import memfd
+from reknit.runtime.background_writer import BackgroundWriter
 from reknit.runtime.errors import MALFORMED, Unauthorized, UsageError
 
 Role = Literal["service", "agent", "reader"]
@@ -31,8 +32,10 @@ RENEW = "renew the credentials with `reknit secure rotate` on the machine where 
 DAY = 86_400
 _WARN_DAYS = 30
 _MAX_FILE_BYTES = 1 << 16
+_REREAD_TIMEOUT = 0.25  # Seconds. New connections reread the file on loops that also send heartbeats.
 
 _last_read: dict[str, Key] = {}
+_reader = BackgroundWriter("credentials")
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,12 +109,26 @@ def derive(secret: str, purpose: str) -> bytes:
     return hmac.digest(secret.encode(), purpose.encode(), "sha256")
 
 
-def read_key(path: str) -> Key:
-    """Read a credentials file. If it is unreadable, such as during a copy, return its last valid contents.
+def read_key(path: str, *, wait: bool = True) -> Key:
+    """Read a credentials file. If it is unreadable or its file system is slow, return its last valid contents.
+
+    Args:
+        path: The credentials file.
+        wait: Whether to wait briefly for a file that was read before. If False, a later call returns its new contents.
 
     Raises:
         UsageError: If this process has never read valid credentials from the path.
     """
+    if path not in _last_read:
+        _load(path)
+    elif _reader.blocked_seconds < _REREAD_TIMEOUT:
+        _reader.offer(lambda: _load(path))
+        if wait:
+            _reader.flush(_REREAD_TIMEOUT)
+    return _last_read[path]
+
+
+def _load(path: str) -> None:
     try:
         with Path(path).open("rb") as file:
             key = msgspec.json.decode(file.read(_MAX_FILE_BYTES), type=Key)
@@ -125,7 +142,6 @@ def read_key(path: str) -> Key:
                 hint="create one with `reknit secure node NAME` on the broker's machine, copy it here and pass it to "
                 "--nats",
             ) from None
-    return _last_read[path]
 
 
 def broker_context(path: str) -> ssl.SSLContext:

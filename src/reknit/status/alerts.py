@@ -309,6 +309,13 @@ class AlertType(enum.Enum):
         description="The disk that holds a node's logs has less than 64 MiB free, or will be full within 15 minutes.",
         action="Free disk space, keep fewer checkpoints, or drain the node.",
     )
+    STATE_DIRECTORY_FAILING = AlertDefinition(
+        name="state-directory-failing",
+        severity="warning",
+        description="A node's state directory is full, returns errors, or has not responded for 10 seconds. Training "
+        "continues, but copies of the output are dropped.",
+        action="Free space or repair the file system. For later jobs, set `REKNIT_HOME` to a different directory.",
+    )
     SCALING_RECOMMENDED = AlertDefinition(
         name="scaling-recommended",
         severity="info",

@@ -23,6 +23,8 @@ from opentelemetry import trace as otel
 from opentelemetry.context import Context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from reknit.runtime import state_files
+
 from . import environment
 
 if TYPE_CHECKING:
@@ -126,9 +128,10 @@ def context_from(trace: str) -> Context:
 
 
 def flush(timeout: float = 2.0) -> None:
-    """Export all pending trace spans to the OpenTelemetry collector. Local trace files do not need to be flushed."""
+    """Export all pending trace spans to the OpenTelemetry collector and to the local trace file."""
     if _provider is not None:
         _provider.force_flush(int(timeout * 1000))
+        state_files.writer.flush(timeout)
 
 
 def _start(name: str, context: Context, at: int, error: str, attributes: Mapping[str, Value]) -> otel.Span:

@@ -1,6 +1,6 @@
 """Exports spans to reknit's JSON Lines trace file and to the exporters configured by `OTEL_*` variables.
 
-Each span is appended to the file as soon as it ends, so it survives if the process is killed. The file contains every
+A thread appends each span to the file as soon as it ends, in case the process is killed. The file contains every
 span regardless of sampling. Collectors receive spans according to `OTEL_TRACES_SAMPLER`, `OTEL_TRACES_EXPORTER` and
 `OTEL_EXPORTER_OTLP_*`.
 """
@@ -26,6 +26,7 @@ from opentelemetry.trace import Link, SpanKind, TraceState
 from opentelemetry.util.types import Attributes
 
 from reknit.runtime import log
+from reknit.runtime.state_files import LogFile
 
 from . import environment
 from ._compat import isolate_exporter_randomness
@@ -44,11 +45,7 @@ def provider(
     if directory is not None:
         # Set this before creating a tracer, because tracers keep their initial sampler.
         tracer_provider.sampler = _RecordAll(tracer_provider.sampler)
-        try:
-            directory.mkdir(0o700, parents=True, exist_ok=True)
-            tracer_provider.add_span_processor(_File(directory / f"{service}-{os.getpid()}.jsonl"))
-        except OSError as error:
-            _log.warning("failed to open the trace file", directory=str(directory), reason=str(error))
+        tracer_provider.add_span_processor(_File(directory / f"{service}-{os.getpid()}.jsonl"))
     for exporter in _exporters(os.environ):
         # Use short default timeouts, so that an unavailable collector does not delay process exit.
         delay = None if "OTEL_BSP_SCHEDULE_DELAY" in os.environ else 500
@@ -146,14 +143,11 @@ class _File(SpanProcessor):
     """A span processor that appends each span to a file as one line of JSON, with a single write."""
 
     def __init__(self, path: Path) -> None:
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        self._file = LogFile(path)
 
     def on_end(self, span: ReadableSpan) -> None:
         """Append a finished span to the trace file as one line of JSON."""
-        try:
-            os.write(self._file, (json.dumps(_plain(span)) + "\n").encode())
-        except OSError as error:
-            _log.warning("failed to write a span to the trace file", reason=str(error))
+        self._file.write((json.dumps(_plain(span)) + "\n").encode())
 
 
 def _plain(span: ReadableSpan) -> dict[str, object]:

@@ -1,19 +1,12 @@
-"""Tests for how an agent measures its node's memory, disk space, pressure and worker capacity."""
+"""Tests for how an agent measures its node's memory, pressure and worker capacity."""
 
 from __future__ import annotations
 
 import os
-import shutil
-import threading
 from pathlib import Path
-from typing import Any
 
-import pytest
-
-from reknit.worker.agent import node_resources
-from reknit.worker.agent.node_resources import Disk, measure_resources, pressure, worker_capacity
+from reknit.worker.agent.node_resources import measure_resources, pressure, worker_capacity
 from reknit.worker.process.memory import free_memory
-from support.agents import until
 
 MIB = 1 << 20
 
@@ -43,30 +36,9 @@ def test_free_memory_supports_cgroup_v1(tmp_path: Path) -> None:
 
 
 def test_node_memory_limit_is_shared_by_all_workers() -> None:
-    disk = Disk(".")
-    taken = measure_resources([os.getpid()], disk, 4096 * MIB)["memory_free"]
-    assert measure_resources([], disk, 4096 * MIB)["memory_free"] - taken > 10 * MIB
-    assert measure_resources([os.getpid()], disk, MIB)["memory_free"] == 1, "0 is reserved for unknown"
-
-
-def test_hanging_disk_does_not_block_refresh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    disk = Disk(str(tmp_path))
-    disk.refresh()
-    until(lambda: disk.free > 0, "the free space is measured")
-    known, answer, requested = disk.free, threading.Event(), []
-
-    def hangs(directory: str) -> Any:
-        requested.append(directory)
-        answer.wait(30)
-        return real(directory)
-
-    real = shutil.disk_usage
-    monkeypatch.setattr(node_resources.shutil, "disk_usage", hangs)
-    for _ in range(5):
-        disk.refresh()
-    assert disk.free == known
-    answer.set()
-    assert len(requested) == 1, "only one thread may wait for the disk"
+    taken = measure_resources([os.getpid()], 4096 * MIB)["memory_free"]
+    assert measure_resources([], 4096 * MIB)["memory_free"] - taken > 10 * MIB
+    assert measure_resources([os.getpid()], MIB)["memory_free"] == 1, "0 is reserved for unknown"
 
 
 def test_pressure_is_fraction_of_time(tmp_path: Path) -> None:

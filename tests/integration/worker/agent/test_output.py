@@ -5,7 +5,9 @@ import os
 import threading
 from pathlib import Path
 
-from reknit.worker.agent.output import Console, Log, Output
+from reknit.runtime import state_files
+from reknit.worker.agent.output import Console, Output
+from reknit.worker.agent.worker_logs import WorkerLogs
 from support.agents import until
 
 
@@ -26,7 +28,7 @@ class Blocked(io.BytesIO):
 def test_console_counts_dropped_lines_when_blocked() -> None:
     out, err = Blocked(), io.BytesIO()
     display = Console(out, err)
-    line = b"x" * 1000
+    line = b"x" * 3500
     display.line("w", line, error=False)
     assert out.waiting.wait(30)
     for _ in range(6000):
@@ -41,7 +43,7 @@ def test_console_counts_dropped_lines_when_blocked() -> None:
 def test_output_is_split_into_lines(tmp_path: Path) -> None:
     out, err = io.BytesIO(), io.BytesIO()
     display = Console(out, err)
-    log = Log(str(tmp_path / "logs"), "w0-1")
+    log = WorkerLogs(tmp_path / "logs")
     fd, end = os.pipe()
     os.set_blocking(fd, False)
     stream = Output(fd, "w0-1", log, display, error=True)
@@ -57,7 +59,8 @@ def test_output_is_split_into_lines(tmp_path: Path) -> None:
     assert stream.ended
     assert stream.tail.endswith("20%\nend")
     display.close(30)
-    log.close()
+    log.close("w0-1")
+    state_files.writer.flush()
     os.close(fd)
     assert err.getvalue() == b"".join(b"[w0-1] %s\n" % x for x in (b"one", b"two", b"three", b"10%", b"20%", b"end"))
     assert out.getvalue() == b""
@@ -68,7 +71,7 @@ def test_unterminated_line_is_truncated(tmp_path: Path) -> None:
     display = Console(io.BytesIO(), io.BytesIO())
     fd, end = os.pipe()
     os.set_blocking(fd, False)
-    stream = Output(fd, "w", Log("", "w"), display, error=True)
+    stream = Output(fd, "w", WorkerLogs(None), display, error=True)
     for _ in range(5):
         os.write(end, b"x" * 60000)
         stream.read()
@@ -79,32 +82,56 @@ def test_unterminated_line_is_truncated(tmp_path: Path) -> None:
     os.close(end)
 
 
-def test_full_disk_is_reported_once(tmp_path: Path) -> None:
-    (tmp_path / "w.log").symlink_to("/dev/full")
-    log = Log(str(tmp_path), "w")
-    assert log.pop_error() == ""
-    log.write(b"x")
-    log.write(b"y")
-    assert "No space left on device" in log.pop_error()
-    assert log.pop_error() == ""
+def test_full_disk_deletes_only_the_copies_of_the_output(tmp_path: Path) -> None:
+    (tmp_path / "stdout.log").touch()
+    (tmp_path / "b.log").symlink_to("/dev/full")
+    logs = WorkerLogs(tmp_path, 10)
+    for worker in "aab":
+        logs.write(worker, b"12345678")
+    state_files.writer.flush()
+    logs.write("a", b"later")
+    logs.refresh()
+    state_files.writer.flush()
+    assert "No space left on device" in str(logs.problem)
+    assert [file.name for file in tmp_path.iterdir()] == ["stdout.log"]
+    assert logs.path("a") is None
+    assert logs.free_bytes
 
 
 def test_log_reports_directory_that_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    log = Log(str(tmp_path / "file" / "logs"), "w")
-    log.write(b"x")
-    assert log.pop_error().startswith("failed to open log file ")
-    log.close()
+    logs = WorkerLogs(tmp_path / "file" / "logs")
+    logs.write("w", b"x")
+    state_files.writer.flush()
+    assert "Not a directory" in str(logs.problem)
+
+
+def test_log_drops_and_counts_data_while_the_file_system_hangs(tmp_path: Path) -> None:
+    responds = threading.Event()
+    state_files.writer.submit(responds.wait)
+    logs = WorkerLogs(tmp_path)
+    for _ in range(20):
+        logs.write("w", bytes(1 << 20))
+        logs.refresh()
+    responds.set()
+    state_files.writer.flush()
+    logs.write("w", b"end")
+    state_files.writer.flush()
+    kept, notice, end = (tmp_path / "w.log").read_bytes().splitlines()
+    assert b"dropped %d bytes" % ((20 << 20) - len(kept)) in notice
+    assert end == b"end"
 
 
 def test_log_rotates_when_full_and_keeps_previous_file(tmp_path: Path) -> None:
-    log = Log(str(tmp_path), "w", 1000)
+    log = state_files.LogFile(tmp_path / "w.log", 1000)
     for number in range(100):
         log.write(b"%03d %s\n" % (number, b"x" * 95))
     log.close()
-    log = Log(str(tmp_path), "w", 1000)
+    state_files.writer.flush()
+    log = state_files.LogFile(tmp_path / "w.log", 1000)
     log.write(b"100\n")
     log.close()
+    state_files.writer.flush()
     assert sorted(p.name for p in tmp_path.iterdir()) == ["w.log", "w.log.1"]
     lines = [int(line[:3]) for name in ("w.log.1", "w.log") for line in (tmp_path / name).read_text().splitlines()]
     assert lines == list(range(lines[0], 101))
@@ -112,8 +139,9 @@ def test_log_rotates_when_full_and_keeps_previous_file(tmp_path: Path) -> None:
 
 
 def test_log_without_limit_is_not_rotated(tmp_path: Path) -> None:
-    log = Log(str(tmp_path), "w")
+    log = state_files.LogFile(tmp_path / "w.log")
     log.write(b"x" * 5000)
     log.write(b"x" * 5000)
     log.close()
+    state_files.writer.flush()
     assert [p.stat().st_size for p in tmp_path.iterdir()] == [10_000]

@@ -6,7 +6,9 @@ import io
 import os
 from pathlib import Path
 
-from reknit.worker.agent.output import Console, Log, Output, SeenTracebacks, TracebackFilter
+from reknit.runtime import state_files
+from reknit.worker.agent.output import Console, Output, SeenTracebacks, TracebackFilter
+from reknit.worker.agent.worker_logs import WorkerLogs
 
 BOOM = b'Traceback (most recent call last):\n  File "t.py", line 3, in <module>\n    f(%s)\nValueError: boom'
 
@@ -60,13 +62,14 @@ def test_logs_keep_tracebacks_that_console_deduplicates(tmp_path: Path) -> None:
     for worker in ("n-0", "n-1", "n-1"):
         fd, end = os.pipe()
         os.set_blocking(fd, False)
-        log = Log(str(tmp_path), worker)
+        log = WorkerLogs(tmp_path)
         stream = Output(fd, worker, log, display, error=True, seen=seen)
         os.write(end, text + b"last")
         os.close(end)
         stream.read()
         assert stream.tail == (text + b"last").decode(), "the tail for worker.exited must be complete"
-        log.close()
+        log.close(worker)
+        state_files.writer.flush()
         os.close(fd)
     display.close(30)
     lines = err.getvalue().decode().splitlines()

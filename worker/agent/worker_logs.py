@@ -1,0 +1,101 @@
+"""Keeps copies of the workers' output in the state directory, as long as that directory has room for them."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from concurrent.futures import Future
+from pathlib import Path
+
+from reknit.config.worker_log_tail import read_tail
+from reknit.runtime import state_files
+from reknit.runtime.state_files import LogFile
+
+from .decision import log_space
+from .decision.log_space import Fault
+
+_READ_TIMEOUT = 5.0
+
+
+class WorkerLogs:
+    """The files `<directory>/<worker>.log` of one node. No method blocks on the file system.
+
+    Args:
+        directory: The job's log directory. If it is None, the output is discarded.
+        max_bytes: The size at which a file is rotated, or None for no limit.
+    """
+
+    def __init__(self, directory: Path | None, max_bytes: int | None = None) -> None:
+        self.free_bytes: int | None = None
+        self._directory = directory
+        self._max_bytes = max_bytes
+        self._files: dict[str, LogFile] = {}
+        self._fault: Fault | None = None
+        self._probing: Future[None] | None = None
+
+    @property
+    def problem(self) -> str | None:
+        """What is wrong with the state directory, or None if it works."""
+        return log_space.describe(str(self._directory), self._fault, state_files.writer.blocked_seconds)
+
+    @property
+    def _is_full(self) -> bool:
+        fault = self._fault
+        return fault is not None and fault.is_full
+
+    def path(self, worker: str) -> Path | None:
+        """Return a worker's log file, or None if its output is not being copied."""
+        file = self._files.get(worker)
+        return None if file is None or self._is_full else file.path
+
+    def write(self, worker: str, data: bytes) -> None:
+        """Append output to a worker's log file, which all processes with that worker ID share."""
+        if self._directory is None or self._is_full:
+            return
+        if worker not in self._files:
+            self._files[worker] = LogFile(self._directory / f"{worker}.log", self._max_bytes, self._on_error)
+        self._files[worker].write(data)
+
+    def close(self, worker: str) -> None:
+        """Close a worker's log file until the next write."""
+        if worker in self._files:
+            self._files[worker].close()
+
+    async def tail(self, worker: str) -> bytes:
+        """Return the last lines of a worker's log file, or empty bytes if they are unavailable."""
+        directory = self._directory
+        if directory is None or state_files.writer.blocked_seconds > _READ_TIMEOUT:
+            return b""
+        return await asyncio.wrap_future(state_files.writer.call(lambda: read_tail(directory, worker)))
+
+    def refresh(self) -> None:
+        """Start to test the directory and to measure its free space, unless the previous test is still running."""
+        if self._probing is None or self._probing.done():
+            self._probing = state_files.writer.call(self._probe)
+
+    def _probe(self) -> None:
+        if self._directory is None:
+            return
+        try:
+            self._directory.mkdir(0o700, parents=True, exist_ok=True)
+            usage = shutil.disk_usage(self._directory)
+            self.free_bytes = usage.free
+            state_files.probe(self._directory)
+        except OSError as error:
+            self._on_error(error)
+            return
+        if log_space.is_nearly_full(usage.free, usage.total):
+            self._record("almost no space left on device", is_full=True)
+        else:
+            self._fault = log_space.after_successful_probe(self._fault, time.monotonic())
+
+    def _on_error(self, error: OSError) -> None:
+        self._record(error.strerror or str(error), is_full=state_files.is_out_of_space(error))
+
+    def _record(self, cause: str, *, is_full: bool) -> None:
+        was_full = self._is_full
+        self._fault = Fault(cause, is_full, time.monotonic())
+        if is_full and not was_full:
+            for file in list(self._files.values()):
+                file.delete()
