@@ -152,8 +152,7 @@ class ControlDirectory:
         with _lock_file(self.path / "control.lock") as fd:
             acquired = lock(fd, wait)
             if acquired:
-                os.truncate(fd, 0)
-                os.pwrite(fd, f"{owner} {os.getpid()}".encode(), 0)
+                name_holder(fd, f"{owner} {os.getpid()}")
             yield acquired
 
     @property
@@ -325,6 +324,12 @@ def lock(fd: int, wait: float = 0.0) -> bool:
             if time.monotonic() >= deadline:
                 return False
             time.sleep(0.02)
+
+
+def name_holder(fd: int, holder: str) -> None:
+    """Write the name of its holder to a lock file. The lock also works if a full disk prevents that."""
+    with contextlib.suppress(OSError):
+        os.truncate(fd, os.pwrite(fd, holder.encode(), 0))  # Truncating first would release the file's block.
 
 
 def read_endpoint(file: Path) -> Endpoint | None:

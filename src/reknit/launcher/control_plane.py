@@ -18,6 +18,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from pathlib import Path
 
 from reknit.bus.bus import Bus
@@ -26,6 +27,9 @@ from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, JobDirectory, ProcessId
+from reknit.runtime import state_files
+from reknit.runtime.background_tasks import Tasks
+from reknit.runtime.background_writer import BackgroundWriter
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 from reknit.security.dashboard_token import TOKEN_FILE
 from reknit.security.key_file import read_key
@@ -42,11 +46,16 @@ STANDBY = "membership-standby"
 """Name of the second instance of the membership service, which `--standby` starts."""
 DASHBOARD_PORT_FILE = "monitor.port"
 EXTERNAL_SERVICE_TIMEOUT = 3.0  # Seconds without a reply from an external service before a local one is started.
-LOCAL_SERVICE_TIMEOUT = 10.0
-"""Seconds without a reply after which a local service that has replied before is killed and restarted."""
+MAX_MISSED_PINGS = 10
+"""Consecutive pings without a reply after which a local service that has replied before is killed and restarted.
+
+A duration would also count the time for which the launcher itself was blocked or suspended.
+"""
+_STOP_TIMEOUT = 30.0  # Seconds for stopping the broker, copying its last events and releasing its lock.
 PING_INTERVAL = 1.0
 _HEALTHY_PING_INTERVAL = 3.0  # Replaces `PING_INTERVAL` while all services are local and have replied to the last ping.
 _PING_TIMEOUT = 0.8
+_MAX_RETRY_PAUSE = 5.0
 _RESTART_MODE_BROKER_PING_INTERVAL = 5
 """Seconds between the broker's pings. Only ring mode needs the disconnect of an unresponsive client as evidence."""
 _JOIN_TIMEOUT = 10.0  # Seconds to wait for a broker that another process runs.
@@ -62,6 +71,7 @@ class _Service:
     last_reply: float
     ours: bool = False
     has_replied: bool = False
+    missed_pings: int = 0
 
 
 class ControlPlane:
@@ -91,7 +101,11 @@ class ControlPlane:
         self._host = loopback()
         self._port = 0
         self._credentials: Credentials | None = None
-        self._storage_problem = ""
+        self.storage_problem: str | None = None  # Why the local broker cannot store events.
+        self._copy_error: str | None = None
+        self._storage_checker = BackgroundWriter("broker-storage")
+        self._dashboard = ("", False)
+        self._dashboard_read: Future[None] | None = None
 
     @property
     def endpoint(self) -> Endpoint:
@@ -116,9 +130,15 @@ class ControlPlane:
     def dashboard_message(self) -> tuple[str, bool]:
         """Return a message with the dashboard's URL or error, and whether the dashboard is available.
 
-        The message is empty unless this launcher runs the monitor service.
+        The message is empty unless this launcher runs the monitor service. Each call refreshes it in the background.
         """
-        return read_dashboard_message(self._logs, self.endpoint) if self._services["monitor"].ours else ("", False)
+        is_reading = self._dashboard_read is not None and not self._dashboard_read.done()
+        if self._services["monitor"].ours and not is_reading:
+            self._dashboard_read = state_files.writer.call(self._read_dashboard)
+        return self._dashboard
+
+    def _read_dashboard(self) -> None:
+        self._dashboard = read_dashboard_message(self._logs, self.endpoint)
 
     def use(self, endpoint: Endpoint) -> None:
         """Select an existing NATS broker instead of starting one."""
@@ -214,15 +234,18 @@ class ControlPlane:
         if isinstance(self.directory, JobDirectory):  # The job's own broker serves no other jobs.
             env[JOB] = self.directory.name
         if name == "monitor":
-            self._dashboard_port_file.unlink(missing_ok=True)
-            if isinstance(self.directory, JobDirectory):
-                # A page that stayed open has sent the previous token to any process that took over the port.
-                (self._logs.path / TOKEN_FILE).unlink(missing_ok=True)
+            await asyncio.wrap_future(state_files.writer.call(self._remove_dashboard_files))
             env[_PORT_FILE] = str(self._dashboard_port_file)
             env[_TOKEN_FILE] = str(self._logs.path / TOKEN_FILE)
             env["REKNIT_HOME"] = str(self._logs.home)  # The monitor reads the workers' log files from there.
         kind, _, env[INSTANCE] = name.partition("-")
         await self._supervisor.start(module(name, f"reknit.services.{kind}", env, self._logs.logs / f"{name}.log"))
+
+    def _remove_dashboard_files(self) -> None:
+        self._dashboard_port_file.unlink(missing_ok=True)
+        if isinstance(self.directory, JobDirectory):
+            # A page that stayed open has sent the previous token to any process that took over the port.
+            (self._logs.path / TOKEN_FILE).unlink(missing_ok=True)
 
     async def _ping_services(self, bus: Bus) -> set[str]:
         return await ping_all(bus, {name: (name, PING) for name in self._names}, _PING_TIMEOUT)
@@ -243,6 +266,23 @@ class ControlPlane:
 
         `on_broker_restart` is called each time a new broker process starts.
         """
+        async with Tasks() as tasks:
+            if self.endpoint.key:
+                tasks.start(self._reload_certificates())
+            await self._supervise(bus, on_broker_restart)
+
+    async def _reload_certificates(self) -> None:
+        while True:
+            await asyncio.sleep(PING_INTERVAL)
+            if self._broker is None:
+                continue
+            try:
+                await asyncio.wrap_future(state_files.writer.call(self._broker.reload))
+            except (ReknitError, OSError) as error:
+                self._notify(f"failed to reload the broker's certificates: {error}", True)
+                await asyncio.sleep(_MAX_RETRY_PAUSE)
+
+    async def _supervise(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
         pinged_at = time.monotonic()
         known_pid = self._broker_pid
         checked_at = pinged_at
@@ -257,20 +297,20 @@ class ControlPlane:
             if self._supervisor.stopping():
                 return
             try:
-                if self._watch_broker():
-                    # The services exited together with the launcher that ran the broker.
-                    await self.serve(bus)
                 if time.monotonic() - checked_at >= PING_INTERVAL:
                     checked_at = time.monotonic()
-                    self._check_storage()
+                    await self._check_storage()
+                if await self._watch_broker(bus):
+                    # The services exited together with the launcher that ran the broker.
+                    await self.serve(bus)
                 if self._broker_pid != known_pid:
                     known_pid = self._broker_pid
                     on_broker_restart()
                 pause = 0.1
-            except ReknitError as error:
+            except (ReknitError, OSError) as error:
                 self._notify(f"failed to restart the broker: {error}", True)
                 await asyncio.sleep(pause)
-                pause = min(5.0, pause * 2)
+                pause = min(_MAX_RETRY_PAUSE, pause * 2)
             are_healthy = all(
                 one.ours and one.has_replied and one.last_reply > pinged_at for one in self._services.values()
             )
@@ -279,7 +319,7 @@ class ControlPlane:
                 pinged_at = time.monotonic()
                 await self._watch_services(bus)
 
-    def _watch_broker(self) -> bool:
+    async def _watch_broker(self, bus: Bus) -> bool:
         """Restart the broker if it has exited. Return True if this launcher took over from one that ran it before."""
         if self.directory is None:
             return False
@@ -288,19 +328,36 @@ class ControlPlane:
                 self._notify("the broker exited; restarting it while training continues", True)
                 broker_lookup.wait_for_store(self.directory.store)
                 self._broker.start()
-            self._broker.reload()
             return False
-        if self.directory.name == "up" or self.directory.controlled or not self.own("run", wait_for_reader=False):
+        directory = self.directory
+        if directory.name == "up" or bus.connected:
+            return False
+        is_controlled = await asyncio.wrap_future(state_files.writer.call(lambda: directory.controlled))
+        if is_controlled or not self.own("run", wait_for_reader=False):
             return False
         self._notify("the launcher that ran the broker has exited; this launcher now runs it", False)
         return True
 
-    def _check_storage(self) -> None:
-        """Check the local broker's storage, and report each new problem or recovery once."""
-        problem = self._broker.check_storage() if self.ours and self._broker is not None else ""
-        if problem and problem != self._storage_problem:
-            self._notify(problem, True)
-        self._storage_problem = problem
+    async def _check_storage(self) -> None:
+        """Maintain the local broker's storage, restart the broker after a failed write, and report each change once."""
+        broker = self._broker
+        if broker is None:
+            return
+        broker.storage.maintain()
+        copy_error = broker.storage.copy_error
+        if copy_error is not None and self._copy_error is None:
+            self._notify(f"failed to copy events to {broker.store}: {copy_error}; retrying while the job runs", True)
+        self._copy_error = copy_error
+        failure = await asyncio.wrap_future(self._storage_checker.call(broker.check_storage))
+        if failure is None:
+            self.storage_problem = None
+        elif failure.has_room:
+            broker.stop()
+            broker.start()
+            self._notify(f"restarted the broker, which has space again after a failed write to {failure.cause}", True)
+        elif self.storage_problem is None:
+            self.storage_problem = f"the broker cannot store events in {failure.cause}"
+            self._notify(f"{self.storage_problem}; free some space, or the job cannot recover from a failure", True)
 
     async def _watch_services(self, bus: Bus) -> None:
         responding = await self._ping_services(bus)
@@ -310,6 +367,7 @@ class ControlPlane:
                 self._names
             )  # Without a broker connection, missing replies do not mean that services failed.
         for name, state in self._services.items():
+            state.missed_pings = 0 if name in responding else state.missed_pings + 1
             if name in responding:
                 state.last_reply, state.has_replied = now, True
             elif not state.ours and now - state.last_reply >= EXTERNAL_SERVICE_TIMEOUT:
@@ -320,7 +378,7 @@ class ControlPlane:
             elif (
                 state.ours
                 and state.has_replied
-                and now - state.last_reply >= LOCAL_SERVICE_TIMEOUT
+                and state.missed_pings >= MAX_MISSED_PINGS
                 and self._supervisor.pid(name)
             ):
                 self._notify(f"the {name} service is not responding; restarting it", True)
@@ -331,8 +389,14 @@ class ControlPlane:
 
     def stop(self) -> None:
         """Stop the broker gracefully and release the lock on its data directory."""
-        if self._broker is not None:
-            self._broker.stop()
+        try:
+            BackgroundWriter("broker-stop").call(self._stop).result(_STOP_TIMEOUT)
+        except TimeoutError:
+            self._notify(f"failed to stop the broker: the state directory {self._logs.home} is not responding", True)
+
+    def _stop(self) -> None:
+        if self._broker is not None and (warning := self._broker.stop()):
+            self._notify(warning, True)
         self._lock.close()
 
     def kill(self) -> None:

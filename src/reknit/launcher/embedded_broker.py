@@ -9,17 +9,17 @@ A broker that restarts with the same store has the same port and credentials, so
 The store contains `jetstream/` (the event log), `nats.conf`, `credentials.json`, `port`, `nats.log` and `lock`. The
 store of a secured broker also has copies of the certificate authority's files. The files that reknit writes are
 readable only by their owner, and are replaced atomically. The nats-server process itself holds the lock, because two
-servers would corrupt the store.
+servers would corrupt the store. The server may work on a local copy of the store; see `broker_storage.py`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import importlib.metadata
 import json
 import os
 import secrets
-import shutil
 import signal
 import socket
 import subprocess
@@ -34,10 +34,13 @@ from reknit.config.address import join
 from reknit.config.address_family import family_of, loopback
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import lock as locked
-from reknit.config.home import write_private
+from reknit.config.home import name_holder, write_private
+from reknit.runtime import state_files
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.runtime.prctl import with_parent_death_signal
 from reknit.security.key_file import BROKER_NAME, broker_context, key_path, read_key
+
+from .broker_storage import SERVER_LOG, BrokerStorage
 
 _SECURITY_CONFIG = "security.conf"
 _SECURITY_FILES = ("authorities.pem", "broker.pem", _SECURITY_CONFIG)
@@ -45,9 +48,7 @@ ACCOUNT = "REKNIT"
 SYSTEM_ACCOUNT = "SYS"
 MAX_PAYLOAD = 8 * 1024 * 1024  # Bytes; enough for a membership event with thousands of members.
 _LOG_LIMIT = 16 * 1024 * 1024
-MIN_FREE_BYTES = 64 * 1024 * 1024
-"""The free disk space in bytes that nats-server needs before it is restarted after a full disk."""
-_NO_SPACE = "no space left on device"
+_NO_SPACE = ("no space left on device", "disk quota exceeded")
 _WRITE_ERRORS = ("ritical write error", "failed to store")
 """Substrings that indicate a failed write in nats-server's log. The second also occurs in harmless messages."""
 _LOG_SCAN_BYTES = 1 << 16
@@ -74,7 +75,7 @@ class BrokerStore:
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
         self.config = self.path / "nats.conf"
-        self.log = self.path / "nats.log"
+        self.log = self.path / SERVER_LOG
         self.port_file = self.path / "port"
 
     def lock(self) -> int:
@@ -189,18 +190,24 @@ def binary() -> Path:
     raise UsageError(f"the package {_PACKAGE} contains no nats-server for this platform", hint=hint)
 
 
-def required_free_bytes(total: int) -> int:
-    """Return the free bytes that nats-server needs on a disk of `total` bytes before it is restarted."""
-    return min(MIN_FREE_BYTES, total // 4)
-
-
 def write_error(line: str) -> str:
     """Return the cause if a line of nats-server's log reports a fatal write error, or else an empty string."""
     for marker in _WRITE_ERRORS:
         _, found, rest = line.partition(marker)
-        if found and (marker == _WRITE_ERRORS[0] or _NO_SPACE in rest):
-            return _NO_SPACE if _NO_SPACE in rest else rest.strip(": ")
+        for cause in _NO_SPACE:
+            if cause in rest:
+                return cause
+        if found and marker == _WRITE_ERRORS[0]:
+            return rest.strip(": ")
     return ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class StorageFailure:
+    """Why the broker cannot store events, and whether there is enough space to restart it."""
+
+    cause: str
+    has_room: bool
 
 
 class PortInUseError(UsageError):
@@ -241,7 +248,7 @@ class Broker:
         self._files = BrokerStore(store)
         self.store = self._files.path
         self.host = host
-        self.log_file = self._files.log
+        self.storage = BrokerStorage(self.store)
         self._requested_port = port
         self._die_with_parent = die_with_parent
         self._process: subprocess.Popen[bytes] | None = None
@@ -250,6 +257,15 @@ class Broker:
         self._port = 0
         self._checked_log_size = 0  # Size of the server's log at the last storage check.
         self._write_error = ""
+
+    @property
+    def _working_files(self) -> BrokerStore:
+        return BrokerStore(self.storage.directory)
+
+    @property
+    def log_file(self) -> Path:
+        """The log file of nats-server."""
+        return self._working_files.log
 
     @property
     def pid(self) -> int | None:
@@ -283,13 +299,14 @@ class Broker:
         program = binary()
         lock = self._files.lock()
         try:
-            if self._given_credentials is not None:
+            if self._given_credentials is not None and self._credentials is None:
                 self._files.save_credentials(self._given_credentials)
             credentials = self._files.credentials(self._credentials)
             self._credentials = credentials
-            if self._secure:
-                _copy_changed(self._secure, self.store)
             _migrate_event_log(self._secure, self.store, ACCOUNT)
+            self.storage.open()
+            if self._secure:
+                _copy_changed(self._secure, self.storage.directory)
             for attempt in range(1, _ATTEMPTS + 1):
                 port, fresh = self._choose_port()
                 try:
@@ -299,11 +316,15 @@ class Broker:
                     # Another process took the port after it was selected, so select a new one.
                     if not fresh or attempt == _ATTEMPTS:
                         raise self._port_error(port) from taken
+        except BaseException:
+            self.stop()
+            raise
         finally:
             os.close(lock)
-        if not self._temporary:
+        if not self._temporary and self._files.saved_port() != port:
             self._files.save_port(port)
         self._port = port
+        self._write_error = ""
         self._endpoint = Endpoint(
             url=f"nats://{join(_reachable(self.host), port)}",
             user=credentials.user,
@@ -320,11 +341,19 @@ class Broker:
 
         Call this periodically.
         """
-        if self._secure and self._process and self.alive and _copy_changed(self._secure, self.store):
+        if self._secure and self._process and self.alive and _copy_changed(self._secure, self.storage.directory):
             self._process.send_signal(signal.SIGHUP)
 
-    def stop(self, grace: float = 5.0) -> None:
-        """Stop nats-server gracefully if it is running, and kill it if it has not exited after `grace` seconds."""
+    def stop(self, grace: float = 5.0) -> str | None:
+        """Stop nats-server gracefully if it is running, and kill it if it has not exited after `grace` seconds.
+
+        Returns:
+            A warning if the store lacks the latest events.
+        """
+        self._terminate(grace)
+        return self.storage.close()
+
+    def _terminate(self, grace: float) -> None:
         if self._process is None:
             return
         if self.alive:
@@ -346,35 +375,23 @@ class Broker:
             self._process.wait()
             self._process = None
 
-    def check_storage(self) -> str:
-        """Check that the server can still persist events, and restart it if necessary.
+    def check_storage(self) -> StorageFailure | None:
+        """Check that the server can still store events, and try to make room if it cannot. This call can block.
 
-        The supervisor should call this periodically. After a failed write, such as on a full disk, nats-server stops
-        acknowledging publishes until it is restarted. This method restarts it once disk space is available.
-        Acknowledged events are not lost.
-
-        Returns:
-            A description of the problem or of the action taken; an empty string if the server is healthy.
+        After a failed write, nats-server acknowledges no events until it is restarted. Stored events are not lost.
         """
-        if not self.alive:
-            return ""
-        messages = [write_error(line) for line in self._files.log_since(self._checked_log_size, limit=_LOG_SCAN_BYTES)]
-        self._checked_log_size = self._files.log_size()
-        if any(messages):
-            self._write_error = [reason for reason in messages if reason][-1]
+        files = self._working_files
+        log_size = files.log_size()
+        for line in files.log_since(self._checked_log_size, limit=_LOG_SCAN_BYTES):
+            self._write_error = write_error(line) or self._write_error
+        self._checked_log_size = log_size
+        try:
+            state_files.probe(files.path)  # On a full disk, the server cannot log its error either.
+        except OSError as error:
+            self._write_error = self._write_error or (error.strerror or str(error)).lower()
         if not self._write_error:
-            return ""
-        disk = shutil.disk_usage(self.store)
-        required = required_free_bytes(disk.total)
-        if disk.free < required:
-            return (
-                f"the broker cannot store events: {self._write_error}; {self.store} needs at least {required >> 20} "
-                "MiB of free space"
-            )
-        reason, self._write_error = self._write_error, ""
-        self.stop()
-        self.start()
-        return f"restarted the broker now that disk space is available; the write error was: {reason}"
+            return None
+        return StorageFailure(f"{files.path}: {self._write_error}", self.storage.make_room())
 
     # ------------------------------------------------------------------------------------------------------ parts
 
@@ -391,9 +408,9 @@ class Broker:
             return int(probe.getsockname()[1]), True
 
     def _launch(self, program: Path, port: int, credentials: Credentials, lock: int) -> None:
-        config = self._files.config
+        config = self._working_files.config
         write_private(config, self._config(port, credentials).encode())
-        log_from = self._checked_log_size = self._files.log_size()
+        log_from = self._checked_log_size = self._working_files.log_size()
         command = [str(program), "--config", config.name]
         if self._die_with_parent:
             command = with_parent_death_signal(command)
@@ -402,24 +419,23 @@ class Broker:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            cwd=self.store,
+            cwd=self.storage.directory,
             pass_fds=(lock,),
             start_new_session=True,  # Ctrl-C must reach only the supervisor, which stops the broker last.
         )
-        os.truncate(lock, 0)
-        os.pwrite(lock, str(self._process.pid).encode(), 0)
+        name_holder(lock, str(self._process.pid))
         deadline = time.monotonic() + _STARTUP_TIMEOUT
         problem = ""
         while time.monotonic() < deadline:
             code = self._process.poll()
             if code is not None:
                 self._process = None
-                lines = self._files.log_since(log_from)
+                lines = self._working_files.log_since(log_from)
                 messages = " / ".join([line for line in lines if "[FTL]" in line or "[ERR]" in line] or lines[-3:])
                 if "address already in use" in messages:
                     raise _PortTaken
                 raise ControlPlaneUnreachable(
-                    f"nats-server exited with code {code}: {messages or 'no log'}", hint=f"see {self.log_file}"
+                    f"nats-server exited with code {code}: {messages or 'no log'}", hint=f"see {self._files.log}"
                 )
             problem = _probe(_reachable(self.host), port, credentials, self._key)
             if not problem:
@@ -428,7 +444,7 @@ class Broker:
         self.kill()
         raise ControlPlaneUnreachable(
             f"nats-server did not respond on port {port} within {_STARTUP_TIMEOUT:g} s: {problem}",
-            hint=f"see {self.log_file}",
+            hint=f"see {self._files.log}",
         )
 
     def _config(self, port: int, credentials: Credentials) -> str:

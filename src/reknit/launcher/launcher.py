@@ -31,7 +31,9 @@ from reknit.config import socket_directory
 from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
 from reknit.config.modes import restrict_to_mode
 from reknit.config.settings import Settings, usable_cores
-from reknit.events import DrainRequested, JobFinished
+from reknit.events import AnyHeartbeat, DrainRequested, JobFinished
+from reknit.run.storage_wait import STORAGE_TIMEOUT, StorageWait
+from reknit.runtime import state_files
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import (
     MISSING_NODES_EXIT_CODE,
@@ -82,6 +84,7 @@ LAUNCHER = "launcher"
 _POLL_INTERVAL = 0.25  # Seconds between status checks.
 _QUIET_POLL_INTERVAL = 2.0  # Replaces it in restart mode, which has no progress bar, until a stop is requested.
 _RESTORATION_CHECK_INTERVAL = 3.0
+_STORAGE_CHECK_INTERVAL = 5.0
 _STARTUP_SECONDS = 10.0  # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
 _FINISH_EVENT_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
 _LINGER = 10.0  # Seconds that the broker stays up after the job, for other nodes to exit.
@@ -235,6 +238,7 @@ class Launch:
         if self._hosts is not None:
             self._background.start(self._hosts.run(bus, self._observer, self._address))
         self._background.start(self._handle_preemption())
+        self._background.start(self._end_run_without_storage(bus))
         self._background.start(self._end_run_if_fenced(bus))
         self._background.start(self._leave_unless_restored(bus))  # The log may have been lost since this node joined.
         bus.on_loss.append(lambda: self._background.start(self._leave_unless_restored(bus)))
@@ -423,6 +427,25 @@ class Launch:
             self._fatal = f"the broker has lost the events of run {run}, and no node has restored them"
             self._stop_requested.set()
 
+    async def _end_run_without_storage(self, bus: Bus) -> None:
+        """Stop this node if its broker cannot store events for a long time, and the job cannot train without them."""
+        wait = StorageWait(time.monotonic())
+
+        def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
+            nonlocal wait
+            wait = wait.after(heartbeat, time.monotonic())
+
+        while not wait.has_expired(time.monotonic()):
+            async with contextlib.AsyncExitStack() as sampling:
+                if self._plane.storage_problem is not None and bus.connected:
+                    listener = await bus.subscribe_heartbeats(on_heartbeat, job=self._order.job)
+                    sampling.push_async_callback(listener.stop)
+                await asyncio.sleep(_STORAGE_CHECK_INTERVAL)
+            if self._plane.storage_problem is None:
+                wait = StorageWait(time.monotonic())
+        self._fatal = f"{self._plane.storage_problem}, and the job has not trained for {STORAGE_TIMEOUT:g} s"
+        self._stop_requested.set()
+
     async def _handle_preemption(self) -> None:
         """Wait for a preemption notice, and handle it like SIGTERM."""
         notice = await self._notices.wait()
@@ -560,9 +583,10 @@ class Launch:
                 await bus.close()
         await self._supervisor.stop(0.0 if len(self._signals) > 1 else 5.0)
         self._plane.stop()
-        self._claims.close()
+        state_files.writer.submit(self._claims.close)
         if self._submitted:
-            self._write_run_file(None, ended=self._ended)
+            state_files.writer.submit(lambda: self._write_run_file(None, ended=self._ended))
+        state_files.writer.flush(state_files.FLUSH_TIMEOUT)
         for pid in process_supervisor.sweep():
             self._notify(f"failed to kill process {pid}: it is blocked in the kernel", True)
 
@@ -632,11 +656,11 @@ class Launch:
             script=self._order.spec.script,
             since=self._since,
         )
-        self._write_run_file(run, self._spec.checkpoint_dir)
+        state_files.writer.submit(lambda: self._write_run_file(run, self._spec.checkpoint_dir))
 
     def _write_run_file(self, run: NodeRun | None, checkpoint_dir: str = "", *, ended: str = "") -> None:
         """Update or remove this node's entry in run.json. Training does not need the file, so a failure only warns."""
         try:
             self._directory.note(run, self._node, checkpoint_dir, ended=ended)
-        except UsageError as error:
+        except (UsageError, OSError) as error:
             self._notify(f"{error}; `reknit status` may show outdated processes for this node", True)

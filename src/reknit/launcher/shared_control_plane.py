@@ -17,6 +17,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home, ProcessId, write_private
 from reknit.config.settings import ControlSettings, Settings
 from reknit.events import AnyHeartbeat, ServerHeartbeat
+from reknit.runtime import state_files
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
 from reknit.runtime.non_utf8_text import from_json, to_json
 from reknit.runtime.telemetry import environment
@@ -118,7 +119,7 @@ class _Supervisor:
             directory,
             directory,
             self._supervisor,
-            lambda text, _warning: output.note(text),
+            lambda text, _warning: self._note(text),
             standby=control_settings.standby,
         )
         self._code = 0
@@ -150,6 +151,7 @@ class _Supervisor:
                     await bus.close()
             await self._supervisor.stop(5.0)
             self._plane.stop()
+            state_files.writer.flush(state_files.FLUSH_TIMEOUT)
             for name in (PID_FILE, self._directory.endpoint_file.name, DASHBOARD_PORT_FILE):
                 (self._directory.path / name).unlink(missing_ok=True)
             process_supervisor.sweep()
@@ -174,7 +176,7 @@ class _Supervisor:
 
     def _on_process_change(self, notice: process_supervisor.Notice) -> None:
         if notice.what != "started":
-            output.note(str(notice))
+            self._note(str(notice))
         elif self._up:
             self._record_processes()
 
@@ -182,7 +184,17 @@ class _Supervisor:
         file = UpFile(
             supervisor=ProcessId.of(os.getpid(), "up"), children=(*self._plane.marks, *self._supervisor.marks)
         )
-        write_private(self._directory.path / PID_FILE, to_json(file, indent=2))
+        state_files.writer.submit(lambda: self._write_pid_file(file))
+
+    def _write_pid_file(self, file: UpFile) -> None:
+        try:
+            write_private(self._directory.path / PID_FILE, to_json(file, indent=2))
+        except UsageError as error:
+            output.warn(str(error))
+
+    def _note(self, text: str) -> None:
+        """Print a message in the background, because stderr is usually a file in the state directory."""
+        state_files.writer.offer(lambda: output.note(text))
 
 
 def stop(home: Home, within: float, *, force: bool) -> int:

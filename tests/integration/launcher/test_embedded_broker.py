@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from reknit.launcher import embedded_broker
-from reknit.launcher.embedded_broker import MIN_FREE_BYTES, required_free_bytes, write_error
+from reknit.launcher.embedded_broker import write_error
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from support.buses import Broker, binary, joined, numbered, numbers, wait_until
 
@@ -204,18 +204,17 @@ def test_die_with_parent_requires_main_thread(tmp_path: Path) -> None:
 _FULL = """
 import asyncio, os, subprocess, sys
 from pathlib import Path
-from reknit.launcher import embedded_broker as module
 from reknit.launcher.embedded_broker import Broker
 from reknit.bus.bus import Bus
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.events import Alert, JobScaled
-module.MIN_FREE_BYTES = 8 << 20
+os.environ["TMPDIR"] = sys.argv[1]
 store = Path(sys.argv[1])
 subprocess.run(["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs", str(store)], check=True)
 broker = Broker(store)
 async def main():
     bus = await Bus.connect(broker.start(), source="t")
-    assert broker.check_storage() == ""
+    assert broker.check_storage() is None
     stored = 0
     try:
         while True:
@@ -230,7 +229,9 @@ async def main():
     bus.post("j", JobScaled(workers=1))
     subprocess.run(["mount", "-o", "remount,size=40m", str(store)], check=True)
     print(broker.check_storage())
-    assert broker.check_storage() == ""
+    broker.stop()
+    broker.start()
+    assert broker.check_storage() is None
     assert await bus.flush(30.0)
     assert len(await bus.backlog()) >= stored + 1
     await bus.close()
@@ -250,6 +251,7 @@ finally:
         ),
         ("[ERR] Critical write error: write 1.blk: input/output error", "input/output error"),
         ("[WRN] JetStream failed to store a msg on stream 'R > E': maximum bytes exceeded", ""),
+        ("[ERR] JetStream failed to store a msg on stream: write 1.blk: disk quota exceeded", "disk quota exceeded"),
         ("[INF] Server is ready", ""),
     ],
 )
@@ -257,11 +259,6 @@ def test_write_error_is_extracted_from_server_log(line: str, reason: str) -> Non
     error_text = write_error(line)
     assert reason in error_text
     assert bool(error_text) == bool(reason)
-
-
-def test_required_free_space_scales_with_small_volumes() -> None:
-    assert required_free_bytes(24 << 20) == 6 << 20
-    assert required_free_bytes(1 << 40) == MIN_FREE_BYTES
 
 
 @pytest.mark.slow
@@ -274,9 +271,9 @@ def test_full_disk_is_reported_and_broker_restarts_when_space_is_freed(tmp_path:
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
     assert done.returncode == 0, done.stderr[-2000:]
     first, second = done.stdout.splitlines()
-    assert "cannot store events" in first
+    assert "has_room=False" in first
     assert "no space left on device" in first
-    assert "restarted the broker" in second
+    assert "has_room=True" in second
 
 
 def test_stop_terminates_suspended_server(broker: Broker) -> None:

@@ -13,6 +13,7 @@ from reknit.launcher.launcher import Launch
 from reknit.launcher.output import Screen
 from reknit.launcher.run_spec import ControlPlaneLocation, build_launch_spec
 from reknit.launcher.user_script import find
+from reknit.runtime import state_files
 
 
 def test_launcher_only_warns_when_run_file_cannot_be_written(
@@ -30,6 +31,7 @@ def test_launcher_only_warns_when_run_file_cannot_be_written(
     screen = Screen()
     try:
         Launch(order, directory, ControlPlaneLocation(), screen)._record_processes()
+        state_files.writer.flush()
     finally:
         screen.close()
     assert f"failed to write {directory.run_file}" in capsys.readouterr().err
