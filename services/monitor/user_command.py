@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 import os
 import signal
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
 from reknit.config.child_process_env import ENDPOINT
+from reknit.runtime import memfd
 
 _MAX_ERROR_LENGTH = 200  # Maximum number of characters of stderr in an error message.
 
@@ -32,11 +32,11 @@ async def run(
             message includes the last line of stderr.
     """
     name = Path(argv[0]).name
-    # Use files instead of pipes, which background processes of the command could keep open.
+    # Use memory files instead of pipes, which background processes of the command could keep open.
     with (
-        tempfile.TemporaryFile() as input_file,
-        tempfile.TemporaryFile() as out,
-        tempfile.TemporaryFile() as error_file,
+        os.fdopen(memfd.create("reknit-command"), "w+b") as input_file,
+        os.fdopen(memfd.create("reknit-command"), "w+b") as out,
+        os.fdopen(memfd.create("reknit-command"), "w+b") as error_file,
     ):
         input_file.write(stdin)
         input_file.seek(0)

@@ -13,9 +13,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
-from support.faulty_file_system import mount_or_skip
 
 from support.agents import until
+from support.faulty_file_system import mount_or_skip
 from support.launchers import WITH_TORCH, Command, Sandbox, until_or_exit
 
 _PREAMBLE = """

@@ -29,6 +29,7 @@ class MonitoredJob(ReducerHarness[View]):
         self.free = 8 << 30
         self.disks: dict[str, int] = {}
         """Free disk space in bytes, by node. Other nodes do not report it."""
+        self.state_directory_problems: dict[str, str] = {}
         self.pressure: dict[str, float] = {}
         """The fraction of time that each node is stalled on memory."""
         self.misses: dict[str, tuple[str, ...]] = {}
@@ -77,6 +78,7 @@ class MonitoredJob(ReducerHarness[View]):
                             workers={worker: "S"},
                             memory_free=self.free,
                             disk_free=self.disks.get(node, 0),
+                            state_directory_problem=self.state_directory_problems.get(node),
                             pressure={"memory": self.pressure.get(node, 0.0)},
                             silent=self.misses.get(node, ()),
                             isolated=node in self.isolated,

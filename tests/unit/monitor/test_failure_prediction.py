@@ -89,6 +89,16 @@ def test_node_with_filling_disk_is_drained_unless_all_disks_fill() -> None:
     assert same.alert("disk-space-low").remedy == ""
 
 
+def test_nodes_with_a_failing_state_directory_share_one_alert() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
+    job.state_directory_problems = dict.fromkeys(("w1", "w2"), "Disk quota exceeded")
+    job.advance(5)
+    alert = job.alert("state-directory-failing")
+    assert all(word in alert.reason for word in ("w1", "w2", "Disk quota exceeded"))
+    assert alert.remedy == ""
+    assert len(job.alert_log()) == 1
+
+
 def test_node_under_memory_pressure_is_drained_when_enough_nodes_remain() -> None:
     for least, remedy in ((1, "drain"), (2, "")):
         job = MonitoredJob("w1-0", "w2-0", min_nodes=least)

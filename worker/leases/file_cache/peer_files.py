@@ -9,7 +9,6 @@ node changes the owners of only the files that it stored.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 import socket
@@ -29,12 +28,14 @@ from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_authentication import Hello
 from reknit.links.peer_connection import SideServer
 from reknit.runtime.atomic_file import own_directory
+from reknit.runtime.background_writer import BackgroundWriter
 from reknit.runtime.errors import ReknitError
 
 from .disk_cache import DiskCache, digest_of_text
 
 _ANY_WORLD = 1 << 62  # The generation sent when connecting. Files do not depend on the membership.
 _PURPOSE = "file"
+_CLOSE_TIMEOUT = 2.0
 _RETRY_AFTER = 10.0  # Seconds for which an unreachable worker is not contacted again.
 
 
@@ -55,20 +56,26 @@ class FileServer(SideServer):
         super().__init__(_PURPOSE, self._handle_requests)
         self._disk = disk_of(context)
         self._list = _members_path(context)
+        self.writer = BackgroundWriter("member-list")  # Memberships arrive on the thread that sends heartbeats.
 
     def serving(self, members: Sequence[Member]) -> None:
-        """Write the job's current workers to a file, so that data loader processes can find peers that cache files."""
-        with contextlib.suppress(OSError):  # Without the list, those processes read files from their origin.
-            own_directory(self._list.parent)
-            new = self._list.with_suffix(".new")
-            new.write_bytes(msgspec.json.encode(members))
-            new.replace(self._list)
+        """Write the job's current workers to a file, so that data loader processes can find peers that cache files.
+
+        Without the file, those processes read data from its origin.
+        """
+        self.writer.offer(lambda: self._write_list(members))
 
     def close(self) -> None:
         """Close the file server's connections and delete the file that lists the job's workers."""
         super().close()
-        with contextlib.suppress(OSError):
-            self._list.unlink()
+        self.writer.submit(self._list.unlink)
+        self.writer.flush(_CLOSE_TIMEOUT)
+
+    def _write_list(self, members: Sequence[Member]) -> None:
+        own_directory(self._list.parent)
+        new = self._list.with_suffix(".new")
+        new.write_bytes(msgspec.json.encode(members))
+        new.replace(self._list)
 
     def _handle_requests(self, sock: socket.socket) -> None:
         while True:

@@ -94,6 +94,7 @@ class Cluster:
     def _announce_members(self) -> None:
         for node in self.nodes.values():
             node.server.serving([n.member for n in self.nodes.values()])
+            node.server.writer.flush()
 
     def read_all(self, node: Node) -> None:
         for number in range(FILES):
