@@ -16,7 +16,7 @@ import pytest
 
 from support.agents import until
 from support.faulty_file_system import mount_or_skip
-from support.launchers import WITH_TORCH, Command, Sandbox, until_or_exit
+from support.launchers import WITH_TORCH, Command, Sandbox, kill_control_plane, until_or_exit
 
 _PREAMBLE = """
 import os, sys, threading, time
@@ -73,8 +73,7 @@ class Job:
 
     def kill_worker_and_wait_for_resume(self) -> None:
         before = self.first_steps()
-        assert len(before) == 2, self.launcher.shown
-        os.kill(min(before), signal.SIGKILL)
+        os.kill(int(re.findall(r"pid=(\d+)", self.launcher.shown)[-1]), signal.SIGKILL)
         until_or_exit([self.launcher], lambda: self.first_steps().keys() - before.keys(), "a new worker to train")
         assert all(step > 0 for pid, step in self.first_steps().items() if pid not in before)
 
@@ -102,6 +101,7 @@ def test_job_recovers_and_completes_while_the_state_directory_fails(
         cause = "not responding" if code is None else os.strerror(code)
         job.launcher.until("state-directory-failing")
         assert cause in job.launcher.shown
+        assert len(job.first_steps()) == 2, "the fault has restarted a worker"
         job.kill_worker_and_wait_for_resume()
         if code == errno.EDQUOT:
             assert cause in sandbox.call("status", wrap=home.wrap, code=None).shown
@@ -131,6 +131,24 @@ def test_job_recovers_and_completes_when_the_disk_of_the_broker_is_full(sandbox:
     job.kill_worker_and_wait_for_resume()
     job.complete()
     assert "space left on device" in job.launcher.shown
+
+
+@pytest.mark.parametrize("mode", SCRIPTS)
+def test_job_continues_when_its_broker_restarts_from_an_outdated_copy(sandbox: Sandbox, mode: str) -> None:
+    """The broker's machine is lost with its TMPDIR, and the copy in the state directory lacks a whole recovery."""
+    with mount_or_skip(sandbox.home) as home:
+        sandbox.call("up", wrap=home.wrap)
+        job = Job(sandbox, mode, home.wrap)
+        home.fill()
+        job.kill_worker_and_wait_for_resume()
+        kill_control_plane(sandbox)
+        shutil.rmtree((home.backing / "up/broker/working-directory").read_text())
+        home.heal()
+        sandbox.call("up", wrap=home.wrap)
+        job.launcher.until("restored the event log")
+        job.complete()
+        assert list(job.first_steps().values()).count(0) == 2
+        sandbox.call("down", wrap=home.wrap)
 
 
 @contextlib.contextmanager

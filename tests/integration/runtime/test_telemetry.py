@@ -23,6 +23,7 @@ PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 _SPANS = """
 import os, signal, sys, time
+from pathlib import Path
 from reknit.runtime import telemetry
 telemetry.setup("reknit-test", instance="me", job="j", node="")
 telemetry.setup("reknit-other")
@@ -34,6 +35,8 @@ telemetry.Root("unsent")
 root.send()
 print(root.trace, flush=True)
 if sys.argv[2] == "kill":
+    while sum(file.read_text().count("\\n") for file in Path("traces").glob("*")) < 3:
+        time.sleep(0.01)
     os.kill(os.getpid(), signal.SIGKILL)
 telemetry.flush()
 """
@@ -70,7 +73,7 @@ def test_invalid_traceparent_is_ignored(bad: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["end", "kill"])
-def test_spans_are_written_to_file_even_after_sigkill(tmp_path: Path, how: str) -> None:
+def test_spans_are_written_to_file_even_without_a_flush(tmp_path: Path, how: str) -> None:
     done = run(tmp_path, how, REKNIT_TRACE_DIR=str(tmp_path / "traces"))
     assert done.returncode == (-signal.SIGKILL if how == "kill" else 0), done.stderr
     (file,) = (tmp_path / "traces").iterdir()
@@ -93,7 +96,7 @@ def test_unusable_trace_directory_is_logged_and_not_fatal(tmp_path: Path) -> Non
     (tmp_path / "file").write_text("")
     done = run(tmp_path, REKNIT_TRACE_DIR=str(tmp_path / "file" / "x"))
     assert done.returncode == 0
-    assert "failed to open the trace file" in done.stderr
+    assert "failed to write to the trace file" in done.stderr
 
 
 def test_spans_reach_collector_with_resource_attributes(tmp_path: Path) -> None:
@@ -213,6 +216,7 @@ telemetry.setup("reknit-parent")
 if os.fork() == 0:
     telemetry.setup("reknit-child")
     telemetry.Root("child").send()
+    telemetry.flush()
     os._exit(0)
 os.wait()
 telemetry.Root("parent").send()

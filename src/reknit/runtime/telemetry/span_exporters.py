@@ -143,7 +143,13 @@ class _File(SpanProcessor):
     """A span processor that appends each span to a file as one line of JSON, with a single write."""
 
     def __init__(self, path: Path) -> None:
-        self._file = LogFile(path)
+        self._file = LogFile(path, on_error=self._warn_once)
+        self._has_warned = False
+
+    def _warn_once(self, error: OSError) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("failed to write to the trace file", file=str(self._file.path), reason=str(error))
 
     def on_end(self, span: ReadableSpan) -> None:
         """Append a finished span to the trace file as one line of JSON."""
