@@ -153,7 +153,8 @@ class AgentUnderTest:
         self._until(lambda: text in self.output(), f"{text!r} in the agent's output", seconds)
 
     def log(self, worker: str = "w0-0") -> str:
-        return (self.directory / "logs" / f"{worker}.log").read_text(errors="replace")
+        file = self.directory / "logs" / f"{worker}.log"
+        return file.read_text(errors="replace") if file.exists() else ""
 
     @property
     def bus(self) -> BusThread:

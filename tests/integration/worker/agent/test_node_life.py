@@ -115,7 +115,7 @@ def test_blocked_stdout_does_not_block_agent_or_workers(make_agent: Make) -> Non
     until((agent.directory / "done.txt").exists, "the script has printed all lines")
     agent.publish(DrainRequested(target="w0"))
     assert agent.wait() == 0
-    assert agent.log().count("x" * 200) == 20000
+    until(lambda: agent.log().count("x" * 200) == 20000, "all lines in the log")
     os.close(out)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from reknit.config.child_process_env import WORKER, WorkerContext
 from reknit.events import WorkerExited, WorkerFailed, WorkerStarted
-from support.agents import AgentUnderTest
+from support.agents import AgentUnderTest, until
 
 Make = Callable[..., AgentUnderTest]
 
@@ -240,6 +240,7 @@ def test_script_output_is_captured(make_agent: Make) -> None:
     assert "Fatal Python error: Segmentation fault" in exited.stderr_tail
     assert "20%" in tail
     assert "[w0-0] out\n" in agent.out.read_text()
+    until(lambda: "Segmentation fault" in agent.log(), "the end of the log")
     log = (agent.directory / "logs" / "w0-0.log").read_bytes()
     assert b"line 0\n" in log
     # stdout and stderr are separate pipes, so their output can interleave.
