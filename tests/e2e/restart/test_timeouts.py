@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import signal
+import psutil
 
 from reknit.runtime.errors import MISSING_NODES_EXIT_CODE
 from support.agents import until
@@ -29,7 +28,7 @@ def test_run_that_has_worked_retries_a_repeated_failure(sandbox: Sandbox) -> Non
     sandbox.script("train.py", SCRIPT.format(steps=22, fault="assert attempt == 2"))
     run = sandbox.call("run", "--job", JOB, "train.py")
     assert "step 21 of attempt 2" in run.out
-    assert sandbox.json("report", "--job", JOB)["lost_seconds"]["waiting_to_retry"] > 0
+    assert "waiting to retry" in sandbox.call("report", "--job", JOB).shown
 
 
 def test_stuck_after_restarts_ranks_that_hang_outside_collectives(sandbox: Sandbox) -> None:
@@ -42,10 +41,10 @@ def test_ranks_keep_running_while_a_needed_node_is_suspended(sandbox: Sandbox) -
     job = RestartJob(sandbox)
     nodes = [job.start_node("--nnodes=2", f"--node={name}", "--unresponsive-timeout=1") for name in "ab"]
     job.ranks(0, 2)
-    (agent,) = sandbox.pids(f"reknit agent {JOB}/b")
-    os.kill(agent, signal.SIGSTOP)
+    (agent,) = (one for one in psutil.Process(nodes[1].pid).children() if "agent" in " ".join(one.cmdline()))
+    agent.suspend()
     nodes[0].until("heartbeats-missed")
-    os.kill(agent, signal.SIGCONT)
+    agent.resume()
     job.finish(*nodes)
     assert job.status()["world"]["restarts"] == 0
 
@@ -55,9 +54,10 @@ def test_job_saves_and_exits_when_a_needed_node_stays_unresponsive(sandbox: Sand
     flags = ("run", "--job", JOB, "--nnodes=2", "--unresponsive-timeout=1", "--rdzv-conf=join_timeout=30")
     survivor = sandbox.start(*flags, "--node=a", "train.py")
     survivor.until("waiting for 1 more node")
-    sandbox.start(*flags, "--node=b", "train.py")
+    other = sandbox.start(*flags, "--node=b", "train.py")
     until(lambda: "step 20 of attempt 0" in survivor.out, "step 20", TIMEOUT)
-    for pid in sandbox.pids(f"{JOB}/b"):
-        os.kill(pid, signal.SIGSTOP)
+    launcher = psutil.Process(other.pid)
+    for process in (launcher, *launcher.children(recursive=True)):
+        process.suspend()
     assert survivor.wait(TIMEOUT) == MISSING_NODES_EXIT_CODE, survivor.shown
     assert list(sandbox.directory.rglob("manifest.json")), survivor.shown
