@@ -15,10 +15,10 @@ import re
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 
+from reknit.config.labels import LEVELS
+
 from .state import LocalObservations, LogState, Node
 
-LEVELS = ("region", "zone", "rack")
-"""The labels that describe a node's location, from coarse to fine. Nodes that lack a label are grouped together."""
 MIN_RTT_MS = 0.5  # Round-trip times below this many milliseconds count as equal.
 
 Place = tuple[str, ...]  # A node's location from coarse to fine: its `LEVELS` labels, host and name.

@@ -62,6 +62,7 @@ class RankProcess:
     progress: Progress | None = None
     training: RankProgress = dataclasses.field(default_factory=RankProgress)
     error: RankError | None = None
+    replication_error: str | None = None
     unsaved_result: str | None = None  # Why the final checkpoint is not durable.
     stop_requested: bool = False
     attached: bool = False  # The script uses `reknit.State`.
@@ -391,6 +392,7 @@ class Ranks:
                     rss=procfs.resident_bytes(self._running[worker].handle.pid),
                     stall=stall,
                     waits=waits.get(worker),
+                    replication_error=process.replication_error,
                     saving_seconds=process.training.counter.saving_before,
                 )
             )
@@ -467,6 +469,8 @@ class Ranks:
                 self._snapshots.release(name)
             case agent_channel.CheckpointEnded(event=event):
                 self._post(Post(event, f"{event.checkpoint}-ended"))
+            case agent_channel.ReplicationChanged():
+                process.replication_error = message.error
             case agent_channel.ResultChanged():
                 process.unsaved_result = message.error
             case agent_channel.ResumeCompared(event=checked):

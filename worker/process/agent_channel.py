@@ -138,6 +138,12 @@ class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
     event: CheckpointCommitted | CheckpointFailed
 
 
+class ReplicationChanged(msgspec.Struct, frozen=True, tag=True):
+    """Message that tells the agent why a rank's snapshots do not reach another node, or that they do again."""
+
+    error: str | None
+
+
 class ResultChanged(msgspec.Struct, frozen=True, tag=True):
     """Message that tells the agent whether the job would lack its final checkpoint if the rank exited now."""
 
@@ -192,7 +198,7 @@ Message = (
     Start | Connecting | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating | MilestonePassed
-    | EventLogReplaced | ResultChanged
+    | EventLogReplaced | ResultChanged | ReplicationChanged
 )  # fmt: skip
 
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.

@@ -131,6 +131,9 @@ class Coordinator:
             # A checkpoint after the end of a loop does not take precedence over the snapshot before its last step.
             if self._checkpoints.has_newer(complete[max(complete)][0].part, self._announced_checkpoint):
                 break
+            part = complete[snapshot][0].part
+            if part.is_result and part.planned and part.previous in complete and not self._is_saved(part.step):
+                continue  # A Trainer that resumed after its last step would not write the final checkpoint again.
             if (saved := self._from_memory(complete[snapshot])) is not None:
                 return saved
             del complete[snapshot]
@@ -225,7 +228,7 @@ class Coordinator:
         evaluation = self.keep_best.take() if measured.evaluated else {}
         self.keep_best.warn_if_unused()
         with self._step_counter.saving():
-            self._snapshot(locate, checkpoint=True, evaluation=evaluation, planned=resumable, loop_ended=not resumable)
+            self._snapshot(locate, checkpoint=True, evaluation=evaluation, planned=resumable, is_result=True)
             self._memory.wait_for_replication()
             self._checkpoints.finish_result()
             self.group.barrier()
@@ -234,6 +237,12 @@ class Coordinator:
         """Complete the saves that are in progress, because the script is leaving its loop."""
         if not self._stopped:
             self._finish_saving()
+
+    def _is_saved(self, step: int) -> bool:
+        """Return whether the checkpoint directory or the event log has a checkpoint with at least this step."""
+        listed, _ = self._checkpoints.latest_step_and_age()
+        _, announced = self._announced_checkpoint or (0, 0)
+        return self.group.maximum([max(listed, announced)])[0] >= step
 
     def _read(self, source: Source) -> SavedState:
         try:
@@ -406,9 +415,9 @@ class Coordinator:
         return measured
 
     def _snapshot(
-        self, locate: Locate, *, checkpoint: bool, evaluation: dict[str, float], planned: bool, loop_ended: bool = False
+        self, locate: Locate, *, checkpoint: bool, evaluation: dict[str, float], planned: bool, is_result: bool = False
     ) -> None:
-        if evaluation or loop_ended:
+        if evaluation or is_result:
             self._checkpoints.wait(schedule.Wait.UNTIL_STALLED)
         self._checkpoints.drop_superseded()
         start_time = time.monotonic()
@@ -422,7 +431,8 @@ class Coordinator:
             world_size=self.group.size,
             seconds_since_previous=start_time - self._snapshot_at,
             planned=planned,
-            loop_ended=loop_ended,
+            loop_ended=is_result and not planned,
+            is_result=is_result,
         )
         captured = capture(self._items, {**self._items.values, LOOPS: values})
         contents = PartContents(captured, position, header, self.group)

@@ -1,12 +1,15 @@
-"""Alert rules for failed and overdue checkpoints."""
+"""Alert rules for failed and overdue checkpoints, and for snapshots without a replica."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from reknit.checkpoint.policy import RESTART_MODE_SCHEDULE, interval_for_overhead
+from reknit.runtime.formatting import format_count
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.status.alerts import AlertType
+from reknit.status.status import Status
 
 from .rule import Rule
 
@@ -29,22 +32,53 @@ def check_failed(view: View, _now: float) -> Iterable[Finding]:
 
 
 def check_overdue(view: View, now: float) -> Iterable[Finding]:
-    """Report that no checkpoint was committed for more than twice the configured interval."""
+    """Report that no checkpoint was committed for more than twice the checkpoint interval."""
     status = view.status
     spec, world, saving = status.spec, status.world, status.saving
     if spec is None or world is None or world.status != "running" or status.finished is not None or status.stopping:
         return
     assert view.listening is not None
-    elapsed = now - max(saving.at or 0.0, status.began, view.listening)
-    steps = status.committed - max(saving.step, 0)
+    step = status.committed if status.mode == "ring" else status.reported.step
+    first_step, started_at = saving.started or (0, 0.0)
+    saved_step = max(saving.step, saving.restored, first_step)
+    # A script without `State` has no step, and one that has saved its last step may do other work for hours.
+    if step is None or (status.mode != "ring" and step <= saved_step):
+        return
+    elapsed = now - max(saving.at or 0.0, started_at, status.began, view.listening)
+    steps = step - saved_step
+    interval = _interval(status)
     reason = ""
-    if spec.checkpoint_every_seconds > 0 and elapsed > OVERDUE_FACTOR * spec.checkpoint_every_seconds:
-        reason = f"no checkpoint for {elapsed:.0f} s; the interval is {spec.checkpoint_every_seconds:.0f} s"
+    if interval > 0 and elapsed > OVERDUE_FACTOR * interval:
+        reason = f"no checkpoint for {elapsed:.0f} s; the interval is {interval:.0f} s"
     elif 0 < spec.checkpoint_every_steps * OVERDUE_FACTOR < steps and elapsed > MIN_OVERDUE_SECONDS:
         reason = f"no checkpoint for {steps} steps; the interval is {spec.checkpoint_every_steps} steps"
     if reason:
-        hint = "check whether a save is in progress with `reknit status`; if saves are that slow, use a longer interval"
+        hint = "check that the checkpoint storage responds; if saves are that slow, use a longer interval"
         yield Finding(AlertType.CHECKPOINT_OVERDUE, view.job, reason, hint)
 
 
-RULES = (Rule((AlertType.CHECKPOINT_FAILED,), check_failed), Rule((AlertType.CHECKPOINT_OVERDUE,), check_overdue))
+def _interval(status: Status) -> float:
+    """Return the longest time that should pass between two checkpoints, or 0 if time does not matter."""
+    spec = status.spec
+    assert spec is not None
+    if spec.checkpoint_every_seconds or spec.checkpoint_every_steps or status.mode == "ring":
+        return spec.checkpoint_every_seconds
+    # Only the ranks know the cost of a checkpoint for `--checkpoint-overhead`, so its duration stands in for it.
+    for_overhead = interval_for_overhead(status.saving.seconds, spec.checkpoint_overhead)
+    return max(RESTART_MODE_SCHEDULE.every_seconds, for_overhead)
+
+
+def check_replication(view: View, now: float) -> Iterable[Finding]:
+    """Report that the latest snapshot would not survive the loss of a node. One fault affects many ranks."""
+    errors = [one.replication_error for one in view.recent_heartbeats(now) if one.replication_error is not None]
+    if errors:
+        reason = f"the latest snapshot of {format_count(len(errors), 'rank')} has no replica: {errors[0]}"
+        hint = "check the connection between these nodes; until then, a lost node costs all steps since the checkpoint"
+        yield Finding(AlertType.REPLICATION_FAILED, view.job, reason, hint)
+
+
+RULES = (
+    Rule((AlertType.CHECKPOINT_FAILED,), check_failed),
+    Rule((AlertType.CHECKPOINT_OVERDUE,), check_overdue),
+    Rule((AlertType.REPLICATION_FAILED,), check_replication, clears_at_end=True, heartbeat_seconds=0.0),
+)

@@ -67,6 +67,8 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     max_nodes: int = 1  # Maximum number of nodes that train at the same time.
     nproc_per_node: int = 0  # Number of workers per node at the start of the run.
     grace: float = 30.0  # Seconds between SIGTERM and SIGKILL during a drain.
+    labels: dict[str, str] = {}  # The node's labels, such as rack and zone.
+    unresponsive_timeout: float = 60.0  # Restart mode: seconds for which a rank or node may be unresponsive.
     health_port: int = 0  # Port of the agent's health check endpoint. 0 disables it.
     checkpoint_dir: str = ""
     # The checkpoint intervals. Workers in ring mode apply them only while the broker is unreachable.
@@ -147,14 +149,12 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     memory_bytes: int = 0  # Memory limit for all workers of the node together. 0 means no limit.
     evict_grace: float = 10.0
     """Seconds that an evicted but running worker has to rejoin before the agent kills and replaces it."""
-    unresponsive_timeout: float = 60.0  # Restart mode: seconds for which a rank may be suspended.
     failure_grace: float = 5.0  # Replaces `grace` when the ranks stop because of a failure.
     health_check: str = ""  # A shell command. Empty disables the check.
     health_check_timeout: float = 120.0
     threads: int = 0
     """Intra-op threads per worker. 0 uses OMP_NUM_THREADS, or 1 if that is unset."""
     identity: str = ""  # The scheduler's ID for the run.
-    labels: dict[str, str] = {}  # The node's labels, such as rack and zone.
     gossip: str = "off"  # Timing preset for the gossip protocol: `train`, `fast` or `off`.
     preload: bool = True  # Restart ranks from a process that has the script's imports loaded.
     preload_packages: str = ""  # Comma-separated names that replace the recorded imports.

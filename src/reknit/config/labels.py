@@ -10,6 +10,8 @@ from reknit.runtime.errors import UsageError
 MAX_BYTES = 256  # Maximum total size of a node's labels, which must fit in a gossip datagram.
 HOSTNAME = "hostname"  # Set on every node, so that host lists can refer to the node by its host name.
 SPEED = "speed"  # The speed of the node's workers, relative to those on nodes without this label.
+LEVELS = ("region", "zone", "rack")
+"""The labels that describe a node's location, from coarse to fine. Nodes that lack a label are grouped together."""
 _KEY = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _VALUE = re.compile(r"[A-Za-z0-9_.:/-]+")
 

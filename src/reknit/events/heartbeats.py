@@ -100,6 +100,7 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     stall: Stall | None = None
     waits: Waits | None = None
     saving_seconds: float = 0.0  # Restart mode: the total time for which saving has blocked this process.
+    replication_error: str | None = None  # Restart mode: why the rank's latest snapshot has no replica.
     store_error: str = ""  # Ring mode: the latest error of the object store while the worker waits for a checkpoint.
 
 

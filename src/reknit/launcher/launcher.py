@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import shutil
 import signal
@@ -25,13 +26,14 @@ from typing import Any
 import psutil
 
 from reknit.bus.bus import Bus
+from reknit.checkpoint.deadline import LISTING_TIMEOUT, RETRY_PAUSE, call_with_retries, in_thread
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import FENCED, is_fenced, record_completion, record_start
 from reknit.config import socket_directory
 from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
 from reknit.config.modes import restrict_to_mode
 from reknit.config.settings import Settings, usable_cores
-from reknit.events import AnyHeartbeat, DrainRequested, JobFinished
+from reknit.events import AnyHeartbeat, DrainRequested, JobFinished, JobSubmitted
 from reknit.run.storage_wait import STORAGE_TIMEOUT, StorageWait
 from reknit.runtime import state_files
 from reknit.runtime.background_tasks import Tasks
@@ -89,6 +91,7 @@ _STARTUP_SECONDS = 10.0  # Seconds for which the status checks stay frequent, to
 _FINISH_EVENT_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
 _LINGER = 10.0  # Seconds that the broker stays up after the job, for other nodes to exit.
 _COMMIT_TIMEOUT = 10.0  # Seconds to wait for the commit of the final checkpoint.
+_RECORD_TIMEOUT = 15.0  # Seconds to wait for the checkpoint directory to record that the run has completed.
 _MARGIN = 10.0  # Seconds that the agent may take to exit, beyond its grace period.
 _SUMMARY_AREAS = ("job", "node", "worker", "world", "checkpoint")
 """The event categories needed for the summary of a run. They exclude the per-step events."""
@@ -408,7 +411,7 @@ class Launch:
             job, run = self._order.job, self._spec.run
             with contextlib.suppress(ReknitError):  # The next failure repeats the check.
                 root = await asyncio.to_thread(storage_path, self._spec.checkpoint_dir)
-                if await asyncio.to_thread(is_fenced, root, job, run, bus.event_log_id):
+                if await in_thread(is_fenced, root, job, run, bus.event_log_id):
                     await bus.publish(job, JobFinished(run=run, outcome="failed", reason=FENCED), id=f"fenced/{run}")
 
     async def _leave_unless_restored(self, bus: Bus) -> None:
@@ -530,11 +533,25 @@ class Launch:
         return end.outcome, end.reason
 
     async def _record_start(self, bus: Bus) -> None:
-        await record_start(self._spec, self._order.job, lambda: latest_run(bus, self._order.job), bus.event_log_id)
+        """Record the run in the checkpoint directory. During an outage of the storage, the ranks start meanwhile."""
+        await asyncio.wait({self._background.start(self._record_until_done(bus, self._spec))}, timeout=LISTING_TIMEOUT)
+
+    async def _record_until_done(self, bus: Bus, spec: JobSubmitted) -> None:
+        job = self._order.job
+        has_warned = False
+        while True:
+            try:
+                return await record_start(spec, job, lambda: latest_run(bus, job), bus.event_log_id)
+            except ReknitError as error:
+                if not has_warned:
+                    self._notify(f"failed to record the run, which a later resume needs; retrying: {error}", True)
+                has_warned = True
+            await asyncio.sleep(RETRY_PAUSE)
 
     async def _record_completion(self, bus: Bus) -> None:
+        record = functools.partial(record_completion, self._spec, self._order.job, bus.event_log_id)
         try:
-            await asyncio.to_thread(record_completion, self._spec, self._order.job, bus.event_log_id)
+            await in_thread(call_with_retries, record, self._spec.checkpoint_dir, _RECORD_TIMEOUT)
         except ReknitError as error:
             self._notify(f"failed to mark the run as completed, so the same command may resume it: {error}", True)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import json
 import os
 import secrets
@@ -13,23 +14,61 @@ import sys
 import tempfile
 from pathlib import Path
 
+from reknit.checkpoint.deadline import call_with_retries, call_within
 from reknit.checkpoint.local_cache import PRIVATE, local_directory
 from reknit.checkpoint.object_store import ObjectPath
-from reknit.checkpoint.storage import is_address
+from reknit.checkpoint.storage import is_address, is_outage
 from reknit.runtime.atomic_file import make_directory
-from reknit.runtime.errors import StoreUnreachable, UsageError
+from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.runtime.formatting import format_count
 
 _PROBE = 4096  # Bytes written to check for free space.
 _STORE_TIMEOUT = 5.0  # Seconds to wait for an object store.
 
 
+class _TemporaryFault(CheckpointError):
+    """A directory is full, or its file system has an outage."""
+
+
 def check_checkpoint_dir(where: Path | str, job: str) -> None:
     """Raise `UsageError` if this node cannot write the job's checkpoints to `where`.
 
-    A missing directory is created, but a missing object store bucket is not.
+    A missing directory is created, but a missing object store bucket is not. A directory that is full or
+    unavailable passes, because this node may be needed by a run that is training or can resume from memory.
     """
-    fault, hint = _fault(where, job)
+    with contextlib.suppress(StoreUnreachable):
+        _raise_fault(where, *lasting_fault(where, job))
+
+
+def wait_for_checkpoint_dir(where: str, job: str) -> None:
+    """Wait for a directory that is unavailable. A new run needs it to find its checkpoints and to record its start.
+
+    Raises:
+        UsageError: If the directory is full or not writable.
+        StoreUnreachable: If the outage does not end in time.
+    """
+    if where and not is_address(where):
+        try:
+            _raise_fault(where, *call_with_retries(lambda: _fault(where, job), where))
+        except _TemporaryFault as error:
+            _raise_fault(where, str(error), "free some space, or set --checkpoint-dir to another directory")
+
+
+def lasting_fault(where: Path | str, job: str) -> tuple[str, str]:
+    """Return what is wrong with the setting of the checkpoint location (empty if nothing is), and a hint.
+
+    Raises:
+        StoreUnreachable: If a directory is full, returns I/O errors or does not respond.
+    """
+    if is_address(str(where)):
+        return _fault(where, job)
+    try:
+        return call_within(lambda: _fault(where, job), where)
+    except _TemporaryFault as error:
+        raise StoreUnreachable(str(error)) from error
+
+
+def _raise_fault(where: Path | str, fault: str, hint: str) -> None:
     if fault:
         raise UsageError(f"cannot write checkpoints to {where}: {fault}", hint=hint)
 
@@ -45,9 +84,12 @@ def check_data_dir(directory: str) -> None:
         )
 
 
-def checkpoint_dir_fault(where: Path | str, job: str) -> str:
-    """Return why the job's checkpoints cannot be written to `where`, or an empty string if they can."""
-    return _fault(where, job)[0]
+def checkpoint_dir_fault(where: Path, job: str, mode: int = 0o777) -> str:
+    """Return why a job's files cannot be written to the directory `where` now, or an empty string if they can."""
+    try:
+        return _directory_fault(where, job, mode)
+    except _TemporaryFault as error:
+        return str(error)
 
 
 def _fault(where: Path | str, job: str) -> tuple[str, str]:
@@ -62,7 +104,7 @@ def _fault(where: Path | str, job: str) -> tuple[str, str]:
                 list(probe.parent.iterdir())
         except StoreUnreachable as error:
             return str(error), error.hint
-        return _directory_fault(local_directory(where), job, PRIVATE), "set REKNIT_HOME to a writable directory"
+        return checkpoint_dir_fault(local_directory(where), job, PRIVATE), "set REKNIT_HOME to a writable directory"
     hint = "set --checkpoint-dir to a directory that is writable or can be created"
     return _directory_fault(Path(where), job), hint
 
@@ -75,19 +117,19 @@ def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str:
     try:
         make_directory(root, mode)
     except OSError as error:
-        return f"the directory cannot be created ({_describe(error)})"
-    directory = own if own.is_dir() else root
+        return _describe("the directory cannot be created", error)
+    directory = own if os.path.isdir(own) else root  # noqa: PTH112 - `Path.is_dir` may raise during an outage.
     try:
         os.scandir(directory).close()
     except OSError as error:
-        return f"{directory} cannot be listed ({_describe(error)})"
+        return _describe(f"{directory} cannot be listed", error)
     try:
         with tempfile.TemporaryFile(dir=directory, buffering=0) as probe:
             if probe.write(bytes(_PROBE)) != _PROBE:
-                return f"no space is left in {directory}"
+                raise _TemporaryFault(f"no space is left in {directory}")
             os.fsync(probe.fileno())
     except OSError as error:
-        return f"{directory} is not writable ({_describe(error)})"
+        return _describe(f"{directory} is not writable", error)
     return ""
 
 
@@ -98,12 +140,16 @@ def _directory_problem(path: Path) -> str:
     except FileNotFoundError:
         return f"{path} is a symbolic link to {path.readlink()}, which does not exist" if path.is_symlink() else ""
     except OSError as error:
-        return f"{path} is not accessible ({_describe(error)})"
+        return _describe(f"{path} is not accessible", error)
     return "" if stat.S_ISDIR(kind) else f"{path} is not a directory"
 
 
-def _describe(error: OSError) -> str:
-    return error.strerror or str(error)
+def _describe(problem: str, error: OSError) -> str:
+    """Return the description of a lasting fault, and raise `_TemporaryFault` for any other."""
+    description = f"{problem} ({error.strerror or error})"
+    if is_outage(error) or error.errno in (errno.ENOSPC, errno.EDQUOT):
+        raise _TemporaryFault(description) from error
+    return description
 
 
 _TRANSPORT_CHECK_TIMEOUT = 60.0  # Seconds for the transport check. After a timeout, the workers report any problem.

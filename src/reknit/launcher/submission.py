@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import time
 from collections.abc import Sequence
 
 import msgspec
 
 from reknit.bus.bus import Bus
+from reknit.checkpoint.deadline import call_with_retries, call_within, in_thread, list_within
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.latest import candidates, run_of_listed
 from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
@@ -24,14 +26,15 @@ from reknit.events import JobFinished, JobScaled, JobSubmitted
 from reknit.run import lifecycle, resume
 from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.run.resume import RunRecord
-from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StaleWorld, UsageError
+from reknit.runtime import log
+from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StaleWorld, StoreUnreachable, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.sampling.sample_order import schedule_of
 from reknit.status.worker_counts import format_worker_counts
 
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .output import Screen
-from .preflight import checkpoint_dir_fault
+from .preflight import lasting_fault, wait_for_checkpoint_dir
 from .run_spec import LaunchSpec, check_torch_connections
 
 _RETRY_INTERVAL = 0.2
@@ -42,6 +45,7 @@ _NOT_SHARED = (
     "this node does not share the checkpoint directory {where} with the node that submitted the job, so reknit.State "
     "cannot save checkpoints; set --checkpoint-dir to a directory that all nodes mount, or to an object store"
 )
+_log = log.get("launcher")
 _NOTICE_DELAY = 3.0  # Seconds of waiting for another launcher after which a notice is printed.
 
 
@@ -95,8 +99,8 @@ async def enter(
         if isinstance(decision, JoinDecision):
             if order.secured:
                 check_torch_connections(order.here, decision.spec)
-            warning = await asyncio.to_thread(check_shared_checkpoint_dir, decision.spec, order.job)
-            notice = await asyncio.to_thread(resume_message, decision.spec, order.job) if decision.interrupted else ""
+            warning = await in_thread(check_shared_checkpoint_dir, decision.spec, order.job)
+            notice = await in_thread(resume_message, decision.spec, order.job) if decision.interrupted else ""
             notice += await _workers(bus, order.job, decision.scale, run_state.scaled) if notice else ""
             screen.note(notice or f"node {node} is joining job {order.job}", "yellow" if notice else "")
             if warning:
@@ -110,8 +114,8 @@ async def enter(
         ):
             claims.close()  # A launcher was only slow to reply. Never replace an active run.
             continue
-        spec, notice = await asyncio.to_thread(_submission, order, run_state, decision)
-        await asyncio.to_thread(mark_directory, spec, order.job)
+        spec, notice = await in_thread(_submission, order, run_state, decision)
+        await in_thread(call_with_retries, functools.partial(mark_directory, spec, order.job), spec.checkpoint_dir)
         try:
             if decision.gives_up:
                 over = JobFinished(run=decision.gives_up, outcome="stopped", reason="replaced by a new run")
@@ -147,7 +151,7 @@ async def adopt(bus: Bus, order: LaunchSpec, node: str, run: str, screen: Screen
     others = await responding_nodes(bus, order.job, [other for other in run_state.nodes if other != node])
     lifecycle.decide_join(order.job, run_state, joining, others)  # The checks for any joining node also apply.
     screen.note(f"node {node} is joining run {run}, which has continued on other nodes", "yellow")
-    if warning := await asyncio.to_thread(check_shared_checkpoint_dir, run_state.spec, order.job):
+    if warning := await in_thread(check_shared_checkpoint_dir, run_state.spec, order.job):
         screen.note(warning, "yellow")
     return Entry(run_state.spec, node, needs_record=not warning)
 
@@ -166,7 +170,7 @@ async def _decide(
     """
     same_directory = run_state.spec is not None and run_state.spec.checkpoint_dir == order.spec.checkpoint_dir
     interrupted = run_state.open and bool(run_state.parts) and not alive
-    if interrupted and same_directory and resume.is_outdated(run_state, await asyncio.to_thread(_record, order)):
+    if interrupted and same_directory and resume.is_outdated(run_state, await in_thread(_record, order)):
         return StartDecision(order.spec, run_state.seq, gives_up=run_state.run)
     return lifecycle.decide_join(order.job, run_state, joining, alive, attended=attended)
 
@@ -224,8 +228,8 @@ def resume_message(spec: JobSubmitted, job: str) -> str:
     """Return a message that names the step from which an interrupted run resumes."""
     message = f"job {job} was interrupted; resuming run {spec.run}"
     try:
-        listed = list_checkpoints(spec.checkpoint_dir, job) if spec.checkpoint_dir else []
-    except CheckpointError:
+        listed = list_within(spec.checkpoint_dir, job) if spec.checkpoint_dir else []
+    except StoreUnreachable:
         return message  # The worker that restores the checkpoint reports the error.
     mine = candidates(listed, run=spec.run, resume=spec.resume, after=spec.resume_run)
     step = next((one.manifest.step for one in mine if one.manifest is not None), 0)
@@ -239,9 +243,15 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
         UsageError: If the directory is not writable and the run saves checkpoints regularly.
     """
     where = spec.checkpoint_dir
-    fault = checkpoint_dir_fault(where, job) if where else ""
-    if not fault:
-        return "" if not where or is_marked(spec, job) else _NOT_SHARED.format(where=where)
+    if not where:
+        return ""
+    try:
+        fault, _ = lasting_fault(where, job)
+        if not fault:
+            return "" if call_within(lambda: is_marked(spec, job), where) else _NOT_SHARED.format(where=where)
+    except (StoreUnreachable, OSError) as error:
+        _log.warning("the checkpoint directory is unavailable; joining without checking it", error=str(error))
+        return ""
     message = f"this node cannot write to {where}, the checkpoint directory of job {job}: {fault}"
     if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.checkpoint_overhead or spec.keep_best:
         raise UsageError(message, hint="mount the same directory at that path on all nodes")
@@ -250,6 +260,7 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
 
 def _submission(order: LaunchSpec, run_state: lifecycle.RunState, decision: StartDecision) -> tuple[JobSubmitted, str]:
     """Return the `JobSubmitted` event for a new run, and a message about the checkpoint that it resumes from."""
+    wait_for_checkpoint_dir(order.spec.checkpoint_dir, order.job)
     previous = resume.previous_run(run_state, _record(order))
     automatic = order.named and (decision.obeyed or not decision.spec.fresh)
     spec, notice = choose_starting_point(decision.spec, order.job, previous, automatic=automatic)
@@ -262,7 +273,7 @@ def _record(order: LaunchSpec) -> RunRecord | None:
     A damaged file raises an error only if it is needed to decide whether to resume.
     """
     try:
-        return read_record(order.spec, order.job)
+        return call_with_retries(lambda: read_record(order.spec, order.job), order.spec.checkpoint_dir)
     except CheckpointError:
         if order.named and not (order.spec.fresh or order.spec.resume):
             raise
@@ -283,7 +294,8 @@ def choose_starting_point(
     Returns:
         The updated event, and a message for the user, which may be empty.
     """
-    listed = [one for one in list_checkpoints(spec.checkpoint_dir, job) if not one.foreign]
+    stored = call_with_retries(lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir)
+    listed = [one for one in stored if not one.foreign]
     manifests = [one.manifest for one in listed if one.manifest is not None]
     if not spec.resume:
         run = resume.run_to_resume(job, spec, last, {run_of_listed(one) for one in listed}) if automatic else ""

@@ -66,7 +66,8 @@ def connect(
             elif time.monotonic() > deadline:
                 raise TimeoutError(f"no response from {target[0]} within {timeout:g} s")
         if code not in (0, errno.EISCONN):
-            raise ConnectionError(f"{errno.errorcode.get(code, '?')} (errno {code})")
+            kind_of_error = ConnectionRefusedError if code == errno.ECONNREFUSED else ConnectionError
+            raise kind_of_error(f"{errno.errorcode.get(code, '?')} (errno {code})")
         choose_congestion_control(sock)
     except BaseException:
         sock.close()

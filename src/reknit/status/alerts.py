@@ -200,8 +200,14 @@ class AlertType(enum.Enum):
     CHECKPOINT_OVERDUE = AlertDefinition(
         name="checkpoint-overdue",
         severity="warning",
-        description="No checkpoint was committed for twice the configured interval.",
-        action="Check whether a save is in progress. Use a longer interval if saves are that slow.",
+        description="No checkpoint was committed for twice the checkpoint interval.",
+        action="Check that the checkpoint storage responds. Use a longer interval if saves are that slow.",
+    )
+    REPLICATION_FAILED = AlertDefinition(
+        name="replication-failed",
+        severity="warning",
+        description="A rank failed to copy its latest snapshot to another node, so it would be lost with its node.",
+        action="Check that the nodes can connect to each other's agents, and that they have enough free memory.",
     )
 
     # Numerics

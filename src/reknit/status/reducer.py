@@ -29,6 +29,7 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
     Member,
+    MilestoneReached,
     NodeHeartbeat,
     NodeQuarantined,
     NodeReady,
@@ -143,6 +144,8 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return _committed(status, event, now)
         case CheckpointRestored() if event.run == status.run:
             return _apply_restore(status, event)
+        case MilestoneReached(milestone="restore") if event.run == status.run:
+            return change(status, saving=change(status.saving, started=(event.step, now)))
         case RingRecovered():
             worlds = tuple(
                 change(w, recovered=event.seconds) if w.generation == event.generation else w for w in status.worlds
@@ -302,7 +305,8 @@ def _saving(
             begun = saving.begun or event.checkpoint == saving.in_flight
             return saving if begun == saving.begun else dataclasses.replace(saving, begun=begun)
         case CheckpointCommitted():
-            return saving.after_commit(event.step, event.checkpoint, event.path, now, finite=event.finite)
+            saving = saving.after_commit(event.step, event.checkpoint, event.path, now, finite=event.finite)
+            return dataclasses.replace(saving, seconds=event.seconds)
         case CheckpointFailed() if event.checkpoint in (saving.checkpoint, saving.failed_id):
             return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
         case CheckpointFailed():

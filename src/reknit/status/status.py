@@ -136,6 +136,9 @@ class CheckpointStatus:
     finite: bool = True  # False if the weights in the latest checkpoint contain NaN or Inf.
     # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if there is one.
     last_good: tuple[int, str] | None = None
+    seconds: float = 0.0  # The time that the latest checkpoint took to write.
+    # Restart mode: the step at which the ranks have started since that checkpoint, and the monotonic time.
+    started: tuple[int, float] | None = None
 
     def after_commit(
         self, step: int, checkpoint: str, path: str, at: float | None, *, finite: bool

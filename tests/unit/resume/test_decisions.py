@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 
 from reknit.checkpoint.policy import SNAPSHOT_SHARE, CheckpointSchedule
-from reknit.worker.state.schedule import Intervals, Measurements, plan
+from reknit.worker.state.schedule import Intervals, Measurements, Wait, keeps_waiting, plan, superseded
 from reknit.worker.state.snapshots.parts import Copy, Part, choose, complete_snapshots
 
 MEASURED = Measurements(
@@ -92,3 +92,31 @@ def test_resume_test_suspends_snapshots_but_not_a_stop() -> None:
 def test_digest_interval_grows_with_the_cost_of_a_digest(digest_seconds, interval):
     measured = dataclasses.replace(MEASURED, digest_seconds=digest_seconds)
     assert plan(Intervals(), measured, snapshot_step=0, checkpoint_step=0).digest_interval == interval
+
+
+def test_checkpoint_by_steps_is_postponed_while_storage_is_busy() -> None:
+    intervals = Intervals(checkpoints=CheckpointSchedule(every_steps=5))
+    assert not planned(intervals, writing=1).checkpoint
+    assert planned(intervals, writing=0).checkpoint
+    assert planned(intervals, writing=1, evaluated=1).checkpoint
+
+
+@pytest.mark.parametrize(
+    ("age", "idle", "has_stalled", "expected"),
+    [
+        (1, 1, False, set(Wait)),
+        (900, 1, False, {Wait.UNTIL_STALLED, Wait.THROUGH_OUTAGE}),
+        (60, 60, False, {Wait.THROUGH_OUTAGE}),
+        (0, 0, True, {Wait.THROUGH_OUTAGE}),
+        (121, 121, False, set()),
+    ],
+)
+def test_wait_for_storage_depends_on_its_progress(age: float, idle: float, has_stalled: bool, expected: set) -> None:
+    assert {wait for wait in Wait if keeps_waiting(wait, age=age, idle=idle, has_stalled=has_stalled)} == expected
+
+
+def test_only_the_oldest_and_the_best_checkpoint_stay_queued() -> None:
+    assert superseded([None, 2.0, 1.0, None], "min:loss") == [1, 3]
+    assert superseded([None, 2.0, 1.0, None], "max:accuracy") == [2, 3]
+    assert superseded([1.0, 1.0], "min:loss") == [1]
+    assert superseded([None, None], "") == [1]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import collections
+import functools
 import threading
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.local_cache import fetch_file
 from reknit.checkpoint.manifest import read_manifest
 from reknit.checkpoint.restore import read_index
@@ -46,7 +48,7 @@ class CheckpointSource:
 
     def __init__(self, path: StoragePath) -> None:
         self._path = path
-        self.manifest = read_manifest(path)
+        self.manifest = call_with_retries(lambda: read_manifest(path), path)
         stored = (
             msgspec.json.decode(self.manifest.parts, type=_Parts) if self.manifest.parts else self._parts_in_index()
         )
@@ -64,9 +66,7 @@ class CheckpointSource:
             target = data[done : done + chunk.size - within]
             name = self.manifest.chunks[chunk.number].file
             try:
-                with self._file(chunk.number).open("rb", buffering=0) as file:
-                    file.seek(8 + int.from_bytes(file.read(8), "little") + within)  # Skip the safetensors header.
-                    count = file.readinto(target.data)
+                count = call_with_retries(functools.partial(self._read_into, target, chunk.number, within), self._path)
             except (OSError, OverflowError) as error:
                 raise CheckpointError(f"failed to read {name}: {error}") from error
             if not count:
@@ -76,6 +76,11 @@ class CheckpointSource:
 
     def close(self) -> None:
         """Do nothing, because checkpoint files are closed after each read."""
+
+    def _read_into(self, target: Buffer, number: int, offset: int) -> int:
+        with self._file(number).open("rb", buffering=0) as file:
+            file.seek(8 + int.from_bytes(file.read(8), "little") + offset)  # Skip the safetensors header.
+            return file.readinto(target.data)
 
     def _file(self, number: int) -> Path:
         with self._locks[number]:

@@ -19,6 +19,7 @@ from .file import DATA
 from .parts import Copy, Part
 
 _RETRY_PAUSES = (0.0, 0.5, 2.0, 5.0)  # Seconds.
+_UNRESPONSIVE_PAUSE = 1.0  # Seconds between attempts to reach a node that does not respond.
 
 
 class MemorySource:
@@ -70,16 +71,24 @@ class MemorySource:
             self._connections.popitem()[1].close()
 
     def _download(self, copy: Copy, offset: int, target: memoryview) -> None:
-        """Read from another node. The agent may have closed an idle connection, or be too busy for a new one."""
-        for pause in (*_RETRY_PAUSES, None):
+        """Read from another node. The agent may have closed an idle connection, or be too busy for a new one.
+
+        An unresponsive node gets as much time as the job gives it, so that a short outage costs no steps.
+        """
+        deadline = time.monotonic() + self._context.unresponsive_timeout
+        pauses = iter(_RETRY_PAUSES)
+        while True:
             try:
                 if copy.node not in self._connections:
                     self._connections[copy.node] = transfer.connect(self._context, copy.node, copy.address)
                 transfer.get(self._connections[copy.node], copy.name, offset, target)
                 return
-            except (OSError, ReknitError):
+            except (OSError, ReknitError) as error:
                 if (connection := self._connections.pop(copy.node, None)) is not None:
                     connection.close()
+                has_responded = isinstance(error, ReknitError | ConnectionRefusedError)
+                may_return = not has_responded and time.monotonic() < deadline
+                pause = _UNRESPONSIVE_PAUSE if may_return else next(pauses, None)
                 if pause is None:
                     raise
                 time.sleep(pause)

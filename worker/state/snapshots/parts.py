@@ -44,6 +44,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     seconds_since_previous: float = 0.0
     planned: bool = False  # The ranks stopped after this snapshot.
     loop_ended: bool = False  # An outermost loop had run to its end.
+    is_result: bool = False  # The checkpoint at the end of an outermost loop is written from this snapshot.
 
 
 class StepDigests(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import os
 import socket
@@ -13,6 +14,7 @@ from contextlib import suppress
 import msgspec
 
 from reknit.config.child_process_env import WorkerContext
+from reknit.config.labels import LEVELS
 from reknit.runtime import memfd
 from reknit.runtime.errors import ReknitError
 from reknit.worker.process import agent_channel
@@ -24,6 +26,7 @@ from .contents import PartContents, Stored, WrittenPart
 from .file import SnapshotFile, read_journal
 from .memory_source import MemorySource
 from .parts import Copy, Part, SnapshotId, StepDigests
+from .placement import COPIES, Node, place_replicas
 
 _USABLE_MEMORY = 0.8  # The fraction of the free memory that snapshots may take, unless --snapshot-memory is set.
 
@@ -34,6 +37,7 @@ class _Inventory(msgspec.Struct, frozen=True):
     node: str
     address: str
     copies: list[Copy]
+    location: tuple[str, ...]
 
 
 @dataclasses.dataclass(slots=True)
@@ -78,7 +82,8 @@ class MemorySnapshots:
                     )
         # All ranks of a node find the same files, so one of them reports them.
         is_first = os.environ["LOCAL_RANK"] == "0"
-        ours = _Inventory(context.node, attached.address, found if is_first else [])
+        location = tuple(context.labels.get(level, "") for level in LEVELS)
+        ours = _Inventory(context.node, attached.address, found if is_first else [], location)
         self._inventories: list[_Inventory] = group.all_gather(ours, _Inventory)
         unique = {(copy.node, copy.name): copy for one in self._inventories for copy in one.copies}
         self.copies = list(unique.values())
@@ -94,7 +99,7 @@ class MemorySnapshots:
         """An estimate of the CPU time that sending and receiving the latest replica took."""
         self.allocation_seconds = 0.0
         """The time that the latest snapshot spent on new memory, which later snapshots do not repeat."""
-        self._warned = False
+        self._replication_error: str | None = None
         os.register_at_fork(after_in_child=self._close_inherited)  # A loader must not keep released files alive.
 
     def source(self, snapshot: SnapshotId) -> MemorySource:
@@ -115,21 +120,21 @@ class MemorySnapshots:
         """
         self.wait_for_replication()
         gathered = self._group.all_gather((size, leaving, self._memory_budget()), tuple[int, bool, int])
-        self._peer = self._replica_node([leaving for _, leaving, _ in gathered])
-        sizes = dict.fromkeys((one.node for one in self._inventories), 0)
-        for one, (part_size, _, _) in zip(self._inventories, gathered, strict=True):
-            sizes[one.node] += part_size
-        replicas = max(sizes.values()) if len(sizes) > 1 else 0
-        for one, (_, _, budget) in zip(self._inventories, gathered, strict=True):
-            # A third copy exists while a replica arrives, and while a slow checkpoint is being written.
-            if (needed := 3 * (sizes[one.node] + replicas)) > budget:
+        nodes = self._nodes(gathered)
+        # During a storage outage, the best checkpoint waits in memory behind the one that is being written.
+        placement = place_replicas(nodes, own_copies=COPIES + bool(self._context.keep_best))
+        holder = placement.holders.get(self._context.node)
+        self._peer = next((one for one in self._inventories if one.node == holder), None)
+        for node in nodes:
+            if (needed := placement.needed[node.name]) > (budget := node.budget):
                 self._group.report(
-                    f"warning: snapshots need {needed >> 20} MiB of memory on node {one.node}, but only "
+                    f"warning: snapshots need {needed >> 20} MiB of memory on node {node.name}, but only "
                     f"{budget >> 20} MiB are available (see --snapshot-memory), so a failure costs all steps since the "
                     "latest checkpoint"
                 )
                 self._release_inherited()
                 self._release_older_file()
+                self._report_replication(None)
                 return False
         return True
 
@@ -204,11 +209,26 @@ class MemorySnapshots:
         if len(self._files) == 2:
             agent_channel.send(self._agent, agent_channel.ReleaseFile(self._files.pop().name))
 
-    def _replica_node(self, leaving: Sequence[bool]) -> _Inventory | None:
-        """Return the node that receives this rank's snapshot replica: the next in rank order that is not leaving."""
-        gone = {one.node for one, leaves in zip(self._inventories, leaving, strict=True) if leaves}
-        following = self._inventories[self._group.rank :] + self._inventories[: self._group.rank]
-        return next((one for one in following if one.node not in {*gone, self._context.node}), None)
+    def _nodes(self, gathered: Sequence[tuple[int, bool, int]]) -> list[Node]:
+        """Combine each rank's part size, leaving flag and memory budget by node."""
+        by_node = collections.defaultdict(list)
+        for one, values in zip(self._inventories, gathered, strict=True):
+            by_node[one.node, one.location].append(values)
+        nodes = []
+        for (name, location), ranks in by_node.items():
+            sizes, leaving, budgets = zip(*ranks, strict=True)
+            nodes.append(Node(name, sum(sizes), min(budgets), location, any(leaving)))
+        return nodes
+
+    def _report_replication(self, error: str | None) -> None:
+        """Tell the user and the agent when replication starts to fail, and the agent also when that ends."""
+        if (error is None) == (self._replication_error is None):
+            return
+        self._replication_error = error
+        if error is not None:
+            report(f"warning: {error}")
+        with suppress(OSError):
+            agent_channel.send(self._agent, agent_channel.ReplicationChanged(error))
 
     def _replicate(self, peer: _Inventory, name: str, contents: tuple[bytes, memoryview]) -> None:
         start_time = time.thread_time()
@@ -216,7 +236,9 @@ class MemorySnapshots:
             with transfer.connect(self._context, peer.node, peer.address) as connection:
                 transfer.put(connection, name, contents)
         except (OSError, ReknitError) as error:
-            if not self._warned:
-                report(f"warning: rank {self._group.rank} failed to copy its snapshot to node {peer.node}: {error}")
-            self._warned = True
+            self._report_replication(
+                f"rank {self._group.rank} failed to copy its snapshot to node {peer.node}: {error}"
+            )
+        else:
+            self._report_replication(None)
         self.replication_seconds = 2 * (time.thread_time() - start_time)

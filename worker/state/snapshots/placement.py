@@ -1,0 +1,86 @@
+"""Chooses the node that holds the replicas of each node's snapshots. All functions are pure."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+
+COPIES = 3
+"""Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint is being written."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Node:
+    """What the placement needs to know about a node. Sizes are in bytes."""
+
+    name: str
+    size: int  # Its ranks' parts of one snapshot.
+    budget: int
+    location: tuple[str, ...] = ()  # Its region, zone and rack.
+    leaving: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Placement:
+    """Where the replicas go, and how much memory that takes. Both mappings are keyed by the names of nodes."""
+
+    holders: dict[str, str]  # A node without an entry has no replica.
+    needed: dict[str, int]
+
+
+def place_replicas(nodes: Sequence[Node], *, own_copies: int = COPIES) -> Placement:
+    """Return the safest placement that fits into the nodes' budgets, or the balanced one if none does.
+
+    Args:
+        nodes: The nodes in rank order.
+        own_copies: The number of copies of its own parts that a node may have to hold.
+    """
+    for holders in _candidates(nodes):
+        needed = {node.name: own_copies * node.size for node in nodes}
+        for node, holder in holders.items():
+            needed[holder.name] += COPIES * node.size
+        if all(needed[node.name] <= node.budget for node in nodes):
+            break
+    return _avoid_leaving(holders, needed)
+
+
+def _candidates(nodes: Sequence[Node]) -> Iterator[dict[Node, Node]]:
+    """Yield a placement that separates regions, then zones, then racks, and finally one with a replica on each node."""
+    ordered = sorted(nodes, key=lambda node: node.location)
+    half = len(ordered) // 2
+    # This leaves every zone and rack that has at most half of the nodes. Without labels, it is still likely to.
+    opposite = dict(zip(ordered, ordered[half:] + ordered[:half], strict=True)) if half else {}
+    for depth in range(1, len(ordered[0].location) + 1):
+        if len({node.location[:depth] for node in nodes}) > 1:
+            yield _separate(opposite, depth)
+    yield opposite
+
+
+def _separate(opposite: Mapping[Node, Node], depth: int) -> dict[Node, Node]:
+    """Move each replica that shares the first ``depth`` labels with its node to the least loaded node that does not."""
+    holders = {node: holder for node, holder in opposite.items() if node.location[:depth] != holder.location[:depth]}
+    load = collections.Counter(holder.name for holder in holders.values())
+    for node in opposite:
+        if node not in holders:
+            outside = (other for other in opposite if other.location[:depth] != node.location[:depth])
+            holders[node] = min(outside, key=lambda other: load[other.name])
+            load[holders[node].name] += 1
+    return holders
+
+
+def _avoid_leaving(holders: Mapping[Node, Node], needed: dict[str, int]) -> Placement:
+    """Redirect the replicas for nodes that leave. The ranks stop after this snapshot, so each needs only one copy."""
+    names = {node.name: holder.name for node, holder in holders.items() if not holder.leaving}
+    # A node that leaves comes first, because its replica is the only copy that remains.
+    for node in sorted((node for node in holders if node.name not in names), key=lambda node: not node.leaving):
+        choices = [
+            (other.location == node.location, needed[other.name], other.name)
+            for other in holders
+            if other != node and not other.leaving and needed[other.name] + node.size <= other.budget
+        ]
+        if choices:
+            *_, holder = min(choices)
+            names[node.name] = holder
+            needed[holder] += node.size
+    return Placement(names, needed)
