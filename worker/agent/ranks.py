@@ -348,8 +348,8 @@ class Ranks:
         self._receive_all(exited.worker)
         counter = step_counter.read(self._processes[exited.worker].step_counter)
         process = self._remove(exited.worker)
-        for flag, value in (("--init-from", self._spec.init_from), ("--keep-best", self._spec.keep_best)):
-            if value and exited.code == 0 and process.started_at is not None and not process.attached:
+        if exited.code == 0 and process.started_at is not None and not process.attached:
+            for flag in _flags_that_need_state(self._spec):
                 self._warn_once(f"{flag} had no effect, because the script has not run a loop of reknit.State")
         stack = process.progress.stack if process.progress is not None else ""
         stall = process.progress.stall if process.progress is not None else None
@@ -527,3 +527,16 @@ class Ranks:
         self._processes[worker].attached = True
         with suppress(ConnectionError):
             agent_channel.send(self._processes[worker].channel, attached)
+
+
+def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
+    """Return the flags of a run that have an effect only in a loop of `reknit.State`."""
+    values = {
+        "--init-from": spec.init_from,
+        "--keep-best": spec.keep_best,
+        "--checkpoint-every-steps": spec.checkpoint_every_steps,
+        "--checkpoint-every-seconds": spec.checkpoint_every_seconds,
+        "--checkpoint-overhead": spec.checkpoint_overhead,
+        "--on-resume-mismatch": spec.on_resume_mismatch == "stop",
+    }
+    return [flag for flag, value in values.items() if value]

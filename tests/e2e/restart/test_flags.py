@@ -179,3 +179,11 @@ def test_single_node_jobs_with_the_same_rdzv_id_are_independent(sandbox: Sandbox
     assert sandbox.call("run", *flags, "--no-python", "printenv", "TORCHELASTIC_RUN_ID").out == ["same"]
     first.signal(signal.SIGTERM)
     assert first.wait() == 128 + signal.SIGTERM
+
+
+def test_settings_without_effect_are_reported(sandbox: Sandbox) -> None:
+    sandbox.script("reknit.toml", "spares = 2")
+    shown = sandbox.call("run", "--checkpoint-every-steps=5", str(sandbox.script("empty.py", "pass"))).shown
+    assert "ignoring spares" in shown
+    assert "2 spares" not in shown
+    assert "--checkpoint-every-steps had no effect" in shown
