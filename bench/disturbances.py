@@ -1,7 +1,7 @@
 """Applies the same disturbances to a job in restart mode and to a job under torchrun, and compares the outcomes.
 
 Both launchers get the same torchrun flags and keep their default timeouts. Each node is a network namespace with one
-rank. Under torchrun, the script does not use reknit, and saves its own checkpoint every 50 steps (10 s).
+rank. Under torchrun, the script does not use reknit, and saves its own checkpoint every 100 steps (20 s).
 
 For a disturbance that is shorter than the timeout for unresponsive nodes, the benchmark fails if reknit restarts where
 torchrun does not, or loses more steps. It also fails if reknit does not survive a case, if storage trouble stops its

@@ -11,7 +11,7 @@ import signal
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 
-from harness.disturbances.job import RENDEZVOUS_PORT, SAVE_EVERY_STEPS, DisturbedJob, ReknitJob
+from harness.disturbances.job import RENDEZVOUS_PORT, DisturbedJob, ReknitJob
 from harness.soak.commands import holds_within, run, wait_for
 from support.faulty_file_system import FaultyFileSystem
 
@@ -77,7 +77,6 @@ async def slow_dns(job: DisturbedJob, delay: float, seconds: float) -> None:
     """Delay all DNS replies, and kill a rank, because a job looks up names only when it connects."""
     server = job.cluster.name_server
     addresses = [machine.host.address for machine in job.machines]
-    await _wait_for_middle_of_interval(job)
     server.delays.update(dict.fromkeys(addresses, delay))
     await _kill_rank(job)
     await asyncio.sleep(seconds)
@@ -116,7 +115,6 @@ async def blocked_console(job: DisturbedJob, seconds: float) -> None:
 
 async def data_outage(job: DisturbedJob, seconds: float) -> None:
     """Make each step raise an exception."""
-    await _wait_for_middle_of_interval(job)
     with _triggered(job, "data-outage"):
         await _expect_stall(job, seconds)
 
@@ -124,7 +122,6 @@ async def data_outage(job: DisturbedJob, seconds: float) -> None:
 async def checkpoint_fault(job: DisturbedJob, fault: StorageFault, seconds: float, *, kill: bool = False) -> None:
     """Apply a fault to the checkpoint directory, and optionally kill a rank."""
     storage = job.checkpoint_storage
-    await _wait_for_middle_of_interval(job)
     fault(storage)
     if kill:
         await _kill_rank(job)
@@ -155,7 +152,6 @@ async def state_fault(job: DisturbedJob, fault: StorageFault, nodes: Sequence[in
 
 async def full_state_disks(job: DisturbedJob, seconds: float, *, kill: bool = False) -> None:
     """Write to the disk of each state directory until it is full, and optionally kill a rank."""
-    await _wait_for_middle_of_interval(job)
     with contextlib.ExitStack() as stack:
         for machine in job.machines:
             stack.enter_context(machine.disk.full())
@@ -166,7 +162,6 @@ async def full_state_disks(job: DisturbedJob, seconds: float, *, kill: bool = Fa
 
 async def preemption_during(job: DisturbedJob, trigger: str) -> None:
     """Preempt the job while its script is in an evaluation or a hang, and submit it again."""
-    await _wait_for_middle_of_interval(job)
     with _triggered(job, trigger):
         await _expect_stall(job, 4)
         await _preempt(job)
@@ -204,7 +199,6 @@ async def absent_node(job: DisturbedJob) -> None:
 
 async def killed_node(job: DisturbedJob) -> None:
     """Kill all processes of the last node. Its kernel closes their connections."""
-    await _wait_for_middle_of_interval(job)
     machine = job.machines[-1]
     machine.kill()
     await wait_for("the node's processes to exit", lambda: not machine.pids())
@@ -212,7 +206,6 @@ async def killed_node(job: DisturbedJob) -> None:
 
 async def vanished_node(job: DisturbedJob) -> None:
     """Remove the last node without a packet to its peers, as a power failure does."""
-    await _wait_for_middle_of_interval(job)
     machine = job.machines[-1]
     job.cluster.hosts.disconnect(machine.host)
     machine.kill()
@@ -231,13 +224,6 @@ async def _expect_stall(job: DisturbedJob, seconds: float) -> None:
     await asyncio.sleep(seconds)
     completed = sum(record.pid in pids for record in job.steps()) - len(before)
     _verify(completed <= 2, f"the ranks completed {completed} steps")
-
-
-async def _wait_for_middle_of_interval(job: DisturbedJob) -> None:
-    """Wait until a failure would cost torchrun's script the average number of steps, so that luck decides nothing."""
-    current = job.steps()[-1].step
-    middle = current + (SAVE_EVERY_STEPS // 2 - 1 - current) % SAVE_EVERY_STEPS
-    await wait_for(f"step {middle}", lambda: job.steps()[-1].step >= middle)
 
 
 async def _kill_rank(job: DisturbedJob) -> None:

@@ -23,9 +23,10 @@ from reknit.checkpoint.manifest import list_manifests
 from support.faulty_file_system import FaultyFileSystem
 
 RENDEZVOUS_PORT = 29400
-SAVE_EVERY_STEPS = 50
+SAVE_EVERY_STEPS = 100
 """The checkpoint interval of the script under torchrun, which is about `SAVE_EVERY_SECONDS`."""
-SAVE_EVERY_SECONDS = 10
+SAVE_EVERY_SECONDS = 20
+_WARM_UP_STEPS = 25
 _START_TIMEOUT = 300.0
 _STANDBY_TIMEOUT = 30.0
 
@@ -152,8 +153,8 @@ class DisturbedJob(abc.ABC):
         await wait_for("the first step", lambda: is_complete() or self.has_ended(), _START_TIMEOUT)
 
     async def warm_up(self) -> None:
-        """Wait until the job is in its steady state, in which torchrun's script has a checkpoint."""
-        await wait_for("the warm-up", lambda: len(self.steps()) > SAVE_EVERY_STEPS)
+        """Wait until the job is in its steady state."""
+        await wait_for("the warm-up", lambda: len(self.steps()) > _WARM_UP_STEPS)
 
     def close(self) -> None:
         """Kill the job, and unmount its file systems. The logs remain."""

@@ -13,16 +13,16 @@ from collections.abc import Sequence
 
 from harness.disturbances.cases import Case
 from harness.disturbances.faults import NoEffect
-from harness.disturbances.job import Cluster, DisturbedJob, ReknitJob, Setup, TorchrunJob
+from harness.disturbances.job import SAVE_EVERY_STEPS, Cluster, DisturbedJob, ReknitJob, Setup, TorchrunJob
 from harness.disturbances.results import Outcome, Row, describe, misses, steps_rolled_back
 from harness.job import NotInTime
-from harness.soak.commands import Timeline, holds_within
+from harness.soak.commands import Timeline, holds_within, wait_for
 from support.faulty_file_system import FuseUnavailable
 
 _OBSERVATION_AFTER_START = 75.0
 """This outlasts a timeout of 60 s, such as reknit's for a node or torchrun's for its store, that is never canceled."""
 _OBSERVATION_AFTER_END = 20.0
-_RECOVERY_TIMEOUT = 150.0
+_RECOVERY_TIMEOUT = 120.0
 """Seconds after the end of a disturbance at which a job that does not train counts as hanging."""
 _STEPS_TO_SURVIVE = 15
 _RECENT_SECONDS = 5.0
@@ -116,6 +116,8 @@ class Runner:
             if kind not in jobs:
                 jobs[kind] = kind(self._cluster, case.setup, case.name)
                 await self._start(jobs[kind])
+            if not case.setup.absent_nodes:
+                await _wait_for_middle_of_interval(jobs[kind])
             self._timeline.log(f"{case.name}: disturbing the job in {jobs[kind].directory}", show=False)
             outcome = await observe(jobs[kind], case)
         except (NoEffect, NotInTime, FuseUnavailable, OSError) as error:
@@ -132,6 +134,13 @@ class Runner:
                 return
             await job.wait_until_training()
         await job.warm_up()
+
+
+async def _wait_for_middle_of_interval(job: DisturbedJob) -> None:
+    """Wait until a failure would cost torchrun's script the average number of steps, so that luck decides nothing."""
+    earliest = max(job.steps()[-1].step, SAVE_EVERY_STEPS)  # A return to step 0 must cost more than that.
+    middle = earliest + (SAVE_EVERY_STEPS // 2 - 1 - earliest) % SAVE_EVERY_STEPS
+    await wait_for(f"step {middle}", lambda: job.steps()[-1].step >= middle)
 
 
 def _into_series(cases: Sequence[Case]) -> list[list[Case]]:
