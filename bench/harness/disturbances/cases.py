@@ -18,7 +18,7 @@ class Case:
     """A disturbance, the job that it applies to, and what reknit must achieve.
 
     Attributes:
-        runs_alone: Whether the main result is a time, which the jobs of other cases would distort.
+        is_timed: Whether the main result is a time. Such cases run last, when the CPUs are nearly idle.
     """
 
     name: str
@@ -26,7 +26,7 @@ class Case:
     setup: Setup
     disturb: Callable[[DisturbedJob], Awaitable[None]]
     target: Target = field(default_factory=Target)
-    runs_alone: bool = False
+    is_timed: bool = False
 
 
 _TWO_NODES = Setup()
@@ -278,20 +278,21 @@ _CASES = (
         partial(faults.packet_loss, nodes=[2], seconds=90),
         _BEYOND_TIMEOUT,
     ),
-    Case(
-        "killed-node",
-        "All processes of one node are killed, with `--nnodes 2:3`.",
-        _ELASTIC,
-        faults.killed_node,
-        runs_alone=True,
-    ),
+    # In this order, the second pair of jobs starts while the first one waits for its timeout.
     Case(
         "vanished-node",
         "One node vanishes without closing its connections, with `--nnodes 2:3`.",
         _ELASTIC,
         faults.vanished_node,
         _BEYOND_TIMEOUT,
-        runs_alone=True,
+        is_timed=True,
+    ),
+    Case(
+        "killed-node",
+        "All processes of one node are killed, with `--nnodes 2:3`.",
+        _ELASTIC,
+        faults.killed_node,
+        is_timed=True,
     ),
 )
 CASES = {case.name: case for case in _CASES}

@@ -84,11 +84,12 @@ class Runner:
                 await self._run_series(series)
 
         async with asyncio.TaskGroup() as tasks:
-            for series in _into_series([case for case in cases if not case.runs_alone]):
+            for series in _into_series([case for case in cases if not case.is_timed]):
                 tasks.create_task(run_in_slot(series))
-        for case in cases:
-            if case.runs_alone:
-                await self._run_series([case])
+        async with asyncio.TaskGroup() as tasks:
+            for case in cases:
+                if case.is_timed:
+                    tasks.create_task(run_in_slot([case]))
         return [self._rows[case.name] for case in cases]
 
     async def _run_series(self, cases: Sequence[Case]) -> None:
