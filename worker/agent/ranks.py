@@ -538,5 +538,7 @@ def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
         "--checkpoint-every-seconds": spec.checkpoint_every_seconds,
         "--checkpoint-overhead": spec.checkpoint_overhead,
         "--on-resume-mismatch": spec.on_resume_mismatch == "stop",
+        "--gradient-dtype": spec.gradient_dtype == "bf16",
+        "--reduction": spec.reduction == "servers",
     }
     return [flag for flag, value in values.items() if value]

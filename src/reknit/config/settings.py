@@ -253,7 +253,8 @@ class JobSettings:
     gossip: Literal["train", "fast", "off"] = _setting(
         "train",
         "Timing preset for the gossip protocol that detects node failures over UDP. `train` detects an "
-        "unresponsive node after 1.5 s, `fast` after 0.8 s, and `off` disables gossip.",
+        "unresponsive node after 1.5 s, `fast` after 0.8 s, and `off` disables gossip. In restart mode, gossip "
+        "only raises alerts.",
         modes=BOTH,
         metavar="train|fast|off",
     )

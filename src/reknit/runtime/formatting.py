@@ -51,3 +51,10 @@ def did_you_mean(word: str, known: Sequence[str], others: str = "") -> str:
     closest = closest_match(word, known)
     listing = f"{others}: {format_names(known, 10)}"
     return " ".join(filter(None, [f"did you mean {closest!r}?" if closest else "", listing if others else ""]))
+
+
+def format_time_of_day(unix_time: float) -> str:
+    """Format a Unix time, for example as ``14:03:09 UTC``. The reader may be in another time zone than the job."""
+    minutes, seconds = divmod(int(unix_time), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours % 24:02}:{minutes:02}:{seconds:02} UTC"

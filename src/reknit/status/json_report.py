@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import time
 from typing import Any
 
 from reknit.config.host_list import HostIndex
 from reknit.leases.progress import progress_of
-from reknit.runtime.formatting import format_count
+from reknit.runtime.formatting import format_count, format_time_of_day
 
 from .alerts import silenced_until
 from .progress import metrics_of
@@ -160,7 +159,7 @@ def _reason(status: Status) -> str:
     if status.interrupted:
         return "all nodes have left"  # The last membership is paused, but no process remains to wait for a worker.
     if status.world is not None and status.world.retry_at is not None:
-        clock_time = time.strftime("%H:%M:%S", time.localtime(status.world.retry_at))
+        clock_time = format_time_of_day(status.world.retry_at)
         return f"the script keeps failing; the next attempt starts at {clock_time}"
     awaiting = (
         f"waiting for {status.world.awaiting}" if status.world and status.world.awaiting and not status.ringless else ""

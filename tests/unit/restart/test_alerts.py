@@ -194,4 +194,4 @@ def test_status_shows_the_next_attempt() -> None:
     job.change(status="paused", retry_at=1e9)
     found = report(job.state.status)
     assert found["world"]["retry_at"] == 1e9
-    assert "the next attempt starts at" in dict(status_lines.summary_lines(found))["state"]
+    assert "the next attempt starts at 01:46:40 UTC" in dict(status_lines.summary_lines(found))["state"]
