@@ -7,8 +7,7 @@ A run in restart mode is a sequence of attempts. Each attempt passes through the
 3. When a rank fails, a node is lost or the size must change, a paused ``world.changed`` stops all ranks.
 4. When all ranks have exited, ``worker.failed`` names the root cause. Waiting for all exits means that the order in
    which a failure and its consequences were reported does not matter.
-5. The run finishes, or continues at step 1. A run that fails first starts its ranks once more, without the script, to
-   write the latest snapshot of ``reknit.State`` as a checkpoint.
+5. The run finishes, or continues at step 1. The agents save the latest snapshot of ``reknit.State`` before they exit.
 
 See docs/design/restart-mode.md.
 """
@@ -33,7 +32,6 @@ from reknit.events import (
     NodeReady,
     NodeResizing,
     ResizePlanned,
-    ResumeChecked,
     WorkerExited,
     WorkerFailed,
     WorkerLeaving,
@@ -58,8 +56,6 @@ RETURN_TIMEOUT = 150.0
 
 This exceeds the time for which an agent waits for the killed children of its ranks to release their devices.
 """
-SAVE_TIMEOUT = 1800.0
-"""Seconds for which a failing run may try to write its latest snapshot, for example to a file system that hangs."""
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
 
 Proposal = WorldChanged | WorkerFailed | JobFinished | ResizePlanned
@@ -81,7 +77,7 @@ def apply(log_state: LogState, event: Event) -> LogState:
     if attempts is log_state.attempts:
         return log_state
     log_state, attempt = dataclasses.replace(log_state, attempts=attempts), attempts.latest
-    if before is None or attempt is None or attempt.running or attempt.saves_snapshot:
+    if before is None or attempt is None or attempt.running:
         return log_state
     if before.running:
         log_state = _record_progress(log_state, attempt)
@@ -107,8 +103,6 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
             running = event.status == "running"
             return _started(attempts, event, log_state.clock) if running else _stopping(attempts, event)
-        case ResumeChecked(run=log_state.run, verdict="differs"):
-            attempts = dataclasses.replace(attempts, resume_differed=True)
         case ResizePlanned() | NodePrepared() | NodeResizing() if attempts.latest is not None:
             attempts = dataclasses.replace(attempts, latest=resize_plan.apply(attempts.latest, event))
         case WorkerLeaving() | WorkerExited():
@@ -149,7 +143,6 @@ def _started(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
         lost=outdated,
         planned=planned,
         started_at=at,
-        saves_snapshot=world.saves_snapshot,
     )
     ready = {node: report for node, report in attempts.ready.items() if node not in used}
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
@@ -308,11 +301,10 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     """Return the next event to publish for a job in restart mode, such as a restart of all ranks, or ``None``."""
     log_state = state.log_state
     attempt = log_state.attempts.latest
-    is_overdue = attempt is not None and attempt.saves_snapshot and now - state.local.world_at > SAVE_TIMEOUT
-    if attempt is not None and attempt.running and not is_overdue:
+    if attempt is not None and attempt.running:
         return _supervise(state, attempt, now)
     if (end := _failed_end(log_state)) is not None:
-        return end if attempt is None else _give_up(state, attempt, end, now)
+        return end
     if attempt is not None and attempt.failure is None and not attempt.planned and log_state.stop is None:
         failure = root_cause(attempt)
         return failure or JobFinished(run=log_state.run, outcome="completed", reason="all ranks exited with code 0")
@@ -346,24 +338,6 @@ def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged
     if busy.isdisjoint(live_nodes(state.log_state, state.local, now)):
         return None
     return _world(state, "paused", attempt.planned, planned=True)
-
-
-def _give_up(state: MembershipState, attempt: Attempt, end: JobFinished, now: float) -> Proposal | None:
-    """Return the event that saves the latest snapshot of a failing run, and afterward the one that ends the run."""
-    log_state, attempts = state.log_state, state.log_state.attempts
-    steps = steps_reached(attempt) or attempts.last_steps
-    has_snapshot = steps is not None and steps.fastest > 0
-    is_wanted = has_snapshot and not attempts.resume_differed and not attempt.saves_snapshot and log_state.stop is None
-    # Quarantined nodes take part too, because they hold parts of the snapshot.
-    live = live_nodes(log_state, state.local, now) - attempt.lost.keys()
-    nodes = [node for node in dict.fromkeys(member.node for member in attempt.members) if node in live]
-    if not is_wanted or not nodes:
-        return end
-    if not attempts.ready.keys() >= set(nodes):
-        return None
-    members = tuple(member for node in nodes for member in attempts.ready[node].members)
-    world = _world(state, "running", "saving the latest snapshot as a checkpoint before the job fails", members)
-    return msgspec.structs.replace(world, saves_snapshot=True, removed=())
 
 
 def root_cause(attempt: Attempt) -> WorkerFailed | None:
@@ -431,7 +405,7 @@ def _failure(
 def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     """Return an event that stops all running ranks if a rank failed or hangs, or if nodes joined or left."""
     if lost := missing_nodes.lost_nodes(state.log_state, state.local, attempt, now):
-        if not attempt.saves_snapshot and missing_nodes.has_timed_out(state.log_state, state.local, now):
+        if missing_nodes.has_timed_out(state.log_state, state.local, now):
             return _time_out(state, now, lost)
         return _world(state, "paused", f"node {lost[0].about} was lost: {lost[0].detail}", evidence=lost)
     if attempt.stopping:
@@ -440,7 +414,7 @@ def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal
         return _world(state, "paused", attempt.planned, planned=True)
     if _has_failed(attempt):
         return _world(state, "paused", "a rank failed, so all ranks are being stopped")
-    is_ending = state.log_state.stop is not None or attempt.saves_snapshot
+    is_ending = state.log_state.stop is not None
     return None if is_ending else _hang_or_growth(state, attempt, now)
 
 

@@ -75,7 +75,6 @@ class Attempt:
     stopping: bool = False  # The agents have been asked to stop the ranks.
     failure: WorkerFailed | None = None  # The root cause, once it has been published.
     started_at: float = 0.0  # On the broker's clock.
-    saves_snapshot: bool = False  # The run has failed, and the ranks only write its latest snapshot as a checkpoint.
     plan: ResizePlan = ResizePlan()
     retry_pause: float = 0.0  # Seconds between the failure of this attempt and the start of the next one.
     retry_at: float | None = None  # The end of that pause on the broker's clock, once it has been announced.
@@ -111,7 +110,6 @@ class Attempts:
     timed_out: str | None = None  # If the run is ending because it has too few nodes, the reason.
     fatal: str = ""  # Why the latest failure ends the run; empty if the ranks are restarted.
     fatal_failure: WorkerFailed | None = None  # That failure, if it ends the run.
-    resume_differed: bool = False  # A resume of this run has given different results, so its snapshots are suspect.
     awaiting: str = ""  # What the run is waiting for, according to the latest membership change.
     blamed: Mapping[str, int] = dataclasses.field(default_factory=dict)
     """For each node that has caused a failure, the generation of the latest such attempt."""

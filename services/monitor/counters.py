@@ -129,8 +129,7 @@ def _is_first_exit(event: WorkerExited, before: Status) -> bool:
 
 def _is_restart(world: WorldChanged, before: Status) -> bool:
     """Return whether a membership change in restart mode restarts the ranks, as opposed to first starting them."""
-    starts_script = world.status == "running" and not world.saves_snapshot
-    return starts_script and any(earlier.status == "running" for earlier in before.worlds)
+    return world.status == "running" and any(earlier.status == "running" for earlier in before.worlds)
 
 
 def _increment(counts: Mapping[K, int], key: K) -> dict[K, int]:

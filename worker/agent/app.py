@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from multiprocessing.context import ForkServerProcess
@@ -34,7 +35,7 @@ from reknit.events import (
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 from reknit.gossip.config import PRESETS
 from reknit.gossip.dissemination import GossipEvent
-from reknit.runtime.background_tasks import Tasks
+from reknit.runtime.background_tasks import Tasks, readable
 from reknit.runtime.errors import ReknitError, UsageError
 from reknit.runtime.periodic import until_next_period
 from reknit.worker.process import agent_channel, liveness_lock
@@ -43,6 +44,7 @@ from reknit.worker.process.preloading import channel as import_channel
 from reknit.worker.process.preloading.record import TORCH
 from reknit.worker.process.preloading.standby import StandbyPlan
 from reknit.worker.process.script_runner import WorkerSpec
+from reknit.worker.restart.store import serve as serve_store
 
 from . import endpoints, procfs
 from .bandwidth import Bandwidth
@@ -67,6 +69,8 @@ from .decision.state import (
     PrepareStandbys,
     Report,
     RequestExit,
+    SaveEnded,
+    SaveSnapshot,
     Signaled,
     StandbysChecked,
     StartRanks,
@@ -83,6 +87,7 @@ from .node_resources import available_memory, measure_resources, worker_capacity
 from .orphans import OrphanKiller
 from .output import Console, SeenTracebacks
 from .ranks import RankProcess, Ranks
+from .savers import Savers
 from .snapshot_store import SnapshotStore
 from .standbys import Host, Role, Standbys
 from .tracing import TracingPublisher
@@ -130,6 +135,7 @@ class Agent:
         self._event_cache = EventCache(context.run)
         self._has_lost_event_log = False
         self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
+        self._savers = Savers(context, self._snapshots, self._ranks, self._fork_saver, self._post)
         self._liveness: asyncio.Server | None = None
         self._store: ForkServerProcess | None = None
         self._store_start: asyncio.Task[None] | None = None
@@ -467,7 +473,7 @@ class Agent:
 
     # ----------------------------------------------------------------------------------------------------- actions
 
-    def _do(self, action: Action) -> None:  # noqa: C901 - There is one case for each action.
+    def _do(self, action: Action) -> None:  # noqa: C901, PLR0912 - There is one case for each action.
         match action:
             case Post():
                 self._post(action)
@@ -477,11 +483,12 @@ class Agent:
                 self._start_ranks(action)
             case PrepareStandbys(nodes=nodes, workers=workers):
                 self._prepare_standbys(nodes, workers)
+            case SaveSnapshot():
+                self._tasks.start(self._save_snapshot(action))
             case CheckHealth():
                 self._tasks.start(self._check_health())
             case RequestExit(worker=worker) if worker in self._ranks:
-                state = self._state
-                self._ranks.stop(worker, state.stop_signal, graceful=state.healthy, leaving=state.mode != "running")
+                self._stop_rank(worker)
             case RequestExit(worker=worker) if worker in self._running:
                 self._running[worker].signal(signal.SIGTERM)
             case Kill(worker=worker) if worker in self._running:
@@ -502,6 +509,37 @@ class Agent:
     async def _check_health(self) -> None:
         self._dispatch(await self._health_check.run())
 
+    def _stop_rank(self, worker: str) -> None:
+        state = self._state
+        record = state.record(worker)
+        assert record is not None
+        request = agent_channel.StopRequested(state.mode != "running", record.deadline, state.saving.checkpoint_seconds)
+        self._ranks.stop(worker, state.stop_signal, request, graceful=state.healthy)
+
+    async def _save_snapshot(self, action: SaveSnapshot) -> None:
+        try:
+            problem = await self._savers.save(after_failure=action.after_failure)
+        except OSError as error:
+            problem = str(error)
+        if problem is not None:
+            self._report(f"failed to save the latest snapshot: {problem}")
+        self._dispatch(SaveEnded(time.monotonic()))
+
+    async def _fork_saver(self, main: Callable[[], None]) -> ForkServerProcess:
+        async def fork() -> ForkServerProcess:
+            async with self._forking:
+                await self._recover_forkserver()
+                self._forkserver.check_not_lost()
+                return await asyncio.to_thread(self._forkserver.fork_with_torch, main)
+
+        return await asyncio.shield(fork())  # A cancellation must not release the lock while the thread is forking.
+
+    async def _recover_forkserver(self) -> None:
+        """Replace the forkserver if it has died. The caller holds the lock."""
+        if self._forkserver.lost and not self._forkserver.fall_back():
+            await asyncio.to_thread(self._forkserver.ended, 10.0)
+            self._forkserver.recover()
+
     def _start_ranks(self, action: StartRanks) -> None:
         spec = self._event_cache.spec or JobSubmitted(run="", script="")
         if action.serve_store and (listener := self._ranks.store_socket(action.world)) is not None:
@@ -520,7 +558,7 @@ class Agent:
             self._standbys.expect(self._ranks.roles(nodes, workers) or None)
 
     def _record_imports(self, world: WorldChanged) -> None:
-        if world.saves_snapshot or not self._context.preload:
+        if not self._context.preload:
             return
         nodes = [member.node for member in world.members]
         workers = [member.worker for member in world.members if member.node == self._context.node]
@@ -531,10 +569,12 @@ class Agent:
 
     async def _fork_store(self, listener: socket.socket) -> None:
         if not self._forkserver.has_shared(TORCH, ready=False):
-            await _readable(listener)  # A script that never connects should not pay for an import of torch.
+            await readable(listener)  # A script that never connects should not pay for an import of torch.
         async with self._forking:
             try:
-                self._store = await asyncio.to_thread(self._forkserver.fork_store, listener)
+                self._store = await asyncio.to_thread(
+                    self._forkserver.fork_with_torch, functools.partial(serve_store, listener)
+                )
             except (OSError, EOFError) as error:  # The ranks would wait for the store until their timeout.
                 self._do(End(1, f"failed to start the TCPStore process: {error}"))
 
@@ -571,9 +611,7 @@ class Agent:
             self._dispatch(ForkFailed(worker, f"PID {min(left)} may still hold its device", time.monotonic()))
             return
         async with self._forking:
-            if self._forkserver.lost and not self._forkserver.fall_back():
-                await asyncio.to_thread(self._forkserver.ended, 10.0)
-                self._forkserver.recover()
+            await self._recover_forkserver()
             is_rank = self._state.training_mode != "ring"
             if not self._state.attempt:
                 await self._stop_store()
@@ -697,15 +735,6 @@ class Agent:
 async def _sleep_until_multiple_of(interval: float) -> None:
     """Sleep for about ``interval`` seconds, so that periodic tasks and the reports of the ranks share a wakeup."""
     await asyncio.sleep(until_next_period(time.monotonic(), interval))
-
-
-async def _readable(connection: socket.socket) -> None:
-    loop, event = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(connection, event.set)
-    try:
-        await event.wait()
-    finally:
-        loop.remove_reader(connection)
 
 
 async def supervise(context: AgentContext, forkserver: Forkserver, display: Console, threads: int) -> int:

@@ -15,6 +15,7 @@ import secrets
 import shutil
 import signal
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
@@ -142,9 +143,9 @@ class Forkserver:
         assert process.pid is not None
         return ProcessHandle(process.pid, out, err, process)
 
-    def fork_store(self, listener: socket.socket) -> ForkServerProcess:
-        """Fork the process that serves the TCPStore on a listening socket. Raises the same errors as ``fork``."""
-        process = self._context.Process(target=store.serve, args=(listener,))
+    def fork_with_torch(self, main: Callable[[], None]) -> ForkServerProcess:
+        """Fork a process that needs torch, but does not run the script. Raises the same errors as ``fork``."""
+        process = self._context.Process(target=main)
         self._start(process, TORCH)
         return process
 

@@ -41,7 +41,7 @@ from reknit.worker.restart import numa_binding, output
 from reknit.worker.restart.environment import lasting_environment, rank_environment, uses_agent_store
 
 from . import procfs
-from .decision.state import Blocked, Connecting, Exited, Input, Post, RestartRequested
+from .decision.state import Blocked, Connecting, Exited, Input, Post, RestartRequested, SnapshotsChanged
 from .progress import RankProgress, node_progress
 from .snapshot_store import SnapshotStore
 from .standbys import Role
@@ -70,6 +70,7 @@ class RankProcess:
     looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
     replaces_sigterm: bool = False  # `State` defers a SIGTERM that would otherwise end the process at once.
     awaits_kill: bool = False  # A resume test has asked for a restart, which must resemble a failure.
+    is_saving: bool = False  # It is writing a final checkpoint.
     ready_to_stop: bool = False  # It has saved, and waits for the signal.
     deferred_signal: int = 0  # Sent once the rank has saved.
 
@@ -134,9 +135,9 @@ class Ranks:
             OSError: If the port cannot be bound.
         """
         if self._options.master_port and worker == f"{self._context.node}-0":
-            self._master_port = self._master_port or self._listen(self._options.master_port)
+            self._master_port = self._master_port or self.listen(self._options.master_port)
             return self._master_port.dup()
-        return self._listen(0)
+        return self.listen(0)
 
     async def find_cpus(self) -> None:
         """Determine the CPUs of each local rank, if ``--numa-binding`` is set. Raises ``UsageError`` on failure."""
@@ -211,6 +212,16 @@ class Ranks:
         self._event_log = event_log
         self._send_to_attached(agent_channel.EventLogReplaced(event_log))
 
+    def announce_saver(self, status: agent_channel.SaverStatus) -> None:
+        """Tell the ranks that a saver has started or ended, and keep the agent from exiting before it has ended."""
+        self._send_to_attached(agent_channel.SaverChanged(status))
+        if status == "running":
+            self._report_snapshots()
+
+    def _report_snapshots(self) -> None:
+        are_saving = any(process.is_saving for process in self._processes.values())
+        self._dispatch_soon(SnapshotsChanged(time.monotonic(), are_saving))
+
     def _send_to_attached(self, message: agent_channel.Message) -> None:
         for process in self._processes.values():
             if process.attached:
@@ -257,8 +268,7 @@ class Ranks:
                 local_rank,
                 streams,
                 self._stall_after,
-                spec.require_hang_detection and not world.saves_snapshot,
-                world.saves_snapshot,
+                spec.require_hang_detection,
                 numa_binding.cpus_of(self._cpus, local_rank),
             )
             process = self._processes[worker]
@@ -294,15 +304,15 @@ class Ranks:
         running.is_congested = lambda: self._writer.full
         return direct
 
-    def stop(self, worker: str, number: int, *, graceful: bool, leaving: bool) -> None:
+    def stop(self, worker: str, number: int, request: agent_channel.StopRequested, *, graceful: bool) -> None:
         """Send a stop signal to a rank and its process group, as torchrun does.
 
         Args:
             worker: The worker ID of the rank.
             number: The signal number.
+            request: The message that asks the rank to save.
             graceful: Whether all ranks are healthy. If so, a script that uses ``State`` saves before it gets the
                 signal.
-            leaving: Whether this node is leaving the job.
         """
         self._receive_all(worker)
         process = self._processes[worker]
@@ -310,7 +320,7 @@ class Ranks:
         process.deferred_signal = number
         if graceful and process.looping:
             with suppress(ConnectionError):
-                agent_channel.send(process.channel, agent_channel.StopRequested(leaving))
+                agent_channel.send(process.channel, request)
         else:
             self._send_deferred_signal(worker)
 
@@ -422,7 +432,8 @@ class Ranks:
             self._warnings.add(warning)
             self._writer.write(self._console[2], f"reknit: warning: {warning}\n".encode())
 
-    def _listen(self, port: int) -> socket.socket:
+    def listen(self, port: int) -> socket.socket:
+        """Return a listening socket for a TCPStore. Port 0 selects a free port."""
         host = self._context.host
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return socket.create_server((host, port), family=family, backlog=_LISTEN_BACKLOG)
@@ -437,7 +448,7 @@ class Ranks:
         while self._receive(worker):
             pass
 
-    def _receive(self, worker: str) -> bool:  # noqa: C901, PLR0912 - There is one case for each message.
+    def _receive(self, worker: str) -> bool:  # noqa: C901, PLR0912, PLR0915 - One case for each message.
         """Handle one control message from a rank process. Returns False if no message was available."""
         process = self._processes[worker]
         try:
@@ -465,6 +476,16 @@ class Ranks:
                 self._attach(worker)
             case agent_channel.HoldFile(name=name):
                 self._snapshots.hold(name, descriptors[0])
+            case agent_channel.Peers():
+                self._snapshots.peers = message
+                self._report_snapshots()
+            case agent_channel.FinalSaveStarted():
+                process.is_saving = True
+                self._report_snapshots()
+            case agent_channel.FinalSaveEnded(saved=saved):
+                process.is_saving = False
+                self._snapshots.mark_saved(saved)
+                self._report_snapshots()
             case agent_channel.ReleaseFile(name=name):
                 self._snapshots.release(name)
             case agent_channel.CheckpointEnded(event=event):
@@ -508,8 +529,9 @@ class Ranks:
         # The reducer may be running now, because it asked to stop this process.
         asyncio.get_running_loop().call_soon(self._dispatch, trigger)
 
-    def _attach(self, worker: str) -> None:
-        attached = agent_channel.Attached(
+    def attachment(self) -> agent_channel.Attached:
+        """Return this node's snapshot files and the settings for checkpoints, for a rank or a saver."""
+        return agent_channel.Attached(
             self._generation,
             self._snapshots.paths(),
             self._snapshots.listen(),
@@ -519,11 +541,15 @@ class Ranks:
             tuple(self._servers.values()),
             self._spec.on_resume_mismatch,
             self._spec.test_resume,
-            self._resume_tests.get(worker, agent_channel.ResumeTest()),
+            agent_channel.ResumeTest(),
             self._reached_step,
             self._event_log,
             latest_checkpoint=self._latest_checkpoint,
         )
+
+    def _attach(self, worker: str) -> None:
+        test = self._resume_tests.get(worker, agent_channel.ResumeTest())
+        attached = msgspec.structs.replace(self.attachment(), resume_test=test)
         self._processes[worker].attached = True
         with suppress(ConnectionError):
             agent_channel.send(self._processes[worker].channel, attached)

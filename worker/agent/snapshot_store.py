@@ -7,13 +7,16 @@ import functools
 import os
 import resource
 import threading
+from collections.abc import Callable
 from typing import TYPE_CHECKING, TypedDict
 
 from reknit.config.child_process_env import RunContext
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_connection import SideServer
 from reknit.runtime import memfd
+from reknit.worker.process.agent_channel import Peers
 from reknit.worker.state.snapshots import header, transfer
+from reknit.worker.state.snapshots.parts import Part, SnapshotId
 
 if TYPE_CHECKING:
     from reknit.links.listener import Listener
@@ -41,7 +44,13 @@ class SnapshotStore:
         self._files: dict[str, int] = {}
         self._ring_files: list[int] = []
         self._lock = threading.Lock()
-        serve = functools.partial(transfer.serve, hold=self.hold, borrow=self._borrow)
+        self._saved: SnapshotId | None = None
+        self._saved_after_failure = False
+        self.peers = Peers(0, {})
+        """The nodes that may hold the other parts of this node's snapshots."""
+        self.on_request: Callable[[bytes], bytes] | None = None
+        """Returns the reply to a request of another agent."""
+        serve = functools.partial(transfer.serve, hold=self.hold, borrow=self._borrow, reply=self._reply)
         self._server = SideServer(transfer.PURPOSE, serve, limit=_MAX_CONNECTIONS)
         self._listener: Listener | None = None
 
@@ -63,6 +72,24 @@ class SnapshotStore:
         """Return the path at which a rank on this node can open each snapshot file, by file name."""
         with self._lock:
             return {name: _path(descriptor) for name, descriptor in self._files.items()}
+
+    def latest(self) -> SnapshotId | None:
+        """Return the latest snapshot of restart mode of which this node holds a part."""
+        with self._lock:
+            parts = [header.read(descriptor, Part) for descriptor in self._files.values()]
+        return max((part.snapshot for part in parts if part is not None), default=None)
+
+    def mark_saved(self, snapshot: SnapshotId | None, *, after_failure: bool = False) -> None:
+        """Record the latest snapshot that needs no further checkpoint, or with None that all of them may."""
+        self._saved = snapshot
+        self._saved_after_failure = after_failure
+
+    def is_unsaved(self, *, after_failure: bool) -> bool:
+        """Return whether this node holds a part of a snapshot that may need a checkpoint."""
+        if (latest := self.latest()) is None:
+            return False
+        # After a failure, the checkpoint at the end of a loop does not suffice, because the last step must be repeated.
+        return latest != self._saved or (after_failure and not self._saved_after_failure)
 
     def ring_paths(self) -> tuple[str, ...]:
         """Return the paths at which this node's ring workers can open their two snapshot files."""
@@ -108,6 +135,10 @@ class SnapshotStore:
     def _borrow(self, name: str) -> int:
         with self._lock:
             return os.dup(self._files[name])
+
+    def _reply(self, request: bytes) -> bytes:
+        assert self.on_request is not None
+        return self.on_request(request)
 
     def _accept(self) -> None:
         if self._listener is not None:

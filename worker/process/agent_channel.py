@@ -37,7 +37,6 @@ class Start(msgspec.Struct, frozen=True, tag=True):
     streams: tuple[int, ...]  # The standard streams (0, 1, 2) to replace with the descriptors sent with this message.
     stall_after: float  # Seconds without a collective after which the rank reports a stall.
     require_hang_detection: bool = False  # Whether the rank must fail if it cannot detect hangs.
-    saves_snapshot: bool = False  # Instead of running the script, write the latest snapshot as a checkpoint.
     cpus: tuple[int, ...] = ()  # The CPUs of `--numa-binding`.
 
 
@@ -184,6 +183,40 @@ class StopRequested(msgspec.Struct, frozen=True, tag=True):
     """Message from the agent that asks a rank to save at a step boundary and then reply with ``ReadyToStop``."""
 
     leaving: bool  # This node leaves the job.
+    deadline: float  # The monotonic time at which the rank is killed.
+    checkpoint_seconds: float | None  # The duration of the job's latest checkpoint.
+
+
+class Peers(msgspec.Struct, frozen=True, tag=True):
+    """Message that tells the agent where the nodes of an attempt serve their snapshot files."""
+
+    generation: int
+    addresses: dict[str, str]  # By node, including this one.
+
+
+class FinalSaveStarted(msgspec.Struct, frozen=True, tag=True):
+    """Message that tells the agent that the ranks are saving for a stop or after a loop, so no saver is needed."""
+
+
+class FinalSaveEnded(msgspec.Struct, frozen=True, tag=True):
+    """Message that follows ``FinalSaveStarted``."""
+
+    saved: tuple[int, int] | None  # The latest snapshot in memory, if a checkpoint is at least as new.
+
+
+SaverStatus = Literal["running", "succeeded", "failed"]
+
+
+class SaverChanged(msgspec.Struct, frozen=True, tag=True):
+    """Message from the agent that tells a rank that a saver has started or ended."""
+
+    status: SaverStatus
+
+
+class SaverEnded(msgspec.Struct, frozen=True, tag=True):
+    """The last message of a saver to its agent."""
+
+    problem: str | None  # None if the latest complete snapshot needs no further checkpoint.
 
 
 class ReadyToStop(msgspec.Struct, frozen=True, tag=True):
@@ -199,6 +232,7 @@ Message = (
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating | MilestonePassed
     | EventLogReplaced | ResultChanged | ReplicationChanged
+    | Peers | FinalSaveStarted | FinalSaveEnded | SaverChanged | SaverEnded
 )  # fmt: skip
 
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.

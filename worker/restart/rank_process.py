@@ -88,6 +88,8 @@ def main(
         expected = dict(order.standby.environment)
     try:
         start, descriptors = agent_channel.receive(agent)
+        if isinstance(start, agent_channel.Terminating):  # The message can arrive before the signal that it announces.
+            os._exit(128 + signal.SIGTERM)
     except EOFError:
         os._exit(1)
     except KeyboardInterrupt:  # No script has started, so a traceback would show only reknit's frames.
@@ -178,9 +180,6 @@ def _start(
     *,
     no_python: bool,
 ) -> NoReturn:
-    if start.saves_snapshot:
-        order = dataclasses.replace(order, script="reknit.worker.state.save_after_failure", args=(), module=True)
-        imports = None
     args = _arguments(order, start.local_rank)
     python_args = ["-u", *(["-m"] if order.module else []), order.script, *args]
     python = os.environ.get("PYTHON_EXEC")

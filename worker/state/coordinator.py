@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import math
 import socket
 import time
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from typing import Any
 
 from reknit.checkpoint.policy import RESTART_MODE_SCHEDULE, CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.run.grace import pending_checkpoint_timeout
 from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.runtime.formatting import format_count
@@ -86,6 +88,7 @@ class Coordinator:
         self._intervals = schedule.Intervals(snapshot_every, checkpoints if is_set else RESTART_MODE_SCHEDULE)
         self._generation, self._snapshot_count = attached.generation, 0
         self._memory = MemorySnapshots(self.group, agent, attached, self._context)
+        agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
         self._checkpoints = Checkpoints(self.group, agent, self._context, attached.event_log)
         self._announced_checkpoint = attached.latest_checkpoint
         agent_channel.exit_handlers.append(self._checkpoints.wait_before_exit)
@@ -102,6 +105,7 @@ class Coordinator:
         self._announced = agent_channel.Looping(looping=False)
         self._stop: agent_channel.StopRequested | None = None
         self._stopped = False
+        self._saver: agent_channel.SaverStatus | None = None
         self.bucket_orders = BucketOrders(items, self.group.report)
         self._servers = self._connect_servers(hooks, attached)
 
@@ -227,10 +231,11 @@ class Coordinator:
             self._conclude_check()
         evaluation = self.keep_best.take() if measured.evaluated else {}
         self.keep_best.warn_if_unused()
+        self._start_final_save(measured)
         with self._step_counter.saving():
             self._snapshot(locate, checkpoint=True, evaluation=evaluation, planned=resumable, is_result=True)
             self._memory.wait_for_replication()
-            self._checkpoints.finish_result()
+            self._end_final_save(is_saved=self._checkpoints.finish_result())
             self.group.barrier()
 
     def finish_saving(self) -> None:
@@ -319,6 +324,8 @@ class Coordinator:
                 message, _ = agent_channel.receive(self._agent, wait=False)
                 if isinstance(message, agent_channel.StopRequested):
                     self._stop = message
+                elif isinstance(message, agent_channel.SaverChanged):
+                    self._saver = message.status
                 elif isinstance(message, agent_channel.Terminating):
                     self._terminating = True
                 elif isinstance(message, agent_channel.ServerChanged):
@@ -354,6 +361,8 @@ class Coordinator:
             testing=self._check.is_testing,
             evaluated=self.keep_best.is_pending,
             not_evaluated=not self.keep_best.is_pending,
+            saver_running=self._saver == "running",
+            saver_succeeded=self._saver == "succeeded",
         )
         measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
         if measured.step != -measured.negated_step:
@@ -380,6 +389,8 @@ class Coordinator:
         )
         self._digest_interval = plan.digest_interval
         starts_test = 0 < self._check.test_step <= self._step and not measured.postpone
+        if plan.stop:
+            self._start_final_save(measured)
         if plan.snapshot or starts_test:
             evaluation = self.keep_best.take() if measured.evaluated else {}
             with self._step_counter.saving():
@@ -394,7 +405,8 @@ class Coordinator:
         if starts_test or (plan.snapshot and self._check.is_testing):
             self._check.start_test(self._step)
         if plan.stop:
-            self._finish_saving(f"saved step {self._step} before stopping")
+            is_saved = self._finish_saving(f"saved step {self._step} before stopping" if plan.checkpoint else "")
+            self._end_final_save(is_saved=is_saved and plan.checkpoint)
             if measured.stop_requested:
                 self._wait_for_signal()
             else:
@@ -407,7 +419,10 @@ class Coordinator:
 
     def _advance_checkpoints(self, measured: schedule.Measurements) -> schedule.Measurements:
         """Commit a checkpoint whose files are complete, and give the storage a moment if the next one is due."""
-        if self._intervals.checkpoints.is_due_by_steps(self._step, self._checkpoint_step):
+        if measured.stop_requested and measured.saver_succeeded:
+            self._checkpoints.cancel()  # The savers have superseded them, and removed their files.
+        is_due = self._intervals.checkpoints.is_due_by_steps(self._step, self._checkpoint_step)
+        if is_due and not measured.stop_requested:
             return dataclasses.replace(measured, writing=not self._checkpoints.wait(schedule.Wait.BRIEFLY))
         if self._checkpoints.has_pending and not measured.writing:
             self._checkpoints.commit_oldest()
@@ -454,12 +469,33 @@ class Coordinator:
             self._checkpoints.start([written], evaluation=evaluation)
             self._checkpoint_step, self._checkpoint_at = self._step, time.monotonic()
 
-    def _finish_saving(self, message: str = "") -> None:
+    def _start_final_save(self, measured: schedule.Measurements) -> None:
+        """Keep the agent from starting a saver, and cancel a periodic checkpoint that would use up the grace period."""
+        agent_channel.send(self._agent, agent_channel.FinalSaveStarted())
+        if not (measured.stop_requested and self._checkpoints.has_pending):
+            return
+        timeout = None
+        if self._stop is not None:
+            remaining = self._stop.deadline - time.monotonic()
+            timeout = pending_checkpoint_timeout(remaining, self._stop.checkpoint_seconds, measured.since_checkpoint)
+        shortest = -self.group.maximum([-math.inf if timeout is None else -timeout])[0]
+        with self._step_counter.saving():
+            if math.isfinite(shortest) and not self._checkpoints.is_written_within(shortest):
+                self._checkpoints.cancel()
+                self.group.report(f"cancelled the checkpoint of step {self._checkpoint_step} to save a later step")
+
+    def _end_final_save(self, *, is_saved: bool) -> None:
+        agent_channel.send(self._agent, agent_channel.FinalSaveEnded(self._memory.latest if is_saved else None))
+
+    def _finish_saving(self, message: str = "") -> bool:
+        """Wait for the replicas and the checkpoint in progress, and return whether the latest one was committed."""
         with self._step_counter.saving():
             self._memory.wait_for_replication()
-            if self._checkpoints.finish() and message:
+            is_committed = self._checkpoints.finish()
+            if is_committed and message:
                 self.group.report(message)
-            self.group.barrier()  # No rank may exit before rank 0 has committed.
+            self.group.barrier()  # No rank may exit before all have the result of the commit.
+        return is_committed
 
     def _wait_for_signal(self) -> None:
         """Let the agent send its stop signal, which replaces a deferred one. A script that handles it continues."""

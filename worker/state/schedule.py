@@ -53,6 +53,8 @@ class Measurements:
     testing: float = 0.0  # A resume test is running, so only a stop or an evaluation may cause a snapshot.
     evaluated: float = 0.0  # A rank has logged the metric of `--keep-best` for the current state.
     not_evaluated: float = 0.0  # A rank has not.
+    saver_running: float = 0.0  # The agents are writing the latest snapshot, because a stop could not wait for a step.
+    saver_succeeded: float = 0.0  # They have done so.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -135,4 +137,8 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
     if measured.testing:
         snapshot = checkpoint = False
     checkpoint = checkpoint or bool(measured.evaluated)
-    return Plan(snapshot or checkpoint or stop, checkpoint or stop, stop, step + gap, digest_interval)
+    if stop:
+        # Two checkpoints would delay each other. The agents save the new snapshot next, if there is time.
+        is_left_to_agents = measured.saver_running and intervals.in_memory and not measured.evaluated
+        checkpoint = not is_left_to_agents
+    return Plan(snapshot or checkpoint or stop, checkpoint, stop, step + gap, digest_interval)

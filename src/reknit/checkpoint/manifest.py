@@ -204,14 +204,19 @@ def is_offline_checkpoint(checkpoint: str) -> bool:
     return checkpoint.rpartition("-")[2].startswith("offline")
 
 
-def rank_checkpoint_id(run: str, generation: int, number: int, *, after_failure: bool) -> str:
-    """Return the ID of a checkpoint of restart mode, given the generation and the number of its snapshot."""
-    return f"{run}-g{generation}n{number}{'f' if after_failure else ''}"
+def rank_checkpoint_id(run: str, generation: int, number: int, saver: int | None = None) -> str:
+    """Return the ID of a checkpoint of restart mode, given the generation and the number of its snapshot.
+
+    `saver` distinguishes each attempt to save that snapshot without the script. The ranks may be writing it too, and
+    the checkpoint service deletes the files of an attempt that has failed.
+    """
+    suffix = "" if saver is None else f"s{saver}"
+    return f"{run}-g{generation}n{number}{suffix}"
 
 
 def rank_checkpoint_generation(checkpoint: str) -> int | None:
     """Return the generation in an ID from `rank_checkpoint_id`, or None for any other ID."""
-    match = re.search(r"-g(\d+)n\d+[a-z]?$", checkpoint)
+    match = re.search(r"-g(\d+)n\d+(?:s\d+)?$", checkpoint)
     return int(match[1]) if match else None
 
 

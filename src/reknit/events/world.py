@@ -42,8 +42,6 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
 
     In restart mode, the status `running` starts all ranks in the order of `members`, and `paused` stops them.
     """
-    saves_snapshot: bool = False
-    """Restart mode: the run has failed, and the ranks only write its latest snapshot as a checkpoint."""
     missing_nodes: bool = False  # Restart mode: `join_timeout` has expired, so the run saves and ends.
     first_generation: int = 1
     """In ring mode, the earliest generation in which this run can have committed a training step."""

@@ -164,7 +164,7 @@ class Launch:
             HostReader(hosts, every=order.here.discover_every, notify=self._notify) if hosts is not None else None
         )
         self._bus: Bus | None = None
-        self._observer = Observer(order.job, screen, self._plane)
+        self._observer = Observer(order.job, screen, self._plane, order.here.grace)
         self._submitted = False
         self._notices = PreemptionWatcher(order.here.preempt_file, order.here.preempt_url, self._notify)
         self._notice = ""  # The preemption notice, if one was received.
@@ -254,9 +254,8 @@ class Launch:
         if outcome == "completed":
             await self._record_completion(bus)
         await self._observer.find_offline_checkpoint()
-        all_leave = outcome == "drained" and self._observer.all_leaving(set(self._observer.status.nodes))
         interrupted = outcome == "failed" and bool(self._fatal) and self._observer.status.finished is None
-        self._ended = summarize_outcome(self._observer.status, "stopped" if all_leave or interrupted else outcome)
+        self._ended = summarize_outcome(self._observer.status, "stopped" if interrupted else outcome)
         await self._close(bus, outcome, reason)
         return outcome
 
@@ -512,6 +511,8 @@ class Launch:
             return finished.outcome, finished.reason
         if others and self._fatal:
             return "failed", f"{self._fatal}; the job may continue on {', '.join(sorted(others))}"
+        if others and code == 0 and await self._are_all_stopping(bus, others):
+            return "stopped", self._stop_reason or self._observer.status.stopping or "all nodes have left"
         if others:
             return ("drained" if code == 0 else "failed"), f"the job continues on {', '.join(sorted(others))}"
         end = finish_event(
@@ -531,6 +532,20 @@ class Launch:
             with contextlib.suppress(ReknitError):
                 await bus.publish(self._order.job, end, id=f"finished/{self._spec.run}", deadline=3.0)
         return end.outcome, end.reason
+
+    async def _are_all_stopping(self, bus: Bus, nodes: set[str]) -> bool:
+        """Return whether the given nodes, which have just responded, are leaving the job too."""
+        if self._observer.status.stopping:
+            return True
+        if self._observer.status.mode == "ring":
+            return bool(self._signals) and self._observer.all_leaving(nodes)
+
+        async def stays(node: str) -> bool:
+            with contextlib.suppress(ControlPlaneUnreachable):  # The node has exited in the meantime.
+                return bool(await bus.request(run_service(self._order.job), node, timeout=1.0))
+            return False
+
+        return bool(self._signals) and not any(await asyncio.gather(*map(stays, nodes)))
 
     async def _record_start(self, bus: Bus) -> None:
         """Record the run in the checkpoint directory. During an outage of the storage, the ranks start meanwhile."""
@@ -580,7 +595,8 @@ class Launch:
 
     async def _wait_for_other_nodes(self, bus: Bus, outcome: str) -> None:
         """Keep the local broker running while other nodes are still exiting."""
-        deadline = time.monotonic() + (self._order.here.grace if outcome == "drained" else _LINGER)
+        may_be_saving = outcome in {"drained", "stopped"}
+        deadline = time.monotonic() + (max(self._order.here.grace, _LINGER) if may_be_saving else _LINGER)
         while time.monotonic() < deadline and (others := await self._others(bus)):
             if outcome == "drained" and not self._observer.all_leaving(others):
                 return  # The other nodes continue, and one of them takes over the broker.

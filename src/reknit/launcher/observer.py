@@ -8,8 +8,8 @@ import time
 
 from reknit.bus.bus import Bus, Received
 from reknit.bus.connection import Listener
+from reknit.checkpoint.deadline import in_thread, list_within
 from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import is_offline_checkpoint
 from reknit.events import (
     AgentJoined,
@@ -40,6 +40,7 @@ from .output import Screen
 from .progress import (
     MODE_LINES,
     WaitingNotices,
+    grace_warning,
     has_throughput,
     is_in_progress,
     line_of,
@@ -53,7 +54,6 @@ from .progress import (
 _LOG_INTERVAL = 30.0  # Seconds between progress lines when there is no progress bar.
 _RESTART_MODE_LOG_INTERVAL = 60.0  # The same in restart mode, where the lines interrupt the output of the script.
 _STARTUP_NOTICE_DELAY = 10.0  # Seconds after which a run that is still starting gets a progress line.
-_STORE_TIMEOUT = 3.0  # Seconds for which requests to an object store are retried.
 _DASHBOARD_CHECK_INTERVAL = 5.0
 _SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribes to all heartbeats.
 
@@ -61,7 +61,7 @@ _SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribe
 class Observer:
     """Maintains a job's status from events and heartbeats, and decides what `reknit run` displays."""
 
-    def __init__(self, job: str, screen: Screen, plane: ControlPlane) -> None:
+    def __init__(self, job: str, screen: Screen, plane: ControlPlane, grace: float) -> None:
         self.status = Status(job)
         self.failures = Failures()
         self.timeline = Timeline()
@@ -76,6 +76,8 @@ class Observer:
         self.node = ""
         self._screen = screen
         self._plane = plane
+        self._grace = grace
+        self._exceeds_grace = False  # Whether the latest checkpoint took longer than the grace period.
         self._heartbeats_of: set[str] = set()
         self._moved = False  # Whether a step was committed after this launcher started.
         self._dashboard = ""
@@ -108,8 +110,8 @@ class Observer:
             self.successor = event.successor
         if not self.live:
             return
-        if isinstance(event, CheckpointFailed):
-            self.save_failed.set()
+        if isinstance(event, CheckpointCommitted | CheckpointFailed):
+            self._on_checkpoint_ended(event)
         if isinstance(event, DrainRequested):
             self._on_drain(event)
         self._show_mode()
@@ -129,6 +131,15 @@ class Observer:
         line = line_of(event, slots=self.status.slots, awaited=awaited, committed=before.committed)
         if line is not None:
             self._screen.note(*line)
+
+    def _on_checkpoint_ended(self, checkpoint: CheckpointCommitted | CheckpointFailed) -> None:
+        if isinstance(checkpoint, CheckpointFailed):
+            self.save_failed.set()
+            return
+        warning = grace_warning(checkpoint, self._grace)
+        if warning is not None and not self._exceeds_grace:
+            self._screen.note(warning, "yellow")
+        self._exceeds_grace = warning is not None
 
     def _on_drain(self, event: DrainRequested) -> None:
         worker = self.status.workers.get(event.target)
@@ -179,7 +190,8 @@ class Observer:
         self._next_sample_at = now + _RESTART_MODE_LOG_INTERVAL
         if not isinstance(heartbeat, NodeHeartbeat) or heartbeat.progress is None:
             return
-        line = restart_mode_line(apply_heartbeat(self.status, heartbeat, now))
+        # The status ignores the heartbeats of ranks that are being stopped, and would give the step of their start.
+        line = restart_mode_line(dataclasses.replace(self.status, reported=heartbeat.progress))
         if line and line != self._sampled_line:
             self._sampled_line = line
             self._screen.note(line)
@@ -223,25 +235,31 @@ class Observer:
     async def find_offline_checkpoint(self) -> None:
         """Update the job's status with a checkpoint that was saved while the broker was down, if it is the latest.
 
-        Such checkpoints do not appear in the event log, so the checkpoint directory is listed.
+        Such checkpoints do not appear in the event log, so the checkpoint directory is listed. In restart mode, the
+        same applies to the checkpoint from which the run has resumed.
         """
         spec = self.spec
-        if self.status.mode != "ring":
-            return
+        is_ring = self.status.mode == "ring"
+        if not (is_ring or spec.resume or self.status.reported.step is not None):
+            return  # The script does not use `State`.
         try:
-            listed = await asyncio.to_thread(
-                list_checkpoints, spec.checkpoint_dir, self.status.job, timeout=_STORE_TIMEOUT
-            )
+            listed = await in_thread(list_within, spec.checkpoint_dir, self.status.job)
         except ReknitError as error:
             self._screen.note(f"failed to list the checkpoints, so the summary may be out of date: {error}", "yellow")
             return
-        for item in candidates(listed, run=spec.run)[:1]:
-            if (latest := item.manifest) is not None and is_offline_checkpoint(latest.checkpoint):
-                saving = self.status.saving.after_commit(
-                    latest.step, latest.checkpoint, str(item.path), None, finite=latest.finite
-                )
-                committed = max(self.status.committed, latest.step)
-                self.status = dataclasses.replace(self.status, saving=saving, committed=committed)
+        usable = candidates(listed, run=spec.run, resume=spec.resume and not is_ring, after=spec.resume_run)
+        if not usable or (latest := usable[0].manifest) is None:
+            return
+        saving = self.status.saving
+        is_unannounced = is_offline_checkpoint(latest.checkpoint) if is_ring else latest.step > saving.step
+        if latest.run != spec.run:
+            self.status = dataclasses.replace(self.status, saving=dataclasses.replace(saving, restored=latest.step))
+        elif is_unannounced:
+            saving = saving.after_commit(
+                latest.step, latest.checkpoint, str(usable[0].path), None, finite=latest.finite
+            )
+            committed = max(self.status.committed, latest.step)
+            self.status = dataclasses.replace(self.status, saving=saving, committed=committed)
 
     def all_leaving(self, nodes: set[str]) -> bool:
         """Return whether the given nodes have workers, and all of those workers are leaving or have left the job."""

@@ -276,11 +276,13 @@ def _restart_mode(ending: RunSummary) -> list[tuple[str, Color]]:
     facts = [f"{ending.seconds:.1f} s"] if ending.seconds else []
     facts += [format_count(restarts, "restart")] if restarts else []
     text = f"{ending.outcome}: {status.job}" + (f" ({', '.join(facts)})" if facts else "")
+    saved = _describe_saved_steps(ending)
     if ending.outcome == "completed":
-        return [_with_resume_checks(ending, text, "green")]
+        text, color = _with_resume_checks(ending, text, "green")
+        return [(text if saved is None else f"{text}; {saved}", color)]
     shown = [_with_resume_checks(ending, f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow")]
-    if status.saving.step >= 0:
-        shown.append((f"  {_latest_checkpoint(ending)}", ""))
+    if saved is not None:
+        shown.append((f"  {saved}", ""))
     if status.saving.failures:
         shown.append((f"  {_failed(status.saving)}", "yellow"))
     return shown
@@ -343,16 +345,40 @@ def _facts(ending: RunSummary) -> list[str]:
         facts.append(format_count(changes, "membership change"))
     if status.world is not None and status.world.restarts:
         facts.append(format_count(status.world.restarts, "restart"))
-    if status.saving.step >= 0:
-        facts.append(_latest_checkpoint(ending))
+    if saved := _describe_saved_steps(ending):
+        facts.append(saved)
     return facts
 
 
-def _latest_checkpoint(ending: RunSummary) -> str:
-    """Describe the latest checkpoint and, if the run was stopped, how to resume from it."""
+def _describe_saved_steps(ending: RunSummary) -> str | None:
+    """Say which step is saved, how many are not, and how to resume. Returns None if no step is known."""
     status = ending.status
-    hint = f"; to resume, repeat the command with --job {status.job}" if ending.outcome == "stopped" else ""
-    return f"latest checkpoint at step {status.saving.step}{hint}"
+    saved = status.saving.step if status.saving.step >= 0 else status.saving.restored
+    reached = _reached_step(status)
+    if saved < 0:
+        if reached is None:
+            return None if status.reported.step is None else "no checkpoint"
+        return f"no checkpoint; {format_count(reached, 'step')} not saved" if reached else None
+    parts = [f"latest checkpoint at step {saved}"]
+    if reached is None:
+        parts.append("the ranks could not report their last step")
+    elif reached > saved:
+        parts.append(f"{format_count(reached - saved, 'later step')} not saved")
+    if ending.outcome == "stopped":
+        parts.append(f"to resume, repeat the command with --job {status.job}")
+    return "; ".join(parts)
+
+
+def _reached_step(status: Status) -> int | None:
+    """Return the number of completed steps, or None if it is unknown, for example because the broker was lost."""
+    if status.mode == "ring":
+        return max(status.committed, status.finished.step if status.finished else 0)
+    members = status.world.members if status.world is not None else ()
+    ranks = [status.workers[member.worker] for member in members if member.worker in status.workers]
+    # A rank reports its last step when it exits.
+    if ranks and status.finished is None and all(rank.exit is None for rank in ranks):
+        return None
+    return status.reported.step or 0
 
 
 def _failure(ending: RunSummary) -> list[tuple[str, Color]]:

@@ -221,6 +221,16 @@ def line_of(  # noqa: PLR0911 - one return per event type
     return None
 
 
+def grace_warning(checkpoint: CheckpointCommitted, grace: float) -> str | None:
+    """Return a warning if a checkpoint has taken longer than a stop would allow."""
+    if checkpoint.seconds <= grace:
+        return None
+    return (
+        f"warning: the checkpoint of step {checkpoint.step} took {checkpoint.seconds:.1f} s, but --grace is "
+        f"{grace:g} s, so a stop or preemption could not save; raise --grace and your scheduler's grace period"
+    )
+
+
 def _restart_mode(event: WorldChanged | WorkerFailed) -> tuple[str, Color] | None:
     if isinstance(event, WorkerFailed):
         return (f"root cause: {event.error}{_indented(event.traceback)}", "red") if event.rank >= 0 else None

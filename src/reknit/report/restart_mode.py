@@ -67,8 +67,6 @@ def _recovery(attempt: Attempt) -> int:
 
 def _started(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
     previous, timeline = timeline.attempt, forget_attempt(disrupt(timeline, at))
-    if world.saves_snapshot:
-        return timeline.with_incident(timeline.incident.enter("saving", at))
     nodes = tuple(member.node for member in world.members)
     if previous is not None and previous.nodes != nodes:
         timeline = dataclasses.replace(timeline, step_seconds=None) if len(previous.nodes) != len(nodes) else timeline

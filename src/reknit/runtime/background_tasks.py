@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Coroutine
 from typing import Any, Self
 
@@ -35,3 +36,14 @@ class Tasks:
         """Cancel all running tasks and wait for them to finish."""
         self.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
+
+
+async def readable(connection: socket.socket) -> None:
+    """Wait until a socket has data or a new connection, or has been closed by its peer."""
+    loop = asyncio.get_running_loop()
+    event = asyncio.Event()
+    loop.add_reader(connection, event.set)
+    try:
+        await event.wait()
+    finally:
+        loop.remove_reader(connection)

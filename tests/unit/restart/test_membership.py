@@ -20,7 +20,6 @@ from reknit.events import (
     NodeReady,
     NodeUnhealthy,
     RankError,
-    ResumeChecked,
     Stall,
     WorkerExited,
     WorkerFailed,
@@ -137,13 +136,6 @@ class Cluster:
         self.ready(nodes)
         while self.world.retry_at is not None:
             self.wait(0.25)
-        self.finish_saving()
-
-    def finish_saving(self) -> None:
-        """Let the ranks exit if they were started only to save the snapshot of a failing run."""
-        if self.attempts[-1].saves_snapshot and self.end is None:
-            for rank in range(len(self.layout)):
-                self.exit(rank, 0, expected=True)
 
     def abort(self, *steps: int, after: float = 0.0) -> None:
         """Abort rank 0 after some seconds, when the ranks have completed these numbers of steps."""
@@ -412,7 +404,6 @@ def test_same_hang_ends_the_run_only_without_progress(steps: tuple[int, int], *,
         cluster.stalls, cluster.steps = {}, {0: step, 1: step}
         cluster.stop_others()
         cluster.ready("a")
-    cluster.finish_saving()
     assert (len(cluster.failures), cluster.end is None) == (2, survives)
 
 
@@ -430,44 +421,6 @@ def test_explicit_limit_counts_restarts_despite_progress() -> None:
     for step in (10, 20, 30):
         cluster.abort(step, step)
     assert (cluster.end.outcome, cluster.attempts[-1].restarts) == ("failed", 2)
-
-
-@pytest.mark.parametrize(
-    ("steps", "differed", "saves"), [((9, 9), False, True), ((9, 9), True, False), ((), False, False)]
-)
-def test_failing_run_saves_its_snapshot_unless_a_resume_differed(steps: tuple, *, differed: bool, saves: bool) -> None:
-    cluster = Cluster("a", max_restarts=0, stop_on_repeat=False)
-    if differed:
-        cluster.desk.publish(ResumeChecked(run="r", generation=1, step=5, verdict="differs", detail=""))
-    cluster.abort(*steps)
-    assert [attempt.saves_snapshot for attempt in cluster.attempts] == [False] + [True] * saves
-    assert (cluster.end.outcome, len(cluster.failures)) == ("failed", 1)
-
-
-def test_run_fails_when_saving_its_snapshot_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reknit.services.membership.restart_mode.SAVE_TIMEOUT", 10.0)
-    cluster = Cluster("a", max_restarts=0, stop_on_repeat=False)
-    cluster.steps = {0: 9, 1: 9}
-    cluster.exit(0, 1, VALUE_ERROR)
-    cluster.stop_others(0)
-    cluster.ready("a")
-    cluster.wait(9)
-    assert cluster.end is None
-    cluster.wait(2)
-    assert "bad batch" in cluster.end.reason
-
-
-def test_remaining_nodes_save_the_snapshot_and_their_failure_does_not_replace_the_root_cause() -> None:
-    cluster = Cluster("ab", max_restarts=0, stop_on_repeat=False)
-    cluster.steps = {0: 9, 1: 9}
-    cluster.alive.remove("b")
-    cluster.exit(0, 1, PEER_LOST)
-    cluster.exit(1, -15, expected=True)
-    cluster.wait(5)
-    cluster.ready("a")
-    assert (cluster.layout, cluster.attempts[-1].saves_snapshot, cluster.end) == ("aa", True, None)
-    cluster.fail(0)
-    assert "node b was lost" in cluster.end.reason
 
 
 def test_node_is_not_quarantined_when_its_failures_are_a_week_apart() -> None:
@@ -655,16 +608,13 @@ def test_short_outage_does_not_interrupt_the_save_of_a_planned_stop() -> None:
 
 
 @pytest.mark.parametrize("limit", [{}, {"max_restarts": 0, "stop_on_repeat": False}])
-def test_job_saves_and_ends_when_a_needed_node_is_unresponsive_for_join_timeout(limit: dict[str, Any]) -> None:
+def test_job_ends_when_a_needed_node_is_unresponsive_for_join_timeout(limit: dict[str, Any]) -> None:
     cluster = Cluster("ab", join_timeout=100, **limit)
     cluster.steps = {0: 9, 1: 9}
     outage(cluster, "b", 50)
     cluster.desk.tick(5)  # A pause of all heartbeats must not restart the timer.
     cluster.wait(62)
     cluster.stop_others(2, 3)
-    cluster.ready("a")
-    assert cluster.attempts[-1].saves_snapshot
-    cluster.finish_saving()
     assert (cluster.end.outcome, cluster.end.missing_nodes) == ("failed", True)
 
 

@@ -28,7 +28,7 @@ from reknit.events import (
     WorldChanged,
 )
 
-from . import exits, health, membership, ranks, resize, shutdown
+from . import exits, health, membership, ranks, resize, saving, shutdown
 from .devices import lease_device
 from .frozen_process import update_stall
 from .state import (
@@ -48,7 +48,9 @@ from .state import (
     Preloaded,
     Report,
     RestartRequested,
+    SaveEnded,
     Signaled,
+    SnapshotsChanged,
     StandbysChecked,
     StartupCompleted,
     State,
@@ -75,6 +77,7 @@ def decide(state: State, trigger: Input) -> Decision:
         membership.advance_replacements,
         membership.expire_quarantine,
         _fork_due,
+        saving.reconcile,
         shutdown.exit_if_idle,
     ):
         if decision.state.mode != "ended":
@@ -104,7 +107,12 @@ def _dispatch(state: State, trigger: Input) -> Decision:  # noqa: C901, PLR0912 
             decision = ranks.on_preloaded(state, trigger.now)
         case Exited():
             decision = exits.on_exit(state, trigger)
+        case SnapshotsChanged():
+            decision = saving.on_snapshots_changed(state, trigger)
+        case SaveEnded():
+            decision = saving.on_save_ended(state)
         case EventReceived():
+            state = saving.note_event(state, trigger.event)
             decision = resize.on_event(health.note_event(state, trigger.event), trigger, _on_event)
         case StandbysChecked():
             decision = resize.on_standbys_checked(state, trigger)
@@ -186,7 +194,7 @@ def _on_worker_event(state: State, event: WorkerFailed | WorkerFinished | Worker
 def _stop(state: State, reason: str, at_once: bool, now: float) -> Decision:
     why = "the run was stopped" + (f": {reason}" if reason else "")
     if at_once:
-        return shutdown.leave_immediately(state, now, why, state.code)
+        return shutdown.leave_immediately(saving.discard(state), now, why, state.code)
     return Decision(state) if state.mode in {"draining", "failing"} else shutdown.leave(state, now, why)
 
 
@@ -218,6 +226,7 @@ def _on_signal(state: State, trigger: Signaled) -> Decision:
     state = replace(state, signals=state.signals + 1)
     name = signal.Signals(trigger.number).name
     if state.signals > 1:
+        state = saving.discard(state)
         return shutdown.leave_immediately(state, trigger.now, f"received {name} a second time", 128 + trigger.number)
     return (
         Decision(state) if state.mode in {"draining", "failing"} else shutdown.leave(state, trigger.now, _SIGNAL_REASON)

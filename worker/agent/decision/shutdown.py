@@ -116,7 +116,7 @@ def exit_if_idle(state: State, now: float) -> Decision:
     if any(p.busy for p in state.records):
         return Decision(replace(state, linger_until=None) if state.linger_until is not None else state)
     if state.mode in {"draining", "finishing", "failing"}:
-        return _end(state)
+        return Decision(state) if state.saving.delays_exit else _end(state)
     if state.training_mode != "ring":
         return Decision(state)  # If a rank on another node fails, the ranks that have finished start again.
     kept = [p for p in state.records if p.wanted]

@@ -111,6 +111,25 @@ class Health:
 
 
 @dataclass(frozen=True, slots=True)
+class Saving:
+    """What an agent knows about the snapshot that must be saved before it exits in restart mode. See `saving.py`."""
+
+    may_be_unsaved: bool = False  # The snapshots may have changed since the latest `SaveSnapshot`.
+    is_running: bool = False  # That action has not ended yet.
+    is_discarded: bool = False
+    ranks_are_saving: bool = False
+    after_failure: bool = False  # A rank has made the run fail, so the snapshot may contain the cause.
+    resume_differed: bool = False
+    checkpoint_seconds: float | None = None  # The duration of the job's latest checkpoint.
+    exiting_since: float | None = None
+
+    @property
+    def delays_exit(self) -> bool:
+        """Whether the agent must keep running, even if it has no workers left."""
+        return (self.may_be_unsaved or self.is_running) and not self.is_discarded
+
+
+@dataclass(frozen=True, slots=True)
 class State:
     """The state of the agent's reducer: the status of the node and of each local worker."""
 
@@ -149,6 +168,7 @@ class State:
     others_run: bool = False  # Whether the latest membership has the status `running`.
     depends_on_rank: bool = False  # Whether the standbys may have read their rank or the world size.
     resize: Resize = Resize()
+    saving: Saving = Saving()
     unresponsive_timeout: float = 60.0  # Seconds for which a rank may be suspended.
     failure_grace: float = 5.0  # Replaces `grace` after a failure.
     health: Health | None = None  # None without `--health-check`.
@@ -327,6 +347,21 @@ class StandbysChecked:
 
 
 @dataclass(frozen=True, slots=True)
+class SnapshotsChanged:
+    """Reducer input: the ranks have begun to take snapshots, or a save that the reducer did not start has advanced."""
+
+    now: float
+    ranks_are_saving: bool = False  # Whether the ranks are writing a final checkpoint themselves.
+
+
+@dataclass(frozen=True, slots=True)
+class SaveEnded:
+    """Reducer input: a `SaveSnapshot` action has succeeded or failed."""
+
+    now: float
+
+
+@dataclass(frozen=True, slots=True)
 class Ticked:
     """Reducer input: the 250 ms timer fired. Includes a sample of the process state of each running worker."""
 
@@ -357,6 +392,8 @@ Input = (
     | Preloaded
     | StandbysChecked
     | RestartRequested
+    | SnapshotsChanged
+    | SaveEnded
 )
 
 
@@ -394,6 +431,13 @@ class PrepareStandbys:
 @dataclass(frozen=True, slots=True)
 class CheckHealth:
     """Action: run the command of `--health-check`. A `HealthChecked` input follows."""
+
+
+@dataclass(frozen=True, slots=True)
+class SaveSnapshot:
+    """Action: write the latest snapshot as a checkpoint, unless one already has it. A `SaveEnded` input follows."""
+
+    after_failure: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -443,7 +487,9 @@ class End:
     final_message: str = ""
 
 
-Action = Fork | StartRanks | PrepareStandbys | CheckHealth | RequestExit | Kill | Watch | Post | Report | End
+Action = (
+    Fork | StartRanks | PrepareStandbys | CheckHealth | SaveSnapshot | RequestExit | Kill | Watch | Post | Report | End
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ class Outcome(NamedTuple):
     files: list[StoredFile]
     finite: bool
     error: str | None
+    seconds: float
 
 
 class Share(NamedTuple):
@@ -44,6 +45,7 @@ class PendingCheckpoint:
     stored: set[int] = dataclasses.field(default_factory=set)  # Those that do not wait for an upload.
     finite: bool = True
     cpu_seconds: float = 0.0
+    seconds: float = 0.0  # The time until the latest file. The commit waits for a step, which may be an evaluation.
     error: str | None = None  # Why this rank has failed to write its files.
     is_committed: bool = False  # Only rank 0 knows this.
 
@@ -68,6 +70,7 @@ class PendingCheckpoint:
             self.error = result.reason
             return
         self.written[result.chunk] = StoredFile(result.chunk, result.file, result.bytes, result.hash, result.worker)
+        self.seconds = time.monotonic() - self.start_time
         self.finite &= result.finite
         if not result.waits:
             self.stored.add(result.chunk)
@@ -75,7 +78,7 @@ class PendingCheckpoint:
 
     def outcome(self) -> Outcome:
         """Return the files that this rank has written."""
-        return Outcome(list(self.written.values()), self.finite, self.error)
+        return Outcome(list(self.written.values()), self.finite, self.error, self.seconds)
 
     def expected_outcome(self, describe: Callable[[Snapshot, str, int], StoredFile]) -> Outcome:
         """Return the outcome that this rank will have if it succeeds. ``describe`` hashes an unwritten file."""
@@ -86,4 +89,4 @@ class PendingCheckpoint:
             files |= {chunk: describe(share.snapshot, self.checkpoint, chunk) for chunk in unwritten}
             if unwritten:
                 finite &= share.is_finite()
-        return Outcome(list(files.values()), finite, None)
+        return Outcome(list(files.values()), finite, None, self.seconds)

@@ -41,7 +41,7 @@ from reknit.checkpoint.policy import metric_of
 from reknit.checkpoint.run_record import is_fenced
 from reknit.checkpoint.storage import StoragePath, exists, is_address
 from reknit.checkpoint.tensor_layout import Layout
-from reknit.config.child_process_env import WorkerContext
+from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import CheckpointError, ReknitError, StoreUnreachable
@@ -59,7 +59,7 @@ from .chunk_plan import ChunkPlan
 from .layout import build_layout
 from .pending import Outcome, PendingCheckpoint, Share
 from .source import CheckpointSource, encode_parts
-from .writer import CHUNK_BYTES, Writer
+from .writer import CHUNK_BYTES, MAX_THREADS, Writer
 
 _POLL_INTERVAL = 0.25  # Seconds between the collectives in which waiting ranks compare their progress.
 _FAILED_EXIT_TIMEOUT = 1.0  # Seconds by which a commit may delay the exit of a script that has failed.
@@ -67,9 +67,14 @@ _log = log.get("checkpoint")
 
 
 class Checkpoints:
-    """The checkpoints of one run. The methods that find, start or finish a checkpoint are collective."""
+    """The checkpoints of one run. The methods that find, start or finish a checkpoint are collective.
 
-    def __init__(self, group: Group, agent: socket.socket, context: WorkerContext, event_log: str = "") -> None:
+    ``local_ranks`` is the number of ranks whose parts this process writes.
+    """
+
+    def __init__(
+        self, group: Group, agent: socket.socket, context: RunContext, event_log: str = "", *, local_ranks: int = 1
+    ) -> None:
         self.event_log = event_log
         """The event log on whose behalf rank 0 commits. See :func:`commit`."""
         self._group, self._agent, self._context = group, agent, context
@@ -83,6 +88,7 @@ class Checkpoints:
             finite=self._is_finite,
             keep=context.checkpoint_keep,
             upload_limit=context.upload_limit * 2**20 / int(os.environ["LOCAL_WORLD_SIZE"]),
+            threads=MAX_THREADS * local_ranks,
         )
         self.cpu_seconds = 0.0
         """The CPU time that this rank spent on the files of the latest checkpoint."""
@@ -183,6 +189,7 @@ class Checkpoints:
         self,
         written: Sequence[WrittenPart],
         *,
+        saver: int | None = None,
         after_failure: bool = False,
         evaluation: Mapping[str, float] | None = None,
     ) -> None:
@@ -190,6 +197,7 @@ class Checkpoints:
 
         Args:
             written: The parts that this rank writes. They must not change while they are in :attr:`snapshots_in_use`.
+            saver: See :func:`rank_checkpoint_id`.
             after_failure: Whether the job is failing, so that the checkpoint must not displace older ones.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
         """
@@ -200,7 +208,7 @@ class Checkpoints:
         descriptions = self._group.gather({one.part.rank: one.encoded_description for one in indexed})
         plan = ChunkPlan(parts, CHUNK_BYTES)
         generation, number = parts[0].snapshot
-        checkpoint = rank_checkpoint_id(self._context.run, generation, number, after_failure=after_failure)
+        checkpoint = rank_checkpoint_id(self._context.run, generation, number, saver)
         count = sum(len(plan.places(one.part.rank)) for one in written) + (self._group.rank == 0)
         pending = PendingCheckpoint(checkpoint, parts, after_failure, evaluation, count)
         if not self._has_stalled:
@@ -224,6 +232,30 @@ class Checkpoints:
         values = [(pending.evaluation or {}).get(metric_of(goal)) for pending in self._queue]
         for position in reversed(schedule.superseded(values, goal)):
             self._release(self._queue.pop(position))
+
+    def cancel(self) -> None:
+        """Give up all checkpoints whose commit has not started. All ranks must call this method."""
+        while self._queue:
+            self._release(self._queue.pop())
+
+    def is_written_within(self, seconds: float | None) -> bool:
+        """Wait for the files of the pending checkpoints, and return whether all ranks have finished them in time.
+
+        Nothing is committed. With ``None``, the wait lasts until the storage has made no progress for a long time.
+        """
+        started_at = time.monotonic()
+
+        def is_written() -> bool:
+            return all(pending.is_stored or pending.error is not None for pending in self._queue)
+
+        def remaining() -> float:
+            deadline = self._progress_at + schedule.OUTAGE_TIMEOUT if seconds is None else started_at + seconds
+            return deadline - time.monotonic()
+
+        with self._changed:
+            while not is_written() and remaining() > 0:
+                self._changed.wait(remaining())
+        return self._group.is_true_on_all(is_written())
 
     def is_writing(self) -> bool:
         """Return whether this rank is still writing the oldest pending checkpoint, or committing an earlier one."""
@@ -263,15 +295,15 @@ class Checkpoints:
         return True
 
     def finish(self) -> bool:
-        """Wait for all checkpoints, and return whether this rank has committed the latest one, as only rank 0 does."""
+        """Wait for all checkpoints, and return whether the latest one was committed."""
         self.wait(Wait.THROUGH_OUTAGE)
-        return self._newest is not None and self._newest.is_committed
+        return self._newest is not None and bool(self._group.maximum([self._newest.is_committed])[0])
 
-    def finish_result(self) -> None:
+    def finish_result(self) -> bool:
         """Wait for the latest checkpoint, which is the job's result unless :meth:`continue_training` follows.
 
         If the checkpoint stalls or fails, the ranks return to the script and keep trying in the background. They do so
-        without collectives, because the script may destroy its process groups.
+        without collectives, because the script may destroy its process groups. Returns False in that case.
         """
         result = self._queue[-1]
         self._result = result
@@ -279,13 +311,14 @@ class Checkpoints:
         # The launcher has warned that nodes without a shared directory cannot save, and no retry would change that.
         if self._group.maximum([result.is_committed or self._is_unshared])[0]:
             self.continue_training()
-            return
+            return True
         unfinished = self._queue or [result]
         expected = {one: self._group.gather(one.expected_outcome(self._writer.describe)) for one in unfinished}
         self._warn("the checkpoint at the end of the loop is not saved yet, so saving continues in the background")
         self._report_unsaved(result, result.error or "the storage is unresponsive")
         earlier = list(self._tasks)
         self._start_task(lambda: self._save_result(result, expected, earlier))
+        return False
 
     def continue_training(self) -> None:
         """Stop treating the checkpoint at the end of the previous loop as the job's result. This is not collective."""
@@ -459,6 +492,7 @@ class Checkpoints:
         if pending.is_committed:
             return
         context = self._context
+        start_time = time.monotonic()
         root = storage_path(context.checkpoint_dir)
         if context.resume and not self._parent:
             # The ranks resumed from memory during a store outage. Retention needs the link to the resumed run.
@@ -487,7 +521,7 @@ class Checkpoints:
             step=manifest.step,
             path=str(root / context.job / manifest.directory),
             bytes=manifest.bytes,
-            seconds=time.monotonic() - pending.start_time,
+            seconds=max(outcome.seconds for outcome in outcomes) + time.monotonic() - start_time,
             parent=manifest.parent,
             finite=manifest.finite,
         )

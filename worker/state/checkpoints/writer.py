@@ -38,6 +38,7 @@ from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.state.snapshots.buffers import Snapshot
 
 CHUNK_BYTES = 16 * 1024 * 1024
+MAX_THREADS = 4
 _PIECE = 4 * 1024 * 1024  # Bytes that are hashed and written between two checks for cancellation.
 CANCELLATION_TIMEOUT = 3.0
 """Seconds to wait for a checkpoint's cancellation event after one of its files disappears.
@@ -79,10 +80,14 @@ class Writer:
         finite: Callable[[Snapshot], bool] = lambda _snapshot: True,
         keep: int = 3,  # Number of local copies to keep of checkpoints in an object store.
         upload_limit: float = 0.0,  # In bytes per second; 0 means no limit.
+        threads: int = MAX_THREADS,  # Number of files that are written or uploaded at the same time.
     ) -> None:
+        self._threads = threads
         self._worker = worker
         self._root = local_directory(checkpoint_dir) / job
-        self._uploads = Uploads(str(checkpoint_dir), job, upload_limit) if is_address(str(checkpoint_dir)) else None
+        self._uploads = (
+            Uploads(str(checkpoint_dir), job, upload_limit, threads) if is_address(str(checkpoint_dir)) else None
+        )
         self._keep = keep
         self._post = post
         self.chunk_bytes = chunk_bytes
@@ -201,7 +206,7 @@ class Writer:
                 prune_cache(self._root, self._keep + 1)  # The count includes the directory just created.
             files: dict[str, CheckpointWritten] = {}
             with contextlib.closing(
-                map_concurrently(request.chunks, partial(self._write_file, directory, request))
+                map_concurrently(request.chunks, partial(self._write_file, directory, request), self._threads)
             ) as durable:
                 for written in durable:
                     if not files:
@@ -325,9 +330,11 @@ class Uploads:
     Args:
         address: The URL that contains the checkpoints of all jobs.
         limit: The maximum average rate in bytes per second; 0 means no limit.
+        threads: The number of concurrent uploads.
     """
 
-    def __init__(self, address: str, job: str, limit: float = 0.0) -> None:
+    def __init__(self, address: str, job: str, limit: float = 0.0, threads: int = MAX_THREADS) -> None:
+        self._threads = threads
         self._job = ObjectPath.at(address) / job
         self._limit = limit
         self._lock = threading.Lock()
@@ -351,7 +358,7 @@ class Uploads:
             (self._job / directory.name / name).write_bytes(data)
             return name
 
-        with contextlib.closing(map_concurrently(tuple(files), one)) as sent:
+        with contextlib.closing(map_concurrently(tuple(files), one, self._threads)) as sent:
             yield from filter(None, sent)
 
     def _wait_for(self, size: int) -> float:
@@ -365,12 +372,11 @@ class Uploads:
             return at - now
 
 
-MAX_THREADS = 4
 T = TypeVar("T")
 R = TypeVar("R")
 
 
-def map_concurrently(items: Sequence[T], work: Callable[[T], R]) -> Generator[R, None, None]:
+def map_concurrently(items: Sequence[T], work: Callable[[T], R], limit: int = MAX_THREADS) -> Generator[R, None, None]:
     """Apply ``work`` to the items on several threads and yield the results as they complete.
 
     Stop at the first error.
@@ -388,7 +394,7 @@ def map_concurrently(items: Sequence[T], work: Callable[[T], R]) -> Generator[R,
                     done.put(error)
 
     # A thread pool would be joined at interpreter exit, which could hang forever on an unresponsive disk.
-    threads = [threading.Thread(target=run, name="checkpoint-file", daemon=True) for _ in items[:MAX_THREADS]]
+    threads = [threading.Thread(target=run, name="checkpoint-file", daemon=True) for _ in items[:limit]]
     for thread in threads:
         thread.start()
     try:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from reknit.config.child_process_env import WorkerContext
+from reknit.config.child_process_env import RunContext
 from reknit.runtime.errors import CheckpointError, ReknitError
 from reknit.runtime.large_buffers import Buffer
 
@@ -31,7 +31,7 @@ class MemorySource:
         context: This rank's configuration.
     """
 
-    def __init__(self, copies: Sequence[Copy], files: Mapping[str, int], context: WorkerContext) -> None:
+    def __init__(self, copies: Sequence[Copy], files: Mapping[str, int], context: RunContext) -> None:
         self._context = context
         self._copies: list[list[Copy]] = [[] for _ in range(copies[0].part.world_size)]
         for copy in sorted(copies, key=lambda copy: copy.node != context.node):

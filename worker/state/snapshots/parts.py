@@ -92,6 +92,19 @@ def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
     }
 
 
+def assign_writers(copies: Iterable[Copy]) -> dict[int, str]:
+    """Return the node that writes each rank's part of a snapshot: the least loaded of those that hold a copy."""
+    holders: dict[int, list[str]] = collections.defaultdict(list)
+    for copy in copies:
+        holders[copy.part.rank].append(copy.node)
+    writers: dict[int, str] = {}
+    load: collections.Counter[str] = collections.Counter()
+    for rank in sorted(holders, key=lambda rank: (len(holders[rank]), rank)):
+        writers[rank] = min(holders[rank], key=lambda node: (load[node], node))
+        load[writers[rank]] += 1
+    return writers
+
+
 def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fixed_interval: bool) -> SnapshotId:
     """Select the snapshot to resume from, which is normally the latest one.
 

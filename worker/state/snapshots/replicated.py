@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import msgspec
 
-from reknit.config.child_process_env import WorkerContext
+from reknit.config.child_process_env import RunContext
 from reknit.config.labels import LEVELS
 from reknit.runtime import memfd
 from reknit.runtime.errors import ReknitError
@@ -59,7 +59,7 @@ class MemorySnapshots:
     """
 
     def __init__(
-        self, group: Group, agent: socket.socket, attached: agent_channel.Attached, context: WorkerContext
+        self, group: Group, agent: socket.socket, attached: agent_channel.Attached, context: RunContext
     ) -> None:
         self._group, self._agent, self._context = group, agent, context
         self._generation = attached.generation
@@ -101,6 +101,16 @@ class MemorySnapshots:
         """The time that the latest snapshot spent on new memory, which later snapshots do not repeat."""
         self._replication_error: str | None = None
         os.register_at_fork(after_in_child=self._close_inherited)  # A loader must not keep released files alive.
+
+    @property
+    def addresses(self) -> dict[str, str]:
+        """Where the agent of each node serves its snapshot files, by node."""
+        return {one.node: one.address for one in self._inventories}
+
+    def is_unchanged(self, snapshot: SnapshotId) -> bool:
+        """Return whether no rank has begun to overwrite this node's :attr:`copies` of a snapshot."""
+        ours = (copy for copy in self.copies if (copy.node, copy.part.snapshot) == (self._context.node, snapshot))
+        return all(header.read(self._inherited[copy.name], Part) == copy.part for copy in ours)
 
     def source(self, snapshot: SnapshotId) -> MemorySource:
         """Return a reader for a complete snapshot."""

@@ -42,17 +42,33 @@ def get(connection: socket.socket, name: str, offset: int, target: memoryview) -
     peer_connection.receive_into(connection, target)
 
 
-def serve(connection: socket.socket, hold: Callable[[str, int], None], borrow: Callable[[str], int]) -> None:
+def call(context: RunContext, node: str, address: str, request: bytes) -> bytes:
+    """Send a request to the agent of ``node``, and return its reply. Raises the errors of :func:`connect`."""
+    with connect(context, node, address) as connection:
+        peer_connection.send(connection, {"call": request})
+        return bytes(peer_connection.receive(connection)["reply"])
+
+
+def serve(
+    connection: socket.socket,
+    hold: Callable[[str, int], None],
+    borrow: Callable[[str], int],
+    reply: Callable[[bytes], bytes],
+) -> None:
     """Serve requests to store and read snapshot files. Raises an exception when the connection closes.
 
     Args:
         connection: An authenticated connection.
         hold: Takes ownership of the descriptor of a file that has arrived completely.
         borrow: Returns a new descriptor for a file.
+        reply: Returns the reply to a :func:`call`.
     """
     buffer = memoryview(bytearray(peer_connection.SLICE))
     while True:
         request = peer_connection.receive(connection)
+        if "call" in request:
+            peer_connection.send(connection, {"reply": reply(request["call"])})
+            continue
         size = request["size"]
         descriptor = memfd.create("reknit-replica") if "put" in request else borrow(request["get"])
         with os.fdopen(descriptor, "r+b"):  # Closes the descriptor.

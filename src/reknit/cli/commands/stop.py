@@ -15,9 +15,11 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import NonNegativeFloat
 from reknit.events import JobFinished, JobStopRequested
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, open_active_job, unknown_state_error
+from reknit.launcher.job_reader import JobReader, open_active_job, responding_nodes, unknown_state_error
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.status.status import Status
+
+_POLL_INTERVAL = 0.25
 
 
 @app.command()
@@ -77,7 +79,7 @@ async def _stop(settings: Settings, reason: str, *, at_once: bool, force: bool, 
         if not at_once and (lost := _unsaved(found)):
             output.note(lost)
         if wait:
-            await _wait_until_finished(reader, found.spec.run, wait)
+            await _wait_until_finished(reader, found, wait)
 
 
 def _unsaved(found: Status) -> str:
@@ -89,17 +91,21 @@ def _unsaved(found: Status) -> str:
     return f"cannot save a final checkpoint, because no worker has the state of step {found.committed}; {latest}"
 
 
-async def _wait_until_finished(reader: JobReader, run: str, wait: float) -> None:
+async def _wait_until_finished(reader: JobReader, found: Status, wait: float) -> None:
     finished: asyncio.Future[JobFinished] = asyncio.get_running_loop().create_future()
 
     def on_event(received: Received) -> None:
-        if isinstance(received.event, JobFinished) and received.event.run == run and not finished.done():
+        if isinstance(received.event, JobFinished) and received.event.run == found.run and not finished.done():
             finished.set_result(received.event)
 
     started = time.monotonic()
     await reader.bus.follow(on_event, job=reader.job, areas=["job"])
     try:
-        end = await asyncio.wait_for(finished, wait)
+        async with asyncio.timeout(wait):
+            end = await finished
+            # In restart mode, the nodes may still be saving the latest snapshot.
+            while found.mode != "ring" and await responding_nodes(reader.bus, reader.job, list(found.nodes)):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_INTERVAL)
     except TimeoutError:
         raise ControlPlaneUnreachable(
             f"job {reader.job} did not stop within {wait:g} s", hint="add --now to stop it immediately"

@@ -14,9 +14,10 @@ from reknit.events import (
     Event,
     JobFinished,
     JobSubmitted,
+    WorkerExited,
 )
-from reknit.launcher.outcome import unsaved
-from reknit.launcher.progress import line_of
+from reknit.launcher.outcome import Failures, RunSummary, final_summary, unsaved
+from reknit.launcher.progress import grace_warning, line_of
 from reknit.status.reducer import apply_event
 from reknit.status.status import Status
 
@@ -137,3 +138,26 @@ def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:
     for state in ("raised", "cleared"):
         alert = Alert(alert="checkpoint-failed", subject="j", state=state, severity="warning", reason=FULL)  # type: ignore[arg-type]
         assert line_of(alert) is None
+
+
+@pytest.mark.parametrize("mode", ["ring", "restart"])
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        ((), "no checkpoint; 50 steps not saved"),
+        ((committed("a", 20),), "latest checkpoint at step 20; 30 later steps not saved"),
+        ((committed("a", 50),), "latest checkpoint at step 50; to resume"),
+        ((restored(49),), "latest checkpoint at step 49; 1 later step not saved"),
+    ],
+)
+def test_summary_counts_the_unsaved_steps(mode: str, events: tuple[Event, ...], expected: str) -> None:
+    exited = WorkerExited(worker="w0", incarnation=1, node="n", pid=1, code=0, last_step=50)
+    found = Status("j")
+    for event in (JobSubmitted(run="r", script="t.py", mode=mode), *events, exited, finished(50, "stopped")):
+        found = apply_event(found, event, 0.0)
+    assert any(expected in text for text, _ in final_summary(RunSummary("stopped", "SIGTERM", 1.0, found, Failures())))
+
+
+def test_checkpoint_that_exceeds_the_grace_period_causes_a_warning() -> None:
+    assert grace_warning(committed("a", 20), grace=30) is None
+    assert "--grace" in grace_warning(committed("a", 20), grace=0.05)

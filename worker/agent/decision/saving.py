@@ -1,0 +1,80 @@
+"""Decides when an exiting agent has the latest snapshot of ``reknit.State`` saved, and how long it waits for that.
+
+See "Saving without the script" in docs/design/state.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from reknit.events import CheckpointCommitted, Event, JobFinished, ResumeChecked
+from reknit.run.grace import saver_delay
+
+from .state import Decision, Report, SaveSnapshot, SnapshotsChanged, State
+
+SAVE_TIMEOUT = 1800.0
+"""Seconds for which a failed run may try to write its latest snapshot, for example to a file system that hangs."""
+
+
+def note_event(state: State, event: Event) -> State:
+    """Record the duration of a checkpoint, and the events that determine whether and how a snapshot is saved."""
+    saving = state.saving
+    match event:
+        case CheckpointCommitted() if event.seconds:
+            saving = replace(saving, checkpoint_seconds=event.seconds)
+        case ResumeChecked(run=state.run, verdict="differs"):
+            saving = replace(saving, resume_differed=True)
+        case JobFinished(run=state.run, outcome="completed"):
+            return discard(state)
+        case JobFinished(run=state.run, outcome="failed") if event.root_worker:
+            if saving.resume_differed:
+                return discard(state)
+            saving = replace(saving, after_failure=True)
+        case _:
+            return state
+    return replace(state, saving=saving)
+
+
+def discard(state: State) -> State:
+    """Let the agent exit without saving a snapshot, and without waiting for a save that is in progress."""
+    return replace(state, saving=replace(state.saving, is_discarded=True))
+
+
+def on_snapshots_changed(state: State, changed: SnapshotsChanged) -> Decision:
+    """Record that the node may hold an unsaved snapshot."""
+    saving = replace(state.saving, may_be_unsaved=True, ranks_are_saving=changed.ranks_are_saving)
+    return Decision(replace(state, saving=saving))
+
+
+def on_save_ended(state: State) -> Decision:
+    """Record that a `SaveSnapshot` action has ended."""
+    return Decision(replace(state, saving=replace(state.saving, is_running=False)))
+
+
+def reconcile(state: State, now: float) -> Decision:
+    """Start or abandon the save of an exiting agent. Called after every reducer input."""
+    if state.mode not in {"draining", "failing"}:
+        return Decision(state)
+    since = now if state.saving.exiting_since is None else state.saving.exiting_since
+    saving = replace(state.saving, exiting_since=since)
+    state = replace(state, saving=saving)
+    if not saving.delays_exit:
+        return Decision(state)
+    if now >= _deadline(state, since):
+        message = Report(f"failed to save the latest snapshot within {now - since:.0f} s")
+        return Decision(discard(state), (message,) if saving.is_running else ())
+    has_ranks = any(record.living and record.rank >= 0 for record in state.records)
+    step_may_end = now < since + saver_delay(state.grace, saving.checkpoint_seconds)
+    waits_for_ranks = has_ranks and (step_may_end or saving.ranks_are_saving)
+    if saving.is_running or waits_for_ranks:
+        return Decision(state)
+    saving = replace(saving, may_be_unsaved=False, is_running=True)
+    return Decision(replace(state, saving=saving), (SaveSnapshot(saving.after_failure),))
+
+
+def _deadline(state: State, exiting_since: float) -> float:
+    if state.mode == "draining":
+        return exiting_since + state.grace
+    if state.signals:
+        return state.signaled_at + state.grace
+    return exiting_since + SAVE_TIMEOUT

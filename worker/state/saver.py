@@ -1,0 +1,100 @@
+"""Writes the latest snapshot as a checkpoint without the script, with one process on each node.
+
+This needs no accelerator, and works with fewer nodes than took the snapshot, as long as they hold a copy of every part.
+The ranks may still be running.
+"""
+
+from __future__ import annotations
+
+import functools
+import secrets
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+
+from reknit.config.child_process_env import AgentContext
+from reknit.runtime.errors import CheckpointError
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.process import agent_channel
+
+from .checkpoints.rank_checkpoints import Checkpoints
+from .group import Group
+from .saved import Source, first_intact, has_checksum, read_description
+from .snapshots.contents import WrittenPart
+from .snapshots.parts import Part, assign_writers, complete_snapshots
+from .snapshots.replicated import MemorySnapshots
+from .snapshots.staging import pieces_of
+
+
+def save_latest_snapshot(
+    context: AgentContext, agent: socket.socket, attached: agent_channel.Attached, *, after_failure: bool
+) -> None:
+    """Write the latest complete snapshot as a checkpoint, unless a checkpoint already has it. This is collective.
+
+    Raises:
+        CheckpointError: If no snapshot is complete and intact, or the checkpoint cannot be written.
+    """
+    group = Group()
+    memory = MemorySnapshots(group, agent, attached, context)
+    checkpoints = Checkpoints(group, agent, context, attached.event_log, local_ranks=context.nproc)
+    headers = [copies[0].part for copies in complete_snapshots(memory.copies).values()]
+    if not headers:
+        raise CheckpointError("some of its parts are only on nodes that have left or are unresponsive")
+    latest = max(headers, key=lambda part: part.snapshot)
+    # The code after a loop may use the variables of its last iteration, so the next run must repeat that iteration.
+    headers.sort(key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
+    # Unless that is necessary, a checkpoint of the same step suffices.
+    outdated = latest if latest.loop_ended else msgspec.structs.replace(latest, step=latest.step - 1)
+    if checkpoints.has_newer(outdated, attached.latest_checkpoint):
+        return
+    part, written = _read_first_intact(headers, memory, group, context.node)
+    attempt = group.all_gather(secrets.randbits(20), int)[0]
+    checkpoints.start(written, saver=attempt, after_failure=after_failure)
+    if not checkpoints.is_written_within(None):
+        raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
+    is_unchanged = group.is_true_on_all(memory.is_unchanged(part.snapshot))
+    if checkpoints.has_newer(latest):
+        return  # The ranks have saved a later step in the meantime, and a resume uses the last commit.
+    if not is_unchanged:
+        raise CheckpointError(f"the ranks have overwritten the snapshot of step {part.step}")
+    if not checkpoints.finish():
+        raise CheckpointError(f"the checkpoint of step {part.step} was not written")
+    reached = max(copy.last_step for copy in memory.copies if copy.part.snapshot >= part.snapshot)
+    group.report(f"saved the snapshot of step {part.step} as a checkpoint; training had reached step {reached}")
+    group.barrier()
+
+
+def _read_first_intact(
+    headers: list[Part], memory: MemorySnapshots, group: Group, node: str
+) -> tuple[Part, list[WrittenPart]]:
+    """Return a header of the first snapshot that is intact on all nodes, and the parts that this node writes."""
+    for part in headers:
+        source = memory.source(part.snapshot)
+        writers = assign_writers(copy for copy in memory.copies if copy.part.snapshot == part.snapshot)
+        ours = [one for one in source.parts if writers[one.rank] == node]
+        problem = None
+        try:
+            with ThreadPoolExecutor() as threads:
+                written = list(threads.map(functools.partial(_read_intact, source), ours))
+        except CheckpointError as error:
+            problem = str(error)
+        if not (problem := next(filter(None, group.all_gather(problem, str | None)), None)):
+            return part, written
+        group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
+    raise CheckpointError("all snapshots are damaged")
+
+
+def _read_intact(source: Source, part: Part) -> WrittenPart:
+    """Return a copy of a part in which every whole tensor has its checksum. Split tensors are checked on resume."""
+    description = read_description(source, part.rank)
+
+    def is_intact(data: Buffer) -> bool:
+        return all(
+            has_checksum(stored, data[piece.offset : piece.offset + piece.size], None)
+            for piece in pieces_of(description.tensors, part.slices)
+            if piece.size == (stored := description.tensors[piece.tensor]).size
+        )
+
+    read = functools.partial(source.read, part.rank, 0, part.size)
+    return WrittenPart(part, description, first_intact(source, f"the part of rank {part.rank}", read, is_intact))
