@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import json
 import os
 import secrets
@@ -21,6 +20,7 @@ from reknit.checkpoint.storage import is_address, is_outage
 from reknit.runtime.atomic_file import make_directory
 from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.runtime.formatting import format_count
+from reknit.runtime.state_files import is_out_of_space
 
 _PROBE = 4096  # Bytes written to check for free space.
 _STORE_TIMEOUT = 5.0  # Seconds to wait for an object store.
@@ -147,7 +147,7 @@ def _directory_problem(path: Path) -> str:
 def _describe(problem: str, error: OSError) -> str:
     """Return the description of a lasting fault, and raise `_TemporaryFault` for any other."""
     description = f"{problem} ({error.strerror or error})"
-    if is_outage(error) or error.errno in (errno.ENOSPC, errno.EDQUOT):
+    if is_outage(error) or is_out_of_space(error):
         raise _TemporaryFault(description) from error
     return description
 
