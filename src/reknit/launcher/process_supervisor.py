@@ -288,6 +288,7 @@ class ProcessSupervisor:
             return
         # If the program wrote to the file itself, it would depend on the state directory.
         with contextlib.closing(LogFile(program.log)) as log:
+            log.write(b"")  # Hints name the file, so it exists even if the program prints nothing.
             while data := await stream.read(_CHUNK):
                 log.write(data)
                 self._tails[program.name] = (self._tails.get(program.name, b"") + data)[-_TAIL:]
