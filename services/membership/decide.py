@@ -66,6 +66,7 @@ from .failure_detector import (
 from .observations import (
     apply_heartbeats,
     is_cut_off,
+    is_local_outage,
     is_unresponsive,
     latest_report,
     node_is_gone,
@@ -211,11 +212,15 @@ def _conclude(state: MembershipState, now: float) -> Decision[MembershipState]:
 def _update_restart_mode_timers(state: MembershipState, now: float) -> MembershipState:
     log_state, local = state.log_state, state.local
     assert log_state.spec is not None
+    attempt = log_state.attempts.latest
+    running = {member.node for member in attempt.running} if attempt is not None else set()
+    local = dataclasses.replace(local, idle_since=_since(local.idle_since, not running, now))
+    if is_local_outage(local, now) or running & missing_nodes.unresponsive_nodes(log_state, local, now):
+        local = dataclasses.replace(local, outage_at=now)
     lacks_nodes = missing_nodes.awaited_nodes(log_state, local, now) is not None
     local = dataclasses.replace(local, missing_since=_since(local.missing_since, lacks_nodes, now))
     enough_nodes = len(restart_mode.available_nodes(log_state, local, now)) >= log_state.spec.min_nodes
     # The wait for further nodes starts after the previous attempt, however long a spare has been ready.
-    running = log_state.attempts.latest is not None and bool(log_state.attempts.latest.running)
     could_start = enough_nodes and not running and not missing_nodes.is_waiting(log_state, local, now)
     local = dataclasses.replace(local, ready_since=_since(local.ready_since, could_start, now))
     return dataclasses.replace(state, local=local)

@@ -8,6 +8,7 @@ from collections.abc import Set as AbstractSet
 from reknit.run.retries import retry_pause, retry_period
 
 _MIN_TOTAL_PAUSE = 10.0  # Seconds. Even a run that has not worked retries a few failures if they differ.
+_MAX_LAST_PAUSE = 120.0  # Seconds. The job is idle for the whole pause, even if the outage ends at once.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -38,8 +39,9 @@ class FailureSeries:
         return self.total_pause >= max(period, _MIN_TOTAL_PAUSE)
 
     def next_pause(self, now: float, worked: float, *, is_last_restart: bool) -> float:
-        """Return the seconds until the next attempt. The last one that is permitted waits out the retry period."""
+        """Return the seconds until the next attempt. The last one that is permitted waits longer."""
         pause = retry_pause(self.count, worked)
         if is_last_restart and self.count > 1:
-            return max(pause, self.started_at + retry_period(worked) - now)
+            remaining = self.started_at + retry_period(worked) - now
+            return max(pause, min(remaining, _MAX_LAST_PAUSE))
         return pause

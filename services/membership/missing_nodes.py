@@ -18,6 +18,12 @@ from .topology import natural_sort_key
 
 SUSPECT_AFTER = 2.0
 """Seconds without heartbeats after which a node is lost if that cannot cause an additional restart."""
+RETURN_TIMEOUT = 150.0
+"""Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new processes.
+
+This exceeds the time for which an agent waits for the killed children of its ranks to release their devices.
+"""
+_RECONNECT_SECONDS = 10.0  # The time that a node has to reconnect after all heartbeats were interrupted.
 _MAX_NAMES = 8
 
 
@@ -48,6 +54,34 @@ def _lags_behind(local: LocalObservations, node: str) -> bool:
     return local.last_heartbeat - window.last_received > SUSPECT_AFTER
 
 
+def _usable_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
+    """Return the nodes that count toward the minimum of ``--nnodes``."""
+    usable = live_nodes(log_state, local, now) - unresponsive_nodes(log_state, local, now)
+    # An agent can send heartbeats although it never starts a process, for example if an import hangs.
+    if local.idle_since is not None and now - local.idle_since > RETURN_TIMEOUT:
+        usable.intersection_update(log_state.attempts.ready)
+    return usable - log_state.attempts.dead_agents
+
+
+def _unresponsive_holders(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
+    unresponsive = unresponsive_nodes(log_state, local, now)
+    if not unresponsive:
+        return set()
+    return snapshot_holders(log_state, local, _joined_nodes(log_state) - unresponsive) & unresponsive
+
+
+def _joined_nodes(log_state: LogState) -> set[str]:
+    return {name for name, node in log_state.nodes.items() if not node.left} - log_state.attempts.dead_agents
+
+
+def delays_final_save(log_state: LogState, local: LocalObservations, now: float) -> bool:
+    """Return whether a failing run waits for unresponsive nodes, because it cannot save its snapshot without them."""
+    assert log_state.spec is not None
+    if local.missing_since is None or now - local.missing_since >= log_state.spec.unresponsive_timeout:
+        return False
+    return bool(_unresponsive_holders(log_state, local, now))
+
+
 def snapshot_holders(log_state: LogState, local: LocalObservations, present: Collection[str]) -> set[str]:
     """Return the nodes of the latest attempt that hold a part of the latest snapshot which the present nodes lack."""
     attempt = log_state.attempts.latest
@@ -76,13 +110,11 @@ def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float)
 def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> str | None:
     """Describe the nodes without which the ranks cannot restart from the latest state, or return ``None``."""
     assert log_state.spec is not None
-    unresponsive = unresponsive_nodes(log_state, local, now)
-    joined = {name for name, node in log_state.nodes.items() if not node.left} - log_state.attempts.dead_agents
+    joined = _joined_nodes(log_state)
     if all(log_state.nodes[name].draining for name in joined):
         return None  # The run is interrupted, and occupies no node.
-    present = joined - unresponsive
-    live = live_nodes(log_state, local, now) & present
-    unhealthy = log_state.attempts.unhealthy & present
+    live = _usable_nodes(log_state, local, now)
+    unhealthy = log_state.attempts.unhealthy & joined
     needed = log_state.spec.min_nodes
     if len(live) < needed:
         details = f"{len(live)} of {needed} present"
@@ -91,7 +123,7 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
         if unhealthy:
             details += f"; failed the health check: {_names(unhealthy)}"
         return f"{format_count(needed - len(live), 'more node')} ({details})"
-    if unresponsive and (holders := snapshot_holders(log_state, local, present) & unresponsive):
+    if holders := _unresponsive_holders(log_state, local, now):
         return f"the unresponsive nodes that hold the latest snapshot ({_names(holders)})"
     return None
 
@@ -99,8 +131,7 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
 def has_too_few_nodes(log_state: LogState, local: LocalObservations, now: float) -> bool:
     """Return whether fewer nodes than the minimum of ``--nnodes`` could run ranks."""
     assert log_state.spec is not None
-    responsive = live_nodes(log_state, local, now) - unresponsive_nodes(log_state, local, now)
-    return len(responsive) < log_state.spec.min_nodes
+    return len(_usable_nodes(log_state, local, now)) < log_state.spec.min_nodes
 
 
 def is_waiting(log_state: LogState, local: LocalObservations, now: float) -> bool:
@@ -138,8 +169,16 @@ def lost_nodes(log_state: LogState, local: LocalObservations, attempt: Attempt, 
     return [
         make_evidence("heartbeat", node, "membership", f"no heartbeat for at least {timeout:g} s")
         for node in running
-        if node_is_gone(local, node, now, at_least=timeout)
+        if _has_missed_timeout(local, node, now, timeout)
     ]
+
+
+def _has_missed_timeout(local: LocalObservations, node: str, now: float, timeout: float) -> bool:
+    window = local.streams.get(node_key(node))
+    # An interruption of all heartbeats restarts the timeouts. That must not postpone a long one again and again.
+    if window is not None and window.intervals and now - window.last_received >= timeout:
+        timeout = min(timeout, _RECONNECT_SECONDS)
+    return node_is_gone(local, node, now, at_least=timeout)
 
 
 def _names(nodes: Collection[str]) -> str:

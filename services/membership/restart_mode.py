@@ -45,17 +45,12 @@ from reknit.status.exit_status import describe_exit_code
 from . import health, missing_nodes, quarantine, resize_plan
 from .admission import quarantined_nodes
 from .failure_series import FailureSeries
-from .missing_nodes import live_nodes
+from .missing_nodes import RETURN_TIMEOUT, live_nodes
 from .observations import node_is_gone
 from .progress import made_progress, steps_reached
 from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, put
 from .topology import natural_sort_key
 
-RETURN_TIMEOUT = 150.0
-"""Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new processes.
-
-This exceeds the time for which an agent waits for the killed children of its ranks to release their devices.
-"""
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
 
 Proposal = WorldChanged | WorkerFailed | JobFinished | ResizePlanned
@@ -304,7 +299,7 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     if attempt is not None and attempt.running:
         return _supervise(state, attempt, now)
     if (end := _failed_end(log_state)) is not None:
-        return end
+        return None if missing_nodes.delays_final_save(log_state, state.local, now) else end
     if attempt is not None and attempt.failure is None and not attempt.planned and log_state.stop is None:
         failure = root_cause(attempt)
         return failure or JobFinished(run=log_state.run, outcome="completed", reason="all ranks exited with code 0")
@@ -421,10 +416,10 @@ def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal
 def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     log_state, local = state.log_state, state.local
     assert log_state.spec is not None
-    unresponsive = missing_nodes.unresponsive_nodes(log_state, local, now)
-    if any(member.node in unresponsive for member in attempt.running):
-        return None  # The node explains any hang, and its ranks could not save for a resize.
-    if log_state.spec.stuck_after:
+    if local.outage_at == now:
+        return None  # The ranks of an unresponsive node could not save for a resize.
+    # An outage explains a hang, so only the time after it counts.
+    if log_state.spec.stuck_after and now - local.outage_at >= log_state.spec.stuck_after:
         stalls = [local.stalls.get(m.node, {}).get((m.worker, m.incarnation)) for m in attempt.members]
         # A node that has not preloaded the script's imports starts much later than the others. That is not a hang.
         initializing = any(stall is not None and stall.initializing for stall in stalls)
@@ -549,7 +544,7 @@ def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None
         return None
     if now - state.local.world_at < _ANNOUNCE_AFTER:
         return None
-    return _world(state, "paused", "there are too few nodes", awaiting=awaiting)
+    return _world(state, "paused", "nodes are missing", awaiting=awaiting)
 
 
 def _max_nodes(log_state: LogState) -> int:

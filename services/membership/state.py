@@ -451,6 +451,8 @@ class LocalObservations:
     """The stalled ranks of each node, from its latest heartbeat (restart mode)."""
     snapshot_parts: Mapping[str, tuple[tuple[int, int], ...]] = dataclasses.field(default_factory=dict)
     """The latest `NodeHeartbeat.snapshot_parts` of each node (restart mode)."""
+    idle_since: float | None = None  # Restart mode: since when no rank has been running.
+    outage_at: float = -1e9  # Restart mode: the latest time at which a node with running ranks was unresponsive.
     missing_since: float | None = None  # Since when the run has lacked nodes that it needs.
     last_heartbeat: float = 0.0  # Time of the latest heartbeat from any sender.
     heartbeat_interval: float = INTERVAL  # Seconds between two heartbeats of an agent in this job's mode.

@@ -92,7 +92,8 @@ class RankProgress:
 
         The agent calls this for each heartbeat. The time for which the whole node is suspended does not count.
         """
-        if self._loop_started_at is None:
+        if self._loop_started_at is None or self.counter.is_saving:
+            self._idle_seconds = 0.0
             return stall
         active_at = max(self._loop_started_at, self.counter.step_at, self.collectives.changed_at)
         observed = min(now - self._checked_at, MAX_SAMPLE_GAP)

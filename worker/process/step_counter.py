@@ -19,7 +19,7 @@ from reknit.runtime import memfd
 UNKNOWN = -1
 """The step of a counter until ``reknit.State`` has determined the step at which training starts."""
 
-_LAYOUT = struct.Struct("qdddq")
+_LAYOUT = struct.Struct("qdddqq")
 
 
 class Reading(NamedTuple):
@@ -30,6 +30,7 @@ class Reading(NamedTuple):
     saving_before: float = 0.0  # Seconds for which saving has blocked this process before `step_at`.
     saving_after: float = 0.0  # The same after `step_at`.
     snapshot_step: int = UNKNOWN  # The step of the latest snapshot in memory.
+    is_saving: int = 0  # 1 while saving blocks the process.
 
 
 class StepCounter:
@@ -45,7 +46,8 @@ class StepCounter:
         memory = memoryview(mmap.mmap(self.descriptor, _LAYOUT.size))
         # Each field is written with one aligned store. `pack_into` would first clear the memory.
         self._step, self._seconds = memory[:8].cast("q"), memory[8:32].cast("d")
-        self._snapshot_step = memory[32:].cast("q")
+        self._snapshot_step = memory[32:40].cast("q")
+        self._is_saving = memory[40:].cast("q")
 
     def store(self, step: int) -> None:
         """Record the number of completed steps, including those before the latest restart."""
@@ -61,7 +63,11 @@ class StepCounter:
     def saving(self) -> Iterator[None]:
         """Count the duration of a block as time for which saving has blocked training."""
         started_at = time.monotonic()
-        yield
+        self._is_saving[0] = 1
+        try:
+            yield
+        finally:
+            self._is_saving[0] = 0
         self._seconds[2] += time.monotonic() - started_at
 
 

@@ -41,7 +41,8 @@ _RUN_FLAGS = (
 )
 _MODE_FLAGS = {
     "ring": ("--ring", f"--nnodes=1:{NODES}", "--no-shared-memory"),  # Unlike these nodes, real ones share no kernel.
-    "restart": ("--trust-network", f"--nnodes={NODES}"),
+    # The faults are shorter than the default timeout, so a suspended rank would never reach it.
+    "restart": ("--trust-network", f"--nnodes={NODES}", "--unresponsive-timeout=5"),
 }
 _EXIT_TIMEOUT = 45.0
 

@@ -206,7 +206,7 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
 
     hold(LOST_AT, "first", "survivor")
     # No checkpoint may be in progress at the partition, because both sides would repeat it after their first step.
-    elastic = ["--nnodes=1:2", f"--checkpoint-every-steps={LOST_AT + 10}"]
+    elastic = ["--nnodes=1:2", "--unresponsive-timeout=10", f"--checkpoint-every-steps={LOST_AT + 10}"]
     first, survivor = job.start(0, "first", extra=elastic), job.start(1, "survivor", extra=elastic)
     job.wait_at_gate(first, survivor)
 

@@ -31,8 +31,8 @@ from reknit.events import (
 from reknit.run.hangs import find_hang
 from reknit.service_runner.service import Decision, Disconnected, ReducerInput
 from reknit.services.membership.decide import decide
+from reknit.services.membership.missing_nodes import RETURN_TIMEOUT
 from reknit.services.membership.progress import PROGRESS_SECONDS
-from reknit.services.membership.restart_mode import RETURN_TIMEOUT
 from reknit.services.membership.state import MembershipState
 from reknit.worker.agent.decision.shutdown import REAP_SECONDS
 from support.services.reducer_harness import ReducerHarness
@@ -597,7 +597,40 @@ def test_unresponsive_node_is_not_reported_as_a_hang() -> None:
     outage(cluster, "b", 5)
     cluster.stalls = {0: waits("all_reduce"), 1: waits("all_reduce")}
     cluster.wait(40)
+    cluster.alive.append("b")
+    cluster.wait(9)
     assert cluster.world.status == "running"
+    cluster.wait(2)
+    assert cluster.failures
+
+
+def test_interruptions_of_all_heartbeats_do_not_postpone_the_loss_of_a_node() -> None:
+    cluster = Cluster("ab", min_nodes=1)
+    outage(cluster, "b", 40)
+    cluster.desk.tick(3)
+    cluster.wait(18)
+    assert cluster.world.status == "paused"
+
+
+def test_wait_for_a_node_that_never_becomes_ready_ends() -> None:
+    cluster = Cluster("ab", join_timeout=20)
+    cluster.exit(0, -9)
+    cluster.stop_others(0)
+    cluster.ready("a")
+    cluster.wait(RETURN_TIMEOUT + 21)
+    assert cluster.end.missing_nodes
+
+
+def test_failing_run_waits_for_the_nodes_that_hold_its_snapshot() -> None:
+    cluster = replicated_cluster(max_restarts=0, stop_on_repeat=False)
+    outage(cluster, "cd", 5)
+    for rank in range(4):
+        cluster.exit(rank, 1, VALUE_ERROR)
+    cluster.wait(30)
+    assert cluster.end is None
+    cluster.alive += "cd"
+    cluster.wait(1)
+    assert cluster.end.outcome == "failed"
 
 
 def test_short_outage_does_not_interrupt_the_save_of_a_planned_stop() -> None:
@@ -724,9 +757,9 @@ def test_retry_period_grows_with_the_work_of_the_run(worked: float, seconds: flo
 
 
 @pytest.mark.parametrize("limit", [2, 3])
-def test_few_permitted_restarts_outlast_the_retry_period(limit: int) -> None:
+def test_few_permitted_restarts_outlast_an_outage_of_two_minutes(limit: int) -> None:
     cluster = Cluster("a", max_restarts=limit, stop_on_repeat=False)
-    fail_during(cluster, 590, worked=WEEK)
+    fail_during(cluster, 119, worked=WEEK)
     assert (cluster.end, cluster.world.restarts) == (None, limit)
 
 
