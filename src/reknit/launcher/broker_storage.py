@@ -21,6 +21,8 @@ from reknit.runtime import state_files
 from reknit.runtime.atomic_file import DurableFile, make_directory, own_directory
 from reknit.runtime.background_writer import BackgroundWriter
 
+from ._nats_server_compat import has_known_layout, log_files
+
 SERVER_LOG = "nats.log"
 RESERVE_BYTES = 8 << 20  # Enough for the events of three restarts of 512 ranks.
 _RESERVE_INTERVAL = 300.0  # Seconds between two attempts to replace a reserve that was used.
@@ -93,6 +95,8 @@ class BrokerStorage:
         if working == self._store:
             return None
         cause = self.copy_error if has_finished else "the file system is not responding"
+        if not has_known_layout(working):
+            return f"the event log remains in {working}, because this nats-server uses an unknown file layout"
         if cause is None:
             shutil.rmtree(working, ignore_errors=True)
             return None
@@ -116,7 +120,7 @@ class BrokerStorage:
 
     def _is_complete(self, working: Path) -> bool:
         """Return False if a cleanup of TMPDIR has deleted a working directory or a part of its event log."""
-        return working.is_dir() and set(_log_files(self._store)) <= set(_log_files(working))
+        return working.is_dir() and set(log_files(self._store)) <= set(log_files(working))
 
     def _create(self) -> Path | None:
         """Copy the event log to a new directory in TMPDIR. Return None if TMPDIR is no better than the store."""
@@ -223,7 +227,7 @@ class LogCopy:
 
     def _current_versions(self) -> dict[Path, tuple[int, int]]:
         versions = {}
-        for name in (*_log_files(self.source), Path(SERVER_LOG)):
+        for name in (*log_files(self.source), Path(SERVER_LOG)):
             with contextlib.suppress(FileNotFoundError):
                 status = (self.source / name).stat()
                 versions[name] = (status.st_size, status.st_mtime_ns)
@@ -246,23 +250,3 @@ class LogCopy:
                 file.flush()
                 os.fsync(file.fileno())
         self._contents[name] = _Contents.of(data)
-
-
-def _log_files(directory: Path) -> list[Path]:
-    """Return the relative paths of the streams' metadata, followed by those of their blocks, oldest first."""
-    metadata = []
-    blocks = []
-    # Unlike `glob`, `iterdir` reports errors. An event log that cannot be listed must not appear to be empty.
-    for account in _entries(directory / "jetstream"):
-        for stream in _entries(account / "streams"):
-            metadata += [file for file in _entries(stream) if file.name in ("meta.inf", "meta.sum")]
-            blocks += [file for file in _entries(stream / "msgs") if file.suffix == ".blk"]
-    blocks.sort(key=lambda file: int(file.stem))
-    return [file.relative_to(directory) for file in (*metadata, *blocks)]
-
-
-def _entries(directory: Path) -> list[Path]:
-    try:
-        return list(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
-        return []

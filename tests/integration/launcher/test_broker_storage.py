@@ -12,6 +12,7 @@ import pytest
 
 from reknit.bus.bus import Bus
 from reknit.events import Alert
+from reknit.launcher._nats_server_compat import has_known_layout
 from reknit.launcher.broker_storage import LogCopy
 from reknit.launcher.embedded_broker import Broker
 
@@ -92,3 +93,10 @@ async def test_store_is_consistent_when_brokers_alternate_between_the_directorie
         broker.stop()
         monkeypatch.setattr(tempfile, "tempdir", str(broker.store if is_local else tmp_path))
     assert await publish(start()) == "abcde"
+
+
+def test_unknown_layout_of_the_store_is_detected(tmp_path: Path) -> None:
+    assert has_known_layout(tmp_path)
+    (tmp_path / "jetstream").mkdir()
+    (tmp_path / "jetstream" / "events.db").touch()
+    assert not has_known_layout(tmp_path)
