@@ -40,5 +40,5 @@ def test_retention_covers_the_resumed_run_when_no_checkpoint_was_listed_at_the_r
     pending = PendingCheckpoint(manifest.checkpoint, [Part(step=20, rank=0, world_size=1)])
     agent, rank = agent_channel.pair()
     with agent, rank:
-        Checkpoints(Group(), rank, context)._commit(pending, [Outcome(list(manifest.files), True, None)])
+        Checkpoints(Group(), rank, context)._commit(pending, [Outcome(list(manifest.files), True, None, 0.0)])
     assert [path for path, *_ in find_deletable(list_manifests(tmp_path, JOB), run="new", keep=1)] == [earlier]
