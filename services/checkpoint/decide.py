@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from reknit.checkpoint import policy
-from reknit.checkpoint.manifest import StoredFile, checkpoint_id, draft_manifest, file_numbers
+from reknit.checkpoint.manifest import StoredFile, checkpoint_id, draft_manifest, file_numbers, is_last_checkpoint
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -163,7 +163,8 @@ def _fault(state: CheckpointState, pending: PendingCheckpoint, now: float) -> st
     if lost := lost_writers(pending):
         return f"lost {', '.join(lost)} during the write; {describe_missing(pending)}"
     timeout = TIMEOUT_AFTER_END if state.over else TIMEOUT
-    if pending.waits:
+    is_awaited = is_last_checkpoint(pending.checkpoint) and not state.over  # Its writers have their own timeout.
+    if pending.waits or is_awaited:
         timeout = UPLOAD_TIMEOUT
     if now - pending.progressed_at > timeout:
         detail = describe_missing(pending)

@@ -423,8 +423,12 @@ def _failed(state: CheckpointState, event: CheckpointFailed) -> CheckpointState:
     state = dataclasses.replace(state, refused=refused)
     pending = state.pending
     if pending is None or pending.checkpoint != event.checkpoint:
-        lost = state.last is not None and state.last.checkpoint == event.checkpoint
-        return dataclasses.replace(state, last=None, aborted=(*state.aborted, event.checkpoint)) if lost else state
+        if state.last is not None and state.last.checkpoint == event.checkpoint:
+            return dataclasses.replace(state, last=None, aborted=(*state.aborted, event.checkpoint))
+        if is_last_checkpoint(event.checkpoint) and event.checkpoint not in (*state.kept, *state.aborted):
+            # The reports of other writers may follow, and must not delay the next attempt.
+            return dataclasses.replace(state, aborted=(*state.aborted, event.checkpoint))
+        return state
     # Do not retry after a worker's storage error. Do retry if the writers were lost, since others have the state.
     final = state.final
     if pending.final:

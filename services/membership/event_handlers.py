@@ -599,6 +599,7 @@ def _finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> Log
         step=event.step,
         state_hash=event.state_hash,
         nan_parameter=event.nan_parameter,
+        save_error=event.save_error,
         generation=event.generation,
     )
     return end_incarnation(log_state, worker.key, ending)

@@ -1,8 +1,8 @@
 """Decides whether a run has completed, stopped or failed, and finds the root cause of a failure.
 
 A run fails if the script raises before the first step is committed, if the same step fails repeatedly, if the
-restart limit is exceeded, or if the final weights contain NaN. The root cause is the first of the related failures in
-the event log, skipping secondary errors such as lost connections.
+restart limit is exceeded, or if the final weights contain NaN or cannot be saved. The root cause is the first of the
+related failures in the event log, skipping secondary errors such as lost connections.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import signal
 from collections.abc import Collection, Sequence
 
 from reknit.events import JobFinished, Member
-from reknit.run.lifecycle import describe_nan_weights
+from reknit.run.lifecycle import describe_nan_weights, describe_unsaved_result
 
 from .observations import node_is_gone
 from .state import Failure, LocalObservations, LogState
@@ -181,6 +181,8 @@ def _completed(log_state: LogState) -> JobFinished:
     step = max(e.step for e in done)
     if parameter := next((e.nan_parameter for e in done if e.nan_parameter), ""):
         return _finished(log_state, "failed", describe_nan_weights(parameter), min_steps=step)
+    if unsaved := describe_unsaved_result([e.save_error for e in done]):
+        return _finished(log_state, "failed", unsaved, min_steps=step)
     differ = f"; their final states differ: {', '.join(hashes)}" if len(hashes) > 1 else ""
     reason = f"{len(done)} worker{'s' if len(done) > 1 else ''} finished at step {step}{differ}"
     return _finished(log_state, "completed", reason, state_hash=hashes[0] if hashes else "")

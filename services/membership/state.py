@@ -247,6 +247,7 @@ class Termination:
     step: int = -1
     state_hash: str = ""
     nan_parameter: str = ""  # A trained parameter that contained NaN when the worker finished.
+    save_error: str | None = None  # Why the worker could not confirm that the final checkpoint is durable.
     generation: int = 0  # Generation in which the worker finished; 0 if it did not finish.
 
 

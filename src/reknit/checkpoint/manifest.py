@@ -175,13 +175,13 @@ def checkpoint_id(run: str, number: int) -> str:
     return f"{run}-{number}"
 
 
-def last_checkpoint_id(run: str, step: int, generation: int, lost: int = 0) -> str:
+def last_checkpoint_id(run: str, step: int, generation: int, attempt: int = 0) -> str:
     """Return the ID of the final checkpoint, which the workers save when they all stop at `step`.
 
     The ID includes the generation (a counter of membership changes), because a run can reach the same step again after
-    all of its workers have failed. `lost` counts the writers that were lost in earlier attempts to save this step.
+    all of its workers have failed. `attempt` counts the earlier attempts to save this step.
     """
-    return f"{run}-end{step}g{generation}" + (f"x{lost}" if lost else "")
+    return f"{run}-end{step}g{generation}" + (f"x{attempt}" if attempt else "")
 
 
 def is_last_checkpoint(checkpoint: str) -> bool:
@@ -194,9 +194,9 @@ def measured_checkpoint_id(run: str, step: int, generation: int) -> str:
     return f"{run}-measured{step}g{generation}"
 
 
-def offline_checkpoint_id(run: str, step: int, generation: int) -> str:
+def offline_checkpoint_id(run: str, step: int, generation: int, attempt: int = 0) -> str:
     """Return the ID of a checkpoint that one worker writes and commits because the broker is unreachable."""
-    return f"{run}-offline{step}g{generation}"
+    return f"{run}-offline{step}g{generation}" + (f"x{attempt}" if attempt else "")
 
 
 def is_offline_checkpoint(checkpoint: str) -> bool:

@@ -146,6 +146,7 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     state_hash: str = ""
     nan_parameter: str = ""  # The name of the first trained parameter that contains NaN, or empty if there is none.
     interrupted: bool = False  # The ring ended early, because its workers were asked to leave.
+    save_error: str | None = None  # Why this worker cannot confirm that the final checkpoint is durable.
 
 
 class WorkerStuck(Event, frozen=True, tag="worker.stuck"):

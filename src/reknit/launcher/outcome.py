@@ -64,7 +64,7 @@ class Failures:
         self.finished: JobFinished | None = None
         self.nan_parameter = ""  # A trained parameter that contained NaN when a worker finished.
         self._run = ""
-        self._trained: set[tuple[str, int]] = set()
+        self._trained: dict[tuple[str, int], WorkerFinished] = {}
 
     def observe(self, event: Event) -> None:
         """Update the list of worker failures with the job's next event."""
@@ -77,7 +77,7 @@ class Failures:
             case JobFinished() if lifecycle.is_run_end(event, self._run, over=self.finished is not None):
                 self.finished = event
             case WorkerFinished():
-                self._trained.add((event.worker, event.incarnation))
+                self._trained[event.worker, event.incarnation] = event
                 self.nan_parameter = self.nan_parameter or event.nan_parameter
             case WorkerFailed():
                 self.all.append(
@@ -107,13 +107,19 @@ class Failures:
         self.all.append(Failure(event.worker, event.incarnation, event.node, what, output, event.log, event.last_step))
 
     @property
+    def unsaved_result(self) -> str | None:
+        """Why the run fails although training has reached its end, if its final checkpoint was not saved."""
+        return lifecycle.describe_unsaved_result([e.save_error for e in self._trained.values() if not e.interrupted])
+
+    @property
     def root(self) -> Failure | None:
         """The worker failure that is reported as the run's root cause, or None if there is none.
 
         This is the failure that the `job.finished` event names, or else the earliest one. If training has reached its
         end, only a failure after the last training step counts.
         """
-        if self.nan_parameter or (self.finished is not None and self.finished.outcome == "completed"):
+        is_completed = self.finished is not None and self.finished.outcome == "completed"
+        if is_completed or self.nan_parameter or self.unsaved_result:
             return next((f for f in self.all if (f.worker, f.incarnation) in self._trained), None)
         named = self.finished.root_worker if self.finished else ""
         return next((f for f in self.all if f.worker == named), self.all[0] if self.all else None)
@@ -143,6 +149,8 @@ def finish_event(
     if failures.nan_parameter:
         reason = lifecycle.describe_nan_weights(failures.nan_parameter)
         return JobFinished(run=run, outcome="failed", reason=reason, step=status.committed)
+    if failures.unsaved_result and not (status.stopping or fatal):
+        return JobFinished(run=run, outcome="failed", reason=failures.unsaved_result, step=status.committed)
     signaled = code > 128  # A stop signal made the agent exit without a grace period.
     # In restart mode, only the membership service knows if all ranks finished.
     if not fatal and (signaled or (code == 0 and status.mode != "ring")):

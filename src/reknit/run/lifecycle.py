@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal
 
 from reknit.events import (
@@ -57,6 +57,17 @@ def is_interrupted(run: str, present: Collection[bool], *, over: bool) -> bool:
 def describe_nan_weights(parameter: str) -> str:
     """Return the reason for the failure of a run that finished with NaN in the given parameter."""
     return f"the final weights contain NaN, first in {parameter}"
+
+
+def describe_unsaved_result(save_errors: Sequence[str | None]) -> str | None:
+    """Return why a run fails, given the `save_error` of each finished worker, or None if any confirmed the save."""
+    if not save_errors or None in save_errors:
+        return None
+    # The writers finish last, and know the cause.
+    return (
+        f"training finished, but the final checkpoint was not saved: {save_errors[-1]}; check that all nodes can "
+        "write to the same checkpoint directory, and run the job again"
+    )
 
 
 def is_stale_leave(event: AgentLeft, seq: int, *, has_live_process: bool = False) -> bool:

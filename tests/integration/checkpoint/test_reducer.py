@@ -350,7 +350,7 @@ def test_final_checkpoint_is_written_by_survivors_when_writer_dies_at_end_of_run
     }
     harness.publish(loss_events[trigger])
     assert [(f.checkpoint, f.lost) for f in harness.failures()] == [(last, ("a",))]
-    again = last_checkpoint_id("r1", 20, 1, lost=1)
+    again = last_checkpoint_id("r1", 20, 1, attempt=1)
     harness.write_all(again, writers="bc")
     assert ([m.checkpoint for m in harness.commits()], harness.requests()) == ([again], [])
 

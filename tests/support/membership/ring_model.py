@@ -190,7 +190,8 @@ class Workers(FakeCluster):
         if process.gone:
             return
         last, first = process.last, not process.out_of_loop
-        lost = process.last_save.cancellation(process.taken) if process.taken_at == process.total else None
+        failure = process.last_save.failure(process.taken) if process.taken_at == process.total else None
+        lost = None if failure is None or failure.worker else failure.lost
         process.lost_writers.update(lost or ())
         process.out_of_loop, again = True, False
         if last is not None and last.step == process.total:
@@ -202,11 +203,11 @@ class Workers(FakeCluster):
                 process.copied = dataclasses.replace(last, checkpoint=own, writers=writers)
         if first or again:
             self._write_snapshot(process)
-            process.last_save.run_finished(self.now, process.total, process.taken)
+            process.last_save.run_finished(self.now, process.taken)
         waits = (
             process.taken_at == process.total > process.last_save.saved and process.last_save.remaining(self.now) > 0
         )
-        if waits or process.writing:
+        if (waits and not process.last_save.failed) or process.writing:
             self.later(0.02, lambda: self._end(process))
             return
         self._schedule_delivery(f"from {process.name}", lambda: self._finish(process))

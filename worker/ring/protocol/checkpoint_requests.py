@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 
 from reknit.checkpoint.manifest import offline_checkpoint_id
-from reknit.events import CheckpointCommitted, CheckpointRequested
+from reknit.events import CheckpointCommitted, CheckpointRequested, CheckpointWritten
 from reknit.worker.ring.collective.step_agreement import Committed
 
 from . import events as ev
@@ -52,13 +52,15 @@ class CheckpointRequests:
         self.offline.restart(self._output.now, step)
 
     def on_checkpoint_event_received(self, received: ev.CheckpointEventReceived) -> None:
-        """Open or close a request."""
+        """Open or close a request, or record the progress of a checkpoint."""
         event = received.event
         self.before_leaving.observe(event)
         if isinstance(event, CheckpointRequested):
             # The ring may have agreed on the checkpoint before this worker received the request.
             if self._config.checkpoints.enabled and event.checkpoint not in self._closed:
                 self._requested, self._requested_step = event.checkpoint, event.at_step
+        elif isinstance(event, CheckpointWritten):
+            self.before_leaving.file_written(self._output.now)
         else:
             self._close(event.checkpoint)
             if isinstance(event, CheckpointCommitted):
@@ -66,7 +68,7 @@ class CheckpointRequests:
 
     def on_final_checkpoint_taken(self, event: ev.FinalCheckpointTaken) -> None:
         """Start to wait for the final checkpoint."""
-        self.before_leaving.run_finished(self._output.now, self._log.total, event.checkpoint)
+        self.before_leaving.run_finished(self._output.now, event.checkpoint)
 
     def on_offline_checkpoint_started(self, event: ev.OfflineCheckpointStarted) -> None:
         """Record that this worker is writing a checkpoint without the checkpoint service."""

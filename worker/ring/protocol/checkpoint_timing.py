@@ -7,10 +7,12 @@ import dataclasses
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, Event
 
-FINAL_WRITE_TIMEOUT = 5.0
-"""Seconds for which a worker waits after the run until the final checkpoint is on disk."""
+FINAL_WRITE_TIMEOUT = 300.0
+"""Seconds without a new file after which a worker stops waiting for the final checkpoint."""
 FINAL_UPLOAD_TIMEOUT = 3600.0
-"""Seconds to wait for the upload of the final checkpoint to an object store, which may be slow."""
+"""Replaces `FINAL_WRITE_TIMEOUT` for an object store, because uploads can be slow."""
+FINAL_RETRY_PAUSES = (0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 15.0, 15.0, 15.0)
+"""Seconds before each repetition of a final checkpoint. They are fixed, so that all writers give up together."""
 _AGREEMENT_SHARE = 0.5
 _WRITE_SHARE = 0.9
 
@@ -29,7 +31,7 @@ class LeaveCheckpoint:
 
     The worker spends up to half of its grace period waiting for the other workers to agree on a checkpoint, and most of
     the remainder waiting for the checkpoint to be written. It leaves regardless if either wait times out or the
-    checkpoint fails.
+    checkpoint fails. At the end of a run, a worker that was not asked to leave waits for as long as files arrive.
     """
 
     def __init__(self, policy: CheckpointPolicy) -> None:
@@ -42,35 +44,34 @@ class LeaveCheckpoint:
         self._requested = self._final = ""
         self._last_request = ""  # The checkpoint that the service has requested because workers are leaving.
         self._last_request_committed = False
-        self._failed_ids: set[str] = set()  # The checkpoints that have failed for any reason.
-        self._cancelled: dict[str, tuple[str, ...]] = {}  # The lost writers of those that the service has canceled.
+        self._failures: dict[str, CheckpointFailed] = {}
+        self._progressed_at: float | None = None  # The end of the run, or the latest file since then.
 
     def leave_requested(self, now: float, step: int) -> None:
         """Start the grace period of a worker that was asked to leave after `step` committed steps."""
         if self._leave_step < 0:
             self._leave_step, self._leave_time = step, now
 
-    def run_finished(self, now: float, step: int, checkpoint: str) -> None:
-        """Start to wait for the final checkpoint of a run that has finished with `step` steps."""
-        self._final, self.failed = checkpoint, checkpoint in self._failed_ids
-        if self._leave_step < 0:
-            self.leave_requested(now, step)
-            self._grace = FINAL_UPLOAD_TIMEOUT if self._policy.uploads else FINAL_WRITE_TIMEOUT
+    def run_finished(self, now: float, checkpoint: str) -> None:
+        """Start to wait for an attempt to write the final checkpoint."""
+        self._final = checkpoint
+        self.failed = checkpoint in self._failures
+        if self._progressed_at is None:
+            self._progressed_at = now
 
-    def cancellation(self, checkpoint: str) -> tuple[str, ...] | None:
-        """Return the lost writers, which may be none, of a checkpoint that the checkpoint service has canceled.
+    def file_written(self, now: float) -> None:
+        """Extend the wait for the final checkpoint. Files of an earlier one count too, since it is written first."""
+        if self._progressed_at is not None:
+            self._progressed_at = now
 
-        Return None if the checkpoint has not failed, or if a worker reported the failure, such as a storage error.
-        """
-        return self._cancelled.get(checkpoint)
+    def failure(self, checkpoint: str) -> CheckpointFailed | None:
+        """Return the first reported failure of a checkpoint, from which all workers derive the same next attempt."""
+        return self._failures.get(checkpoint)
 
     def observe(self, event: Event) -> None:
         """Update the progress of the awaited checkpoint from a requested, committed or failed event."""
-        # Only the first failure counts, so that all workers make the same decision about another attempt.
-        if isinstance(event, CheckpointFailed) and event.checkpoint not in self._failed_ids:
-            self._failed_ids.add(event.checkpoint)
-            if not event.worker:
-                self._cancelled[event.checkpoint] = event.lost
+        if isinstance(event, CheckpointFailed):
+            self._failures.setdefault(event.checkpoint, event)
         match event:
             case CheckpointFailed() if event.checkpoint == self._final:
                 self.failed = True
@@ -108,8 +109,16 @@ class LeaveCheckpoint:
         return self._policy.enabled and self._leave_step >= 0 and now >= deadline
 
     def remaining(self, now: float) -> float:
-        """Return how many more seconds the leaving worker may wait for its checkpoint to be written."""
-        return self._leave_time + _WRITE_SHARE * self._grace - now if self._waits(now, _WRITE_SHARE) else 0.0
+        """Return how many more seconds the worker may spend on the final checkpoint, including further attempts."""
+        if not self._policy.enabled or self._progressed_at is None:
+            return 0.0
+        if self._leave_step >= 0:
+            deadline = self._leave_time + _WRITE_SHARE * self._grace
+        elif self._policy.uploads:
+            deadline = self._progressed_at + FINAL_UPLOAD_TIMEOUT
+        else:
+            deadline = self._progressed_at + FINAL_WRITE_TIMEOUT
+        return max(0.0, deadline - now)
 
     def _waits(self, now: float, share: float) -> bool:
         leaving = self._policy.enabled and self._leave_step >= 0

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, CheckpointRestored, WorldChanged
+from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, CheckpointWritten, CheckpointRestored, WorldChanged
 from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.runtime.large_buffers import Buffer
@@ -64,7 +64,7 @@ class PlanReceived(Event, frozen=True):
 class CheckpointEventReceived(Event, frozen=True):
     """A checkpoint was requested, was committed or has failed."""
 
-    event: CheckpointRequested | CheckpointCommitted | CheckpointFailed
+    event: CheckpointRequested | CheckpointWritten | CheckpointCommitted | CheckpointFailed
 
 
 class LeaveRequested(Event, frozen=True):

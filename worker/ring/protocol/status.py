@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from reknit.events import Range, WorldChanged
+from reknit.events import CheckpointFailed, Range, WorldChanged
 from reknit.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
 
@@ -41,6 +41,11 @@ class Status:
     def generation(self) -> int:
         """The generation of the current ring."""
         return self._protocol.membership.generation
+
+    @property
+    def ring(self) -> tuple[str, ...]:
+        """The workers of the current ring, in order."""
+        return self._protocol.membership.ring
 
     @property
     def bypassed(self) -> tuple[str, ...]:
@@ -188,11 +193,6 @@ class Status:
         return self._protocol.checkpoints.before_leaving.saved
 
     @property
-    def is_writing_offline(self) -> bool:
-        """Whether this worker is writing a checkpoint without the checkpoint service."""
-        return bool(self._protocol.checkpoints.offline.writing)
-
-    @property
     def can_serve_catch_up(self) -> bool:
         """Whether this worker may stream results to a joining worker.
 
@@ -213,9 +213,9 @@ class Status:
         """Return the digests of the weights and of the optimizer state in `step`. A missing digest is 0."""
         return self._protocol.weights.digest_of(step), self._protocol.weights.state
 
-    def lost_writers(self, checkpoint: str) -> tuple[str, ...] | None:
-        """Return the lost writers of a checkpoint that the checkpoint service has canceled, or else None."""
-        return self._protocol.checkpoints.before_leaving.cancellation(checkpoint)
+    def checkpoint_failure(self, checkpoint: str) -> CheckpointFailed | None:
+        """Return the first reported failure of a checkpoint, if any."""
+        return self._protocol.checkpoints.before_leaving.failure(checkpoint)
 
     def checkpoint_wait(self, now: float) -> float:
         """Return how many more seconds this worker may wait for its last checkpoint to be written."""

@@ -50,13 +50,14 @@ from reknit.events import (
     CheckpointHeld,
     CheckpointWritten,
     Event,
+    Range,
 )
 from reknit.runtime import _torch_compat, log
 from reknit.runtime.errors import CheckpointError, StateError, StoreUnreachable
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.checkpoint_timing import FINAL_UPLOAD_TIMEOUT
+from reknit.worker.ring.protocol.checkpoint_timing import FINAL_RETRY_PAUSES
 from reknit.worker.ring.protocol.tasks import StateCopy
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.state.checkpoints.writer import Writer
@@ -70,6 +71,7 @@ from .tracked import Tracked
 
 STANDBY_WRITERS = 2
 """The number of workers, besides the first, that report a checkpoint even if they write none of its files."""
+_UNCONFIRMED = "the workers that were writing it did not confirm it"
 _Versions = tuple[dict[int, int], dict[int, int]]
 """The version counters of the parameters and of the buffers, by tensor ID."""
 
@@ -195,36 +197,63 @@ class Checkpointer:
                 self.start_checkpoint(step)
         self.wait()  # The script can modify the weights before its micro-batch loop.
 
-    def save_final(self, last: Committed | None, timeout: float) -> None:
-        """Save the final state, so that the run can be extended later.
+    def save_final(self, last: Committed | None) -> str | None:
+        """Save the final state, and wait until it is durable.
 
         Args:
-            last: The last step of the run, or None if this worker did not apply it.
-            timeout: The time in seconds to wait for the files.
+            last: The last step of the run, or None if other workers save the state.
+
+        Returns:
+            Why this worker cannot confirm that the state is saved. None if it is, or if the run has no checkpoints.
         """
-        if last is None:
-            self._confirm_final()
-            self._wait_for_final_commit()
-            self.close(timeout)
-            return
-        driver, offline = self._driver, last.decision.offline
-        total = driver.state.total
-        if not offline and self.checkpoint_step != total:
-            self._start_final(last, last_checkpoint_id(driver.context.run, total, last.generation))
-        self._confirm_final()
-        # The service cancels the checkpoint if a writer is lost, or if it was requested before the run began to stop.
-        # All workers receive the same cancellations, so they derive the same writers and ID for the next attempt.
-        owners = last.owners
-        while not offline and (lost := self._wait_for_final_commit()) is not None:
-            owners = tuple(owner for owner in owners if owner.worker not in lost)
-            final = last_checkpoint_id(driver.context.run, total, last.generation, len(last.owners) - len(owners))
-            if not owners or final == self.checkpoint_id:
+        state = self._driver.state
+        self.wait()
+        if self._writer is None or state.saved_step >= state.total:
+            return None
+        try:
+            self._snapshotter.measure()
+        except StateError:  # `SerializabilityCheck` has warned that this run cannot have checkpoints.
+            return None
+        error = _UNCONFIRMED if last is None else self._save_with_retries(last)
+        return None if state.saved_step >= state.total else error
+
+    def _save_with_retries(self, last: Committed) -> str | None:
+        """Write the final checkpoint until an attempt succeeds, or return the reason for giving up.
+
+        All workers receive the same failures, so they derive the same writers and ID for each attempt.
+        """
+        driver = self._driver
+        pauses = iter(FINAL_RETRY_PAUSES)
+        lost: set[str] = set()
+        offline = last.decision.offline
+        attempt = 0
+        while owners := _final_writers(last.owners, driver.state.ring, lost):
+            self._start_final(msgspec.structs.replace(last, owners=owners), attempt, offline=offline)
+            if offline and owners[0].worker != self._worker:
+                self.close(self._remaining_wait())  # The other workers may still reach the broker and need these files.
                 break
-            self._start_final(msgspec.structs.replace(last, owners=owners), final)
-            self._confirm_final()
-        if (offline or driver.sink.offline) and driver.state.saved_step < total:
-            self._save_final_offline(last, timeout)
-        self.close(timeout)
+            failure = self._wait_for_final_commit(offline=offline)
+            if driver.state.saved_step >= driver.state.total:
+                if offline:
+                    self.close(self._remaining_wait())  # The writer's thread applies the retention policy.
+                return None
+            if failure is None and not self._remaining_wait():
+                if driver.state.leave_reason:
+                    return "it was not committed within the grace period"
+                return f"timed out waiting for {driver.context.checkpoint_dir} or for the checkpoint service"
+            if failure is None:
+                offline = True
+                continue
+            pause = 0.0 if failure.lost else next(pauses, None)
+            if pause is None or pause >= self._remaining_wait():
+                return failure.reason
+            time.sleep(pause)
+            lost.update(failure.lost)
+            attempt += 1
+        return _UNCONFIRMED
+
+    def _remaining_wait(self) -> float:
+        return self._driver.state.checkpoint_wait(time.monotonic())
 
     def _confirm_final(self) -> None:
         """Wait for the copy of the final state, and verify it against the digests that all workers agreed on."""
@@ -232,37 +261,32 @@ class Checkpointer:
         state = self._driver.state
         self.confirm(state.total, *state.digests(state.total))
 
-    def _wait_for_final_commit(self) -> tuple[str, ...] | None:
-        """Wait until the final checkpoint is committed, because this worker must save again if another writer is lost.
-
-        Returns:
-            The lost writers, which may be none, if the checkpoint service canceled the checkpoint. Otherwise None.
-        """
-        driver, checkpoint = self._driver, self.checkpoint_id
+    def _wait_for_final_commit(self, *, offline: bool) -> CheckpointFailed | None:
+        """Wait until the final checkpoint is committed, fails, times out or loses the broker. Return its failure."""
+        driver = self._driver
         with driver.lock:
-            driver.send(ev.FinalCheckpointTaken(checkpoint))
-            while self.checkpoint_step == driver.state.total and driver.state.saved_step < driver.state.total:
-                if (lost := driver.state.lost_writers(checkpoint)) is not None:
-                    return lost
-                remaining = driver.state.checkpoint_wait(time.monotonic())
-                if remaining <= 0 or driver.sink.offline:
+            while driver.state.saved_step < driver.state.total:
+                if (failure := driver.state.checkpoint_failure(self.checkpoint_id)) is not None:
+                    return failure
+                has_lost_broker = driver.sink.offline and not offline
+                if has_lost_broker or not self._remaining_wait():
                     break
-                driver.wait(min(remaining, 0.25))
+                driver.wait(0.25)
         return None
 
-    def _start_final(self, committed: Committed, checkpoint: str) -> None:
-        """Start the checkpoint of the final training state, which results from the step ``committed``."""
-        if self._writer is not None:
-            self._schedule(committed, checkpoint)
-            self.start_checkpoint(self.checkpoint_step)
-
-    def _save_final_offline(self, committed: Committed, timeout: float) -> None:
-        """Save the run's last state without the checkpoint service, and wait for the commit."""
-        context, step = self._driver.context, committed.step + 1
-        if not (is_offline_checkpoint(self.checkpoint_id) and self.checkpoint_step == step):
-            self._start_final(committed, offline_checkpoint_id(context.run, step, committed.generation))
+    def _start_final(self, last: Committed, attempt: int, *, offline: bool) -> None:
+        """Start an attempt to save the state after the step ``last``. A checkpoint in progress serves as the first."""
+        step = last.step + 1
+        is_started = self.checkpoint_step == step and is_offline_checkpoint(self.checkpoint_id) == offline
+        if attempt or not is_started:
+            make_id = offline_checkpoint_id if offline else last_checkpoint_id
+            if self._torn_at == step:  # Only the earlier copies are invalid, because the script is blocked now.
+                self.memory.discard()
+                self._torn_at = -1
+            self._schedule(last, make_id(self._driver.context.run, step, last.generation, attempt))
+        self.start_checkpoint(step)
         self._confirm_final()
-        self._offline.wait(FINAL_UPLOAD_TIMEOUT if is_address(context.checkpoint_dir) else timeout)
+        self._driver.send(ev.FinalCheckpointTaken(self.checkpoint_id))
 
     def start_checkpoint(self, step: int) -> None:
         """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
@@ -471,6 +495,13 @@ class Checkpointer:
         )
 
 
+def _final_writers(owners: Sequence[Range], ring: Sequence[str], lost: set[str]) -> tuple[Range, ...]:
+    """Return the remaining owners of the last step or, if all are lost, one other member, such as a spare."""
+    remaining = tuple(owner for owner in owners if owner.worker not in lost)
+    others = tuple(Range(worker=worker, first=0, end=0) for worker in ring if worker not in lost)
+    return remaining or others[:1]
+
+
 def _digests_of(weights: Callable[[Tensors], int], optimizers: OptimizerDigest, tensors: Tensors) -> tuple[int, int]:
     try:
         return weights(tensors), optimizers.of(tensors)
@@ -495,12 +526,6 @@ class OfflineCommitter:
         """Record that this worker has started to write a checkpoint while the broker is unreachable."""
         self._driver.send(ev.OfflineCheckpointStarted(checkpoint))
 
-    def wait(self, timeout: float) -> None:
-        """Wait up to ``timeout`` seconds until all checkpoints written without the broker are committed or failed."""
-        driver = self._driver
-        if not driver.wait_until(lambda: not driver.state.is_writing_offline, timeout):
-            print_notice(f"checkpoint failed: it was not committed within {timeout:g} s")
-
     def report(self, event: CheckpointWritten | CheckpointFailed) -> None:
         """Publish a checkpoint writer's report or, without the broker, commit the checkpoint after its last file."""
         if not is_offline_checkpoint(event.checkpoint):
@@ -508,6 +533,7 @@ class OfflineCommitter:
         elif isinstance(event, CheckpointFailed):
             self._fail(event.checkpoint, event.step, event.reason)
         elif not event.waits:
+            self._driver.send(ev.CheckpointEventReceived(event))
             files = self._files.setdefault(event.checkpoint, {})
             files[event.chunk] = event
             if len(files) == event.chunks + 1:
@@ -580,6 +606,7 @@ class OfflineCommitter:
                 if not (path / MANIFEST).exists():
                     remove_leftover_files(path, frozenset())
                     remove_directory(path)
+        self._driver.send(ev.CheckpointEventReceived(CheckpointFailed(checkpoint=checkpoint, reason=reason)))
         self._finish(checkpoint)
 
     def _finish(self, checkpoint: str) -> None:

@@ -12,6 +12,7 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRequested,
+    CheckpointWritten,
     JobFinished,
     JobStopRequested,
     JobUnverified,
@@ -74,6 +75,8 @@ class JobEventListener:
                 driver.send(ev.PlanReceived(Plan(event.generation, event.version, event.ranges)))
             case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
                 self._on_checkpoint_event(event, received.trace)
+            case CheckpointWritten() if driver.state.finished:
+                driver.send(ev.CheckpointEventReceived(event))
             case JobStopRequested():
                 # The request is for this run, because the subscription started when this worker did.
                 driver.send(ev.StopRequested(bool(driver.context.checkpoint_dir) and not event.at_once))
@@ -87,7 +90,7 @@ class JobEventListener:
             case JobUnverified():
                 self._on_unverified(event)
             case JobFinished() if event.run == driver.context.run and event.outcome != "completed":
-                # A run with NaN weights fails after its last step, and the script may still call `ring.evaluate`.
+                # A run can fail after its last step, and the script may still call `ring.evaluate`.
                 if not (event.outcome == "failed" and driver.state.finished):
                     driver.send(ev.RunEnded(f"the run has ended: {event.outcome}"))
             case _:

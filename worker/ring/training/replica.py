@@ -11,12 +11,12 @@ from typing import NoReturn
 import torch
 
 from reknit.checkpoint.tensor_layout import Layout
-from reknit.events import WorkerCaughtUp
+from reknit.events import Range, WorkerCaughtUp
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import RefusedByJob, StateError
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Result, StateCopy
@@ -126,6 +126,7 @@ class Replica:
 
         self.position = self.chain = 0
         self._last_applied: Committed | None = None
+        self._restored_step: int | None = None
         self._entered_step = -1
         self._catching_up_since: float | None = None
         self._divergences = 0
@@ -187,12 +188,23 @@ class Replica:
         if last is not None and self.position < self._driver.state.total:  # The final state is saved in any case.
             self.checkpointer.save_evaluated(last, next_step_started=next_step_started)
 
-    def finish(self, timeout: float) -> None:
-        """Save the final checkpoint of the run, and wait up to ``timeout`` seconds for its files to be written."""
+    def finish(self) -> str | None:
+        """Save the final checkpoint of the run. Return the reason if this worker cannot confirm that it is durable."""
         self._flat.restore_buffers()  # A slot of a step that was never committed may have changed them.
-        last = self._last_applied
-        is_final = last is not None and last.step + 1 == self.position == self._driver.state.total
-        self.checkpointer.save_final(last if is_final else None, timeout)
+        return self.checkpointer.save_final(self._final_step())
+
+    def _final_step(self) -> Committed | None:
+        """Return the step whose owners write the final checkpoint, or None if only other workers know that step."""
+        state = self._driver.state
+        if self.position != state.total:
+            return None
+        if (last := self._last_committed()) is not None:
+            return last
+        if self._restored_step != state.total and len(state.ring) > 1:
+            return None
+        # The workers that computed the step were lost before they had saved its result.
+        owners = (Range(worker=self._driver.worker, first=0, end=state.config.slots),)
+        return Committed(state.total - 1, state.generation, owners, StepDecision(owners=owners), self.chain, 0)
 
     def close(self) -> None:
         """Remove the optimizer hook and stop writing checkpoints."""
@@ -207,6 +219,7 @@ class Replica:
     def restore(self) -> None:
         """Restore the latest checkpoint or snapshot when no running worker has the current training state."""
         self.position, self.chain = self.restorer.restore(self.position, self._ledger)
+        self._restored_step = self.position
         self._load_script_state(self.restorer.script)
 
     def load(self, copy: StateCopy) -> None:

@@ -89,7 +89,6 @@ _WAKE_BYTES = 8 << 20
 """The gradient size in bytes above which the all-reduce starts while the weight digest is still being computed."""
 _LEAVE_TIMEOUT = 5.0
 """Seconds that a worker which leaves early waits to be released, and again for its pending data to be sent."""
-_FINAL_CHECKPOINT_TIMEOUT = 60.0
 
 Stage = Literal["", "before", "after", "end"]
 """Whether the script is before or after a step's micro-batch loop, or at the end of the run. It is empty at first."""
@@ -674,7 +673,7 @@ class StepLoop:
     def _finish(self) -> None:
         """Save the final checkpoint, and publish ``worker.finished``. Exit instead if this worker must resume."""
         driver = self.driver
-        self.replica.finish(_FINAL_CHECKPOINT_TIMEOUT)
+        save_error = self.replica.finish()
         self.ended, self.stage = True, "end"
         if driver.state.must_resume:
             print_notice(
@@ -691,6 +690,7 @@ class StepLoop:
                 state_hash=f"{self.replica.final_digest():016x}",
                 nan_parameter=self.replica.find_nan_parameter(),
                 interrupted=driver.state.run_interrupted,
+                save_error=save_error,
             )
         )
 

@@ -174,10 +174,11 @@ def test_survivor_writes_whole_final_checkpoint_when_other_writer_is_lost(
     committed = CheckpointCommitted(checkpoint="run-end10g1x1", step=10, path="", bytes=0, seconds=0.0)
     harness.driver.send(ev.CheckpointEventReceived(failed))
     with ThreadPoolExecutor(1) as pool:
-        saved = pool.submit(harness.saving.save_final, last, 10.0)
+        saved = pool.submit(harness.saving.save_final, last)
         wait_until(lambda: harness.saving.checkpoint_id == committed.checkpoint, what="the second attempt has started")
         harness.driver.send(ev.CheckpointEventReceived(committed))
-        saved.result()
+        assert saved.result() is None
+    harness.saving.close(10.0)
     assert_files_hold_state(tmp_path / "job/step-00000010-run-end10g1x1", harness)
 
 

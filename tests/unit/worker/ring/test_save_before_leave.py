@@ -45,7 +45,7 @@ def test_worker_awaits_no_request_after_the_final_checkpoint_is_committed(final:
 def test_worker_does_not_wait_when_checkpoints_are_disabled() -> None:
     last_save = LeaveCheckpoint(CheckpointPolicy(enabled=False, grace=30.0))
     last_save.leave_requested(0.0, 7)
-    last_save.run_finished(0.0, 8, "c")
+    last_save.run_finished(0.0, "c")
     assert (
         last_save.is_due(0.0, 7),
         last_save.is_unwritten(0.0),
@@ -56,27 +56,31 @@ def test_worker_does_not_wait_when_checkpoints_are_disabled() -> None:
 
 def test_final_upload_has_long_timeout() -> None:
     last_save = LeaveCheckpoint(CheckpointPolicy(enabled=True, grace=30.0, uploads=True))
-    last_save.run_finished(0.0, 8, "c")
+    last_save.run_finished(0.0, "c")
     assert last_save.remaining(600.0) > 600.0
-    last_save.observe(failed("c", "a"))
-    assert last_save.remaining(600.0) == 0.0
 
 
-@pytest.mark.parametrize(("worker", "cancelled"), [("", True), ("b", False)])
-def test_only_cancellation_by_service_allows_retry(worker: str, cancelled: bool) -> None:
+def test_worker_waits_for_final_checkpoint_while_files_arrive() -> None:
     last_save = LeaveCheckpoint(CheckpointPolicy(enabled=True, grace=30.0))
-    last_save.observe(failed("c", worker))
-    last_save.run_finished(1.0, 8, "c")
-    assert (last_save.cancellation("c") is not None, last_save.remaining(1.0)) == (cancelled, 0.0)
-    last_save.run_finished(1.0, 8, "d")
-    assert 0.0 < last_save.remaining(1.0) <= FINAL_WRITE_TIMEOUT
-    last_save.observe(failed("d"))
-    assert last_save.remaining(1.0) == 0.0
+    last_save.run_finished(0.0, "c")
+    for now in range(100, 5001, 100):
+        assert last_save.remaining(now) > 0.0
+        last_save.file_written(now)
+    last_save.run_finished(5100.0, "d")  # Another attempt is no progress.
+    assert last_save.remaining(5000.0 + FINAL_WRITE_TIMEOUT) == 0.0
 
 
-@pytest.mark.parametrize("events", [(saved("c", 7),), (failed("c", "b"), failed("c"))])
-def test_checkpoint_is_not_canceled_when_it_was_committed_or_a_worker_failed_first(events: tuple[Event, ...]) -> None:
+def test_grace_period_limits_wait_for_final_checkpoint() -> None:
     last_save = LeaveCheckpoint(CheckpointPolicy(enabled=True, grace=30.0))
-    for event in events:
-        last_save.observe(event)
-    assert last_save.cancellation("c") is None
+    last_save.run_finished(0.0, "c")
+    last_save.leave_requested(100.0, 8)
+    last_save.file_written(120.0)
+    assert 0.0 < last_save.remaining(120.0) < 10.0
+
+
+def test_only_first_failure_of_checkpoint_counts() -> None:
+    last_save = LeaveCheckpoint(CheckpointPolicy(enabled=True, grace=30.0))
+    last_save.observe(failed("c", "b"))
+    last_save.observe(failed("c"))
+    assert last_save.failure("c") == failed("c", "b")
+    assert last_save.failure("d") is None
