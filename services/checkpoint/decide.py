@@ -10,7 +10,14 @@ import dataclasses
 from collections.abc import Mapping
 
 from reknit.checkpoint import policy
-from reknit.checkpoint.manifest import StoredFile, checkpoint_id, draft_manifest, file_numbers, is_last_checkpoint
+from reknit.checkpoint.manifest import (
+    StoredFile,
+    checkpoint_id,
+    draft_manifest,
+    file_numbers,
+    is_last_checkpoint,
+    measured_checkpoint_id,
+)
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -22,6 +29,7 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.events.subjects import STRIDE
+from reknit.run.grace import pending_checkpoint_timeout
 from reknit.runtime import msgpack_codec
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, TraceStart
 
@@ -141,7 +149,7 @@ def _next_actions(state: CheckpointState, now: float) -> tuple[tuple[Publication
         return (*refusals, publication), (), reason
     fault = _fault(state, pending, now)
     if fault:
-        superseded = pending.obsolete or _is_superseded(state, pending)
+        superseded = pending.obsolete or _is_superseded(state, pending) or _delays_final(state, pending, now)
         failure = _failure(pending.checkpoint, fault, pending, superseded=superseded)
         return (*refusals, failure), (), f"aborted checkpoint {pending.checkpoint}: {fault}"
     if is_complete(pending) and is_covered_by_ledger(pending, state.ledger):
@@ -160,8 +168,14 @@ def _fault(state: CheckpointState, pending: PendingCheckpoint, now: float) -> st
         return ""
     if _is_superseded(state, pending):
         return f"the job stops before step {pending.at_step}"
+    if _delays_final(state, pending, now):
+        return "the final checkpoint needs the rest of the grace period"
     if lost := lost_writers(pending):
         return f"lost {', '.join(lost)} during the write; {describe_missing(pending)}"
+    return _describe_timeout(state, pending, now)
+
+
+def _describe_timeout(state: CheckpointState, pending: PendingCheckpoint, now: float) -> str:
     timeout = TIMEOUT_AFTER_END if state.over else TIMEOUT
     is_awaited = is_last_checkpoint(pending.checkpoint) and not state.over  # Its writers have their own timeout.
     if pending.waits or is_awaited:
@@ -183,6 +197,20 @@ def _is_superseded(state: CheckpointState, pending: PendingCheckpoint) -> bool:
         and pending.step < 0
         and state.reached < pending.at_step
     )
+
+
+def _delays_final(state: CheckpointState, pending: PendingCheckpoint, now: float) -> bool:
+    """Return whether a periodic checkpoint must be canceled, so that the final one fits into the grace period."""
+    is_evaluated = pending.checkpoint == measured_checkpoint_id(state.run, pending.step, pending.generation)
+    is_periodic = not (pending.final or is_evaluated or is_last_checkpoint(pending.checkpoint))
+    has_later_steps = state.reached > max(pending.step, pending.at_step)
+    if state.grace is None or not (is_periodic and has_later_steps and state.ending):
+        return False
+    if state.departing.isdisjoint(state.leaving.items()):
+        return False  # The grace period is that of a worker which has left earlier.
+    timeout = pending_checkpoint_timeout(state.grace, state.write_seconds, max(0.0, state.left_at - pending.started_at))
+    # Until the final checkpoint is requested, the workers keep training for at most half of the grace period.
+    return timeout is not None and now - state.left_at >= min(timeout, state.grace / 2)
 
 
 def _failure(
@@ -240,4 +268,4 @@ def _suspend_timeout(state: CheckpointState, now: float) -> CheckpointState:
     rounds = max(state.terms.accumulate.values(), default=1) if state.terms else 1
     if state.reached >= pending.at_step + 1 + rounds and state.running:
         return state
-    return dataclasses.replace(state, pending=dataclasses.replace(pending, progressed_at=now))
+    return dataclasses.replace(state, pending=dataclasses.replace(pending, started_at=now, progressed_at=now))

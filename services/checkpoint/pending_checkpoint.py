@@ -27,6 +27,7 @@ class PendingCheckpoint:
     # Times of the request and of the latest progress, in local monotonic seconds.
     requested_at: float = 0.0
     progressed_at: float = 0.0
+    started_at: float = 0.0  # When the workers reached the step of a requested checkpoint.
     step: int = -1  # Number of committed steps in the checkpoint; -1 until the first writer reports.
     chunks: int = 0  # Number of chunks in the checkpoint.
     # The next three fields are taken from the first writer's report.

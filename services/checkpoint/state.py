@@ -79,6 +79,9 @@ class CheckpointState:
     saved: int = -1  # The step of this run's latest committed checkpoint; -1 if there is none.
     parent: str = ""  # ID of the latest committed or restored checkpoint.
     leaving: Mapping[str, int] = dataclasses.field(default_factory=dict)  # The incarnation of each leaving worker.
+    left_at: float = 0.0  # When the latest of those workers was asked to leave.
+    grace: float | None = None  # Its grace period.
+    write_seconds: float | None = None  # The duration of the latest checkpoint, from its step to its commit.
     # Leaving incarnations for which no further final checkpoint is requested.
     final: frozenset[tuple[str, int]] = frozenset()
     pending: PendingCheckpoint | None = None  # The checkpoint in progress.
@@ -146,6 +149,8 @@ def apply_event(state: CheckpointState, event: Event, now: float, trace: str = "
         case WorkerRegistered() if state.spec is not None and event.run == state.spec.run and state.terms is None:
             return dataclasses.replace(state, terms=event.terms)
         case WorkerLeaving():
+            if event.grace is not None:
+                state = dataclasses.replace(state, left_at=now, grace=event.grace)
             return dataclasses.replace(state, leaving={**state.leaving, event.worker: event.incarnation})
         case WorldChanged(mode="ring"):
             return _world(state, event)
@@ -169,7 +174,7 @@ def apply_event(state: CheckpointState, event: Event, now: float, trace: str = "
                 state if value is None else dataclasses.replace(state, measured={**state.measured, event.step: value})
             )
         case CheckpointCommitted():
-            return _committed(state, event)
+            return _committed(state, event, now)
         case CheckpointFailed():
             return _failed(state, event)
         case CheckpointDeleted():
@@ -285,6 +290,7 @@ def _requested(state: CheckpointState, event: CheckpointRequested, now: float, t
             final=event.final,
             trace=trace,
             requested_at=now,
+            started_at=now,
             progressed_at=now,
         ),
     )
@@ -315,7 +321,9 @@ def _on_writer_report(state: CheckpointState, event: CheckpointWritten | Checkpo
         left = frozenset(worker for worker in event.writers if not _is_member_since(state, worker, event.generation))
         why = "the run has ended" if ends else "the model was evaluated"
         queue.append(
-            PendingCheckpoint(event.checkpoint, event.step, why, requested_at=now, progressed_at=now, gone=left)
+            PendingCheckpoint(
+                event.checkpoint, event.step, why, requested_at=now, started_at=now, progressed_at=now, gone=left
+            )
         )
         if ends:
             dropped = {
@@ -403,10 +411,11 @@ def _assign_files(
     )
 
 
-def _committed(state: CheckpointState, event: CheckpointCommitted) -> CheckpointState:
+def _committed(state: CheckpointState, event: CheckpointCommitted, now: float) -> CheckpointState:
     if state.pending is not None and state.pending.checkpoint == event.checkpoint:
         cost = max(state.pending.costs.values(), default=0.0)  # The ring waits for the slowest worker.
-        state = dataclasses.replace(state, pending=state.last, last=None, cost=cost)
+        seconds = now - state.pending.started_at if state.live else None
+        state = dataclasses.replace(state, pending=state.last, last=None, cost=cost, write_seconds=seconds)
     return dataclasses.replace(
         state,
         parent=event.checkpoint,

@@ -76,7 +76,7 @@ from .observations import (
 )
 from .quarantine import Quarantine
 from .reconfiguration import final_membership, propose, propose_targets
-from .run_outcome import outcome
+from .run_outcome import count_missing_nodes, outcome, stop_for_missing_nodes
 from .state import (
     LocalObservations,
     LogState,
@@ -291,6 +291,9 @@ def _conclude_ring_mode(state: MembershipState, now: float) -> Decision[Membersh
     if end is not None:
         reason = f"{end.outcome}: {end.reason}"
         publications.append(_finished_event(state, end))
+    elif (stop := stop_for_missing_nodes(log_state, state.local, now)) is not None:
+        reason = stop.reason
+        publications.append(Publication(stop, id=f"stop/{state.job}/{log_state.run}"))
     # Mismatched workers must be rejected first.
     elif not mismatched and (world := propose(state, verdict, now)) is not None:
         reason = world.reason
@@ -461,6 +464,7 @@ def _update_timers(log_state: LogState, local: LocalObservations, verdict: Verdi
     changes["joins_since"] = _since(local.joins_since, bool(workers_to_admit(log_state, local, verdict.gone, now)), now)
     changes["ready_since"] = _since(local.ready_since, ready, now)
     changes["no_ring_since"] = _since(local.no_ring_since, not ring, now)
+    changes["missing_since"] = _since(local.missing_since, count_missing_nodes(log_state, local, now) > 0, now)
     changes["stop_since"] = _since(local.stop_since, log_state.stop is not None, now)
     return dataclasses.replace(local, **changes)  # type: ignore[arg-type]
 

@@ -49,7 +49,7 @@ from reknit.run import lifecycle
 from reknit.runtime.errors import EXTERNAL_EXIT_CODES
 from reknit.sampling.sample_order import known_schedule
 
-from . import admission, compatibility, quarantine, remediation
+from . import admission, compatibility, quarantine, remediation, ring_retries
 from .compatibility import (
     configuration_difference,
     dataset_change,
@@ -125,6 +125,7 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
             return _reset_link_history(log_state)
         case StepsCommitted() if event.run == log_state.run:
             log_state = _reset_link_history(log_state) if event.generation == log_state.generation else log_state
+            log_state = change(log_state, worked_seconds=log_state.worked_seconds + event.seconds)
             return change(log_state, has_committed=True, committed=max(log_state.committed, event.last + 1))
         case CheckpointRestored() if event.run == log_state.run:
             return _restored(log_state, event)
@@ -468,10 +469,11 @@ def _exited(log_state: LogState, event: WorkerExited) -> LogState:
         or (before is not None and (before.how in ("finished", "left") or before.evidence.source == "verification"))
     )
     if not graceful:
-        if not _is_quarantined_non_member(log_state, event.node, process):
-            log_state = dataclasses.replace(log_state, restarts=log_state.restarts + 1)
+        is_exempt = _is_quarantined_non_member(log_state, event.node, process)
         if not any(_is_of(f, process) for f in log_state.failures):
             log_state = _record_failure(log_state, process, event, registered=registered)
+        if not is_exempt and any(f.counts and _is_of(f, process) for f in log_state.failures):
+            log_state = dataclasses.replace(log_state, restarts=log_state.restarts + 1)
     if before is not None:
         return end_incarnation(log_state, process, dataclasses.replace(before, code=event.code))
     evidence = make_evidence(
@@ -564,6 +566,11 @@ def _record_failure(
         )
     else:
         failure = new_failure(text=_describe_exit(event), cause=_cause_of_exit(event), log=event.log)
+    if failure.is_script_error and not failure.leased:
+        before = log_state.ring_attempt
+        attempt = ring_retries.with_failure(log_state, failure)
+        failure = dataclasses.replace(failure, counts=before is None or attempt.series is not before.series)
+        log_state = dataclasses.replace(log_state, ring_attempt=attempt)
     dampers = log_state.dampers
     if not failure.leased and failure.cause != "external":  # A failure in a leased shard counts against the shard.
         alone = _is_single_node(log_state.nodes.values())

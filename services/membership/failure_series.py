@@ -1,4 +1,4 @@
-"""Applies the retry policy to the failures of a script in restart mode. See docs/design/disturbances.md."""
+"""Applies the retry policy to the failures of a script. See docs/design/disturbances.md."""
 
 from __future__ import annotations
 

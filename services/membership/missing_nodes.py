@@ -183,3 +183,8 @@ def _has_missed_timeout(local: LocalObservations, node: str, now: float, timeout
 
 def _names(nodes: Collection[str]) -> str:
     return format_names(sorted(nodes, key=natural_sort_key), _MAX_NAMES)
+
+
+def describe_timeout(seconds: float, awaited: str | None) -> str:
+    """Return why a run ends after it has waited for nodes in vain."""
+    return f"timed out after {seconds:g} s waiting for {awaited}; requeue the job, or raise --rdzv-conf join_timeout"

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+import msgspec
+
 from reknit.events import Evidence, Member, TargetsSet, WorldChanged
 from reknit.runtime.formatting import format_count
 from reknit.status.worker_counts import describe_group_size
 
-from . import ring_order, topology
+from . import ring_order, ring_retries, topology
 from .admission import (
     admissible_workers,
     has_quorum,
@@ -42,7 +44,7 @@ ANNOUNCE_EVERY = 1.0  # Minimum seconds between two updates of what a paused job
 
 def propose(state: MembershipState, verdict: Verdict, now: float) -> WorldChanged | None:
     """Return the next membership change, or ``None`` if none is due."""
-    log_state, local = state.log_state, state.local
+    log_state = state.log_state
     if not log_state.open:
         return None
     staying = [m for m in log_state.members if m.worker not in verdict.gone]
@@ -50,6 +52,14 @@ def propose(state: MembershipState, verdict: Verdict, now: float) -> WorldChange
         return _propose_change(state, verdict, now)
     if log_state.completed() or log_state.stop is not None:
         return None  # The run is ending, so no new ring starts.
+    return _propose_without_ring(state, verdict, staying, now)
+
+
+def _propose_without_ring(
+    state: MembershipState, verdict: Verdict, staying: Sequence[Member], now: float
+) -> WorldChanged | None:
+    """Return the membership that starts a new ring, or one that says what the job is waiting for."""
+    log_state, local = state.log_state, state.local
     inside = [log_state.workers[m.worker] for m in staying]
     present = [*inside, *admissible_workers(log_state, local, now)]
     if not has_quorum(log_state, present):
@@ -62,9 +72,26 @@ def propose(state: MembershipState, verdict: Verdict, now: float) -> WorldChange
         )  # Every worker with the state is leaving.
         if state_holders and (has_quorum(log_state, responsive) or alone):
             return _propose_new_ring(state, verdict, responsive, state_holders)
-    if may_start(log_state, local, present, now):
+    retry_at = ring_retries.next_attempt_at(log_state, now + local.ahead)
+    if retry_at is None and may_start(log_state, local, present, now):
         return _propose_new_ring(state, verdict, present, ())
-    return _propose_pause(state, verdict, present, now)
+    if retry_at is None or removable_workers(log_state, verdict):
+        return _propose_pause(state, verdict, present, now)
+    return _announce_retry(state, verdict, retry_at)
+
+
+def _announce_retry(state: MembershipState, verdict: Verdict, retry_at: float) -> WorldChanged | None:
+    """Return the event that gives the time of the next attempt, unless that time has been published."""
+    log_state = state.log_state
+    assert log_state.ring_attempt is not None
+    if log_state.world is not None and log_state.world.retry_at == retry_at:
+        return None
+    return msgspec.structs.replace(
+        _make_world_event(state, verdict, log_state.members, (), paused=True),
+        reason=f"the script failed again without progress, so training pauses for {log_state.ring_attempt.pause:.0f} s",
+        awaiting="the next attempt",
+        retry_at=retry_at,
+    )
 
 
 def propose_targets(state: MembershipState) -> TargetsSet | None:

@@ -454,10 +454,7 @@ def _time_out(state: MembershipState, now: float, lost: Sequence[Evidence] = ())
     """Return the event with which the run stops waiting for nodes."""
     assert state.log_state.spec is not None
     awaited = missing_nodes.awaited_nodes(state.log_state, state.local, now)
-    reason = (
-        f"timed out after {state.log_state.spec.join_timeout:g} s waiting for {awaited}; "
-        "requeue the job, or raise --rdzv-conf join_timeout"
-    )
+    reason = missing_nodes.describe_timeout(state.log_state.spec.join_timeout, awaited)
     return msgspec.structs.replace(_world(state, "paused", reason, evidence=lost), missing_nodes=True)
 
 

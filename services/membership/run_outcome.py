@@ -11,9 +11,12 @@ import dataclasses
 import signal
 from collections.abc import Collection, Sequence
 
-from reknit.events import JobFinished, Member
+from reknit.events import JobFinished, JobStopRequested, Member
 from reknit.run.lifecycle import describe_nan_weights, describe_unsaved_result
+from reknit.runtime.formatting import format_count
 
+from . import ring_retries
+from .missing_nodes import describe_timeout
 from .observations import node_is_gone
 from .state import Failure, LocalObservations, LogState
 
@@ -50,10 +53,31 @@ def outcome(log_state: LogState, local: LocalObservations, alive: Collection[Mem
         _is_stop_overdue(log_state, local, now) or (not alive and _all_ended(log_state, local, now))
     ):
         reason = log_state.stop.reason or "a stop was requested"
-        return _finished(log_state, "stopped", reason)
+        missing = log_state.stop.missing_nodes
+        return _finished(log_state, "failed" if missing else "stopped", reason, missing_nodes=missing)
     if _never_joined(log_state):
         return _finished(log_state, "completed", "the script exited with code 0 on every node")
     return None
+
+
+def count_missing_nodes(log_state: LogState, local: LocalObservations, now: float) -> int:
+    """Return for how many nodes the other nodes are waiting. A node whose workers are starting is not missing."""
+    is_training = log_state.world is not None and log_state.world.status == "running"
+    is_leasing = any(process in log_state.living for process in log_state.leasing)
+    if log_state.spec is None or is_training or is_leasing:
+        return 0
+    present = [name for name, node in log_state.nodes.items() if not node.left and not node_is_gone(local, name, now)]
+    return max(0, log_state.spec.min_nodes - len(present)) if present else 0
+
+
+def stop_for_missing_nodes(log_state: LogState, local: LocalObservations, now: float) -> JobStopRequested | None:
+    """Return the request that makes the workers save and exit, once nodes have been missing for `join_timeout`."""
+    if log_state.spec is None or log_state.stop is not None or local.missing_since is None:
+        return None
+    if not 0 < log_state.spec.join_timeout <= now - local.missing_since:
+        return None
+    awaited = format_count(count_missing_nodes(log_state, local, now), "more node")
+    return JobStopRequested(reason=describe_timeout(log_state.spec.join_timeout, awaited), missing_nodes=True)
 
 
 def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | None:
@@ -119,17 +143,12 @@ def _repeated_step_failure(log_state: LogState) -> tuple[Sequence[Failure], str]
     burst = [
         f
         for f in log_state.failures
-        if _caused_by_script(f) and f.step == last.step and abs(f.committed - last.committed) <= REPEAT_WINDOW
+        if f.is_script_error and f.step == last.step and abs(f.committed - last.committed) <= REPEAT_WINDOW
     ]
-    if not _caused_by_script(last) or len(burst) <= RETRIES:
+    if not last.is_script_error or len(burst) <= RETRIES or not ring_retries.is_exhausted(log_state):
         return (), ""
     # The message has no count, because other workers may still fail. The run summary reports the total.
     return burst, f"step {last.step} failed repeatedly, which indicates a problem in the script or its data"
-
-
-def _caused_by_script(failure: Failure) -> bool:
-    """Return whether the script caused the failure, by raising an exception or exiting with an error code."""
-    return failure.cause in ("exception", "exit")
 
 
 def _repeated_divergence(log_state: LogState) -> tuple[Sequence[Failure], str]:
@@ -212,7 +231,14 @@ def _never_joined(log_state: LogState) -> bool:
 
 
 def _finished(
-    log_state: LogState, how: str, reason: str, *, root_worker: str = "", state_hash: str = "", min_steps: int = 0
+    log_state: LogState,
+    how: str,
+    reason: str,
+    *,
+    root_worker: str = "",
+    state_hash: str = "",
+    min_steps: int = 0,
+    missing_nodes: bool = False,
 ) -> JobFinished:
     return JobFinished(
         run=log_state.run,
@@ -221,4 +247,5 @@ def _finished(
         step=max(log_state.committed, min_steps),
         state_hash=state_hash,
         root_worker=root_worker,
+        missing_nodes=missing_nodes,
     )

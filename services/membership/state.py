@@ -268,6 +268,23 @@ class Failure:
     committed: int = 0  # Number of committed steps at the time of the failure.
     at: float = 0.0  # Time of the failure, on the broker's clock.
     leased: bool = False  # Whether the worker was processing a leased shard. The shards service handles such failures.
+    counts: bool = True  # False if another worker's failure in the same attempt already counts as the restart.
+
+    @property
+    def is_script_error(self) -> bool:
+        """Whether the script caused the failure, by raising an exception or exiting with an error code."""
+        return self.cause in ("exception", "exit")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RingAttempt:
+    """The latest failed attempt of the workers to get past a step. See ``ring_retries.py``."""
+
+    series: FailureSeries
+    step: int
+    failed_at: float  # On the broker's clock.
+    pause: float  # Seconds until the next attempt.
+    workers: Mapping[str, int]  # The incarnation of each worker that has failed in this attempt.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -318,6 +335,8 @@ class LogState:
     has_committed: bool = False  # Whether this run has committed a step.
     restarts: int = 0
     failures: tuple[Failure, ...] = ()
+    ring_attempt: RingAttempt | None = None
+    worked_seconds: float = 0.0  # Ring mode: the total duration of the committed steps.
     scaled: int | None = None
     hosts: tuple[ListedHost, ...] = ()
     """The latest host list; empty if the job does not use one."""

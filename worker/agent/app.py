@@ -87,6 +87,7 @@ from .node_resources import available_memory, measure_resources, worker_capacity
 from .orphans import OrphanKiller
 from .output import Console, SeenTracebacks
 from .ranks import RankProcess, Ranks
+from .ring_saver import RingSaver
 from .savers import Savers
 from .snapshot_store import SnapshotStore
 from .standbys import Host, Role, Standbys
@@ -122,6 +123,7 @@ class Agent:
         self._state_directory_problem: str | None = None
         self._resources = measure_resources((), context.memory_bytes)
         self._snapshots = SnapshotStore(context)
+        self._ring_saver = RingSaver(context, self._snapshots, self._fork_saver)
         self._liveness_locks = LivenessLocks(self._report)
         self._publisher = TracingPublisher(context.node, context.run)
         self._deaths, self._bandwidth = DeathNotices(context), Bandwidth(context)
@@ -166,6 +168,7 @@ class Agent:
             node_rank=context.ranks.node_rank,
             allow_remote=context.ranks.allow_remote_ranks,
             unresponsive_timeout=context.unresponsive_timeout,
+            join_timeout=context.join_timeout,
             failure_grace=context.failure_grace,
             health=Health() if context.health_check else None,
         )
@@ -228,9 +231,7 @@ class Agent:
         self._ranks.use_event_log(bus.event_log_id)
         bus.on_loss.append(lambda: self._ranks.use_event_log(bus.event_log_id))
         bus.on_loss.append(lambda: self._tasks.start(self._restore_event_log(bus)))
-        areas = ["job", "node", "worker", "world", "reduction"]
-        if context.mode != "ring":  # Ring mode has an event for each file of a checkpoint.
-            areas.append("checkpoint")
+        areas = ("job", "node", "worker", "world", "reduction", "checkpoint")
         await bus.follow(self._on_event, job=context.job, areas=areas)
         self._report_standbys()  # The first `node.ready` must say whether this node needs a plan.
         self._dispatch(StartupCompleted(time.monotonic()))
@@ -314,6 +315,7 @@ class Agent:
         self._event_cache = cache_event(self._event_cache, event)
         if isinstance(event, AgentJoined) and event.run == self._context.run and event.gossip:
             self._gossip.meet([split(event.gossip)])
+        self._ring_saver.on_event(event)
         self._standbys.on_event(event)
         self._bandwidth.on_event(event)
         self._ranks.on_event(event)
@@ -330,6 +332,7 @@ class Agent:
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
         if isinstance(heartbeat, WorkerHeartbeat) and (running := self._running.get(heartbeat.worker)) is not None:
             running.step = max(running.step, heartbeat.step)
+            self._ring_saver.on_heartbeat(heartbeat, time.monotonic())
 
     def _forward_signal(self, number: int) -> None:
         """Forward a signal to each worker whose training script has installed a handler for it."""
@@ -360,7 +363,9 @@ class Agent:
             samples = {
                 w: sample for w, r in self._running.items() if (sample := procfs.sample(r.handle.pid)) is not None
             }
-            self._dispatch(Ticked(time.monotonic(), samples))
+            if (changed := self._ring_saver.poll(self._running, time.monotonic())) is not None:
+                self._dispatch(changed)
+            self._dispatch(Ticked(time.monotonic(), samples, bus.connected, self._ring_step()))
             if count % round(_MEASURE_DISK_SECONDS / interval) == 1:
                 self._logs.refresh()
             self._report_state_directory()
@@ -380,6 +385,11 @@ class Agent:
         if (problem is None) != (self._state_directory_problem is None):
             self._report(problem or "the state directory works again")
         self._state_directory_problem = problem
+
+    def _ring_step(self) -> int | None:
+        """Return the number of steps that this node's ring workers have committed, or None if that is unknown."""
+        steps = [process.line.step for process in self._forked.values() if process.line is not None]
+        return max(steps, default=0) if len(steps) == len(self._forked) else None
 
     async def _maintain_standbys(self) -> None:
         """Keep the standbys up to date. This is not part of a tick, because a fork may wait for an import of torch."""
@@ -518,7 +528,11 @@ class Agent:
 
     async def _save_snapshot(self, action: SaveSnapshot) -> None:
         try:
-            problem = await self._savers.save(after_failure=action.after_failure)
+            if self._context.mode == "ring" and self._bus is not None:
+                event_log = self._bus.event_log_id
+                problem = await self._ring_saver.save(self._event_cache, event_log, after_failure=action.after_failure)
+            else:
+                problem = await self._savers.save(after_failure=action.after_failure)
         except OSError as error:
             problem = str(error)
         if problem is not None:

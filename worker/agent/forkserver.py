@@ -146,7 +146,7 @@ class Forkserver:
     def fork_with_torch(self, main: Callable[[], None]) -> ForkServerProcess:
         """Fork a process that needs torch, but does not run the script. Raises the same errors as ``fork``."""
         process = self._context.Process(target=main)
-        self._start(process, TORCH)
+        self._start(process, () if self._preload_torch else TORCH)
         return process
 
     def share(self, modules: tuple[str, ...]) -> SharedForkserver:

@@ -27,6 +27,7 @@ _PAGE = mmap.PAGESIZE
 _HOLDER = 2048
 """Offset in the shared page at which the holder stores its PID. The mutex takes about 40 bytes."""
 _NOTE = _HOLDER + 8
+_STEP = _NOTE + 8
 _SHARED = _ROBUST = 1
 _PROOF_SECONDS = 1.0
 _own: list[LivenessLock] = []  # The liveness lock of this process, if it is a worker.
@@ -53,6 +54,7 @@ class LivenessLock:
         self._mutex = ctypes.c_void_p(page)
         self._holder = ctypes.c_int.from_address(page + _HOLDER)
         self._note = ctypes.c_int64.from_address(page + _NOTE)
+        self._step = ctypes.c_int64.from_address(page + _STEP)
         self._mapped = threading.Lock()  # One thread may close the page while another reads the note.
 
     @classmethod
@@ -101,6 +103,16 @@ class LivenessLock:
     def note(self, number: int) -> None:
         self._note.value = number
 
+    @property
+    def step(self) -> int:
+        """The number of steps that the holder's ring has committed. Readable after `close`."""
+        with self._mapped:
+            return int(self._step.value)
+
+    @step.setter
+    def step(self, number: int) -> None:
+        self._step.value = number
+
     def fileno(self) -> int:
         """Return the file descriptor of the lock's shared memory. It is valid until `sent` is called."""
         return self._fd
@@ -138,6 +150,7 @@ class LivenessLock:
         if self._page:
             with self._mapped:
                 self._note = ctypes.c_int64(self._note.value)
+                self._step = ctypes.c_int64(self._step.value)
             self._libc.munmap(self._mutex, ctypes.c_size_t(_PAGE))
             self._page = 0
 
@@ -152,6 +165,12 @@ def note_generation(generation: int) -> None:
     """Store this worker's membership generation in shared memory, where the agent can read it if the worker dies."""
     for line in _own:
         line.note = generation
+
+
+def note_step(step: int) -> None:
+    """Store the number of committed steps in shared memory, where the agent can read it without a broker."""
+    for line in _own:
+        line.step = step
 
 
 def unsupported_reason() -> str:

@@ -149,6 +149,7 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     memory_bytes: int = 0  # Memory limit for all workers of the node together. 0 means no limit.
     evict_grace: float = 10.0
     """Seconds that an evicted but running worker has to rejoin before the agent kills and replaces it."""
+    join_timeout: float = 0.0  # Ring mode: seconds without a broker and without a step; 0 means no limit.
     failure_grace: float = 5.0  # Replaces `grace` when the ranks stop because of a failure.
     health_check: str = ""  # A shell command. Empty disables the check.
     health_check_timeout: float = 120.0

@@ -36,7 +36,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     mode: Mode | Literal["undecided"] = "ring"  # Only version 0.2 wrote `undecided`. See `training_mode`.
     max_restarts: int = 100  # Maximum number of worker restarts after failures, across the whole job.
     stop_on_repeat: bool = True
-    """Restart mode: count only failures without progress in between, and fail the run if one keeps repeating."""
+    """Fail the run if a failure persists. Restart mode then counts only failures without progress in between."""
     stuck_after: float = 120.0  # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
     unresponsive_timeout: float = 60.0
     """Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended, without a restart."""
@@ -118,6 +118,7 @@ class JobStopRequested(Event, frozen=True, tag="job.stop"):
 
     reason: str = ""
     at_once: bool = False
+    missing_nodes: bool = False  # Ring mode: the run has had too few nodes for `join_timeout` seconds, and will fail.
 
 
 class JobInexact(Event, frozen=True, tag="job.inexact"):

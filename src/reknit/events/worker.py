@@ -122,6 +122,7 @@ class WorkerLeaving(Event, frozen=True, tag="worker.leaving"):
     incarnation: int
     reason: str = ""
     idle: bool = False  # True once the worker has no micro-batches left, so the next generation can exclude it.
+    grace: float | None = None  # Ring mode: seconds until the worker is killed.
     unsaved: bool = False
     """Whether the worker has steps that no checkpoint contains. If so, the job saves them before it pauses."""
 

@@ -178,6 +178,7 @@ class Launch:
         self._rejection_code = 0
         """The agent's exit code if the job or the broker rejected it permanently; otherwise 0."""
         self._agent_code = 0
+        self._has_lost_broker = False  # Whether this node gave up waiting for the broker.
         self._ended = ""
         self._unreached = process_supervisor.BrokerFailureCounter()
         self._started = time.monotonic()
@@ -350,6 +351,10 @@ class Launch:
             return True
         if not self._plane.ours and not self._observer.has_joined and self._unreached.ended(code):
             return True
+        if code == MISSING_NODES_EXIT_CODE:  # Only the agent knows whether a ring still trains without the broker.
+            if not self._observer.status.stopping:
+                self._give_up_on_broker(self._spec.join_timeout)
+            return True
         deadline = time.monotonic() + 1.0
         while code > 0 and time.monotonic() < deadline:
             if self._observer.agent_left is not None or self._observer.status.finished is not None:
@@ -378,7 +383,8 @@ class Launch:
     async def _until_agent_ends(self, bus: Bus) -> None:
         end = asyncio.create_task(self._supervisor.wait(AGENT))
         stopping = self._background.start(self._stop_requested.wait())
-        stop_requested_at, connected_at = 0.0, time.monotonic()
+        stop_requested_at = 0.0
+        connected_at = time.monotonic()
         while not end.done():
             is_starting = time.monotonic() - self._started < _STARTUP_SECONDS
             if self._spec.training_mode == "ring" or is_starting or stopping.done() or not bus.connected:
@@ -395,13 +401,19 @@ class Launch:
             elif stop_requested_at and time.monotonic() - stop_requested_at > 2 * self._order.here.grace + _MARGIN:
                 self._notify("the agent did not exit in time; killing all processes on this node", True)
                 self._supervisor.kill()
-            if bus.connected or self._observer.status.mode == "ring":
+            if bus.connected:
                 connected_at = time.monotonic()
-            elif (meeting := self._at.meeting) and time.monotonic() - connected_at > meeting.rendezvous.timeout:
-                self._fatal = f"the broker at {meeting.rendezvous} was unreachable for {meeting.rendezvous.timeout:g} s"
+            meeting = self._at.meeting if self._spec.training_mode != "ring" else None
+            if meeting is not None and time.monotonic() - connected_at > meeting.rendezvous.timeout:
+                self._give_up_on_broker(meeting.rendezvous.timeout)
             if self._fatal and not self._supervisor.stopping():
                 self._supervisor.signal(AGENT, signal.SIGTERM)
                 stop_requested_at = stop_requested_at or time.monotonic()
+
+    def _give_up_on_broker(self, timeout: float) -> None:
+        address = self._plane.endpoint.url if self._at.meeting is None else self._at.meeting.rendezvous
+        self._fatal = f"the broker at {address} was unreachable for {timeout:g} s"
+        self._has_lost_broker = True
 
     async def _end_run_if_fenced(self, bus: Bus) -> None:
         """End the run on this broker once its checkpoints fail because another broker has taken over the job."""
@@ -509,12 +521,18 @@ class Launch:
             if code == 1:
                 await self._wait_for_agent_left()
             return finished.outcome, finished.reason
+        if code == MISSING_NODES_EXIT_CODE:  # The other nodes give up too, but may still be saving.
+            return "failed", self._fatal or self._observer.status.stopping
         if others and self._fatal:
             return "failed", f"{self._fatal}; the job may continue on {', '.join(sorted(others))}"
         if others and code == 0 and await self._are_all_stopping(bus, others):
             return "stopped", self._stop_reason or self._observer.status.stopping or "all nodes have left"
         if others:
             return ("drained" if code == 0 else "failed"), f"the job continues on {', '.join(sorted(others))}"
+        return await self._end_as_last_node(bus, code)
+
+    async def _end_as_last_node(self, bus: Bus, code: int) -> tuple[str, str]:
+        """Derive the outcome from this node's view of the run, and publish it unless the run can continue."""
         end = finish_event(
             self._observer.status,
             self._observer.failures,
@@ -630,7 +648,8 @@ class Launch:
         if self._signals:
             return 128 + self._signals[0]
         finished = self._observer.status.finished
-        if finished is not None and finished.missing_nodes:
+        has_given_up = self._has_lost_broker or self._agent_code == MISSING_NODES_EXIT_CODE
+        if has_given_up or (finished is not None and finished.missing_nodes):
             return MISSING_NODES_EXIT_CODE
         if outcome == "drained":
             # A scheduler does not replace a node that has exited with 0.

@@ -146,11 +146,11 @@ def finish_event(
     fields = {"run": run, "step": status.committed}
     if stop_reason:
         return JobFinished(outcome="stopped", reason=stop_reason, **fields)  # type: ignore[arg-type]
+    bad_result = None if status.stopping or fatal else failures.unsaved_result
     if failures.nan_parameter:
-        reason = lifecycle.describe_nan_weights(failures.nan_parameter)
-        return JobFinished(run=run, outcome="failed", reason=reason, step=status.committed)
-    if failures.unsaved_result and not (status.stopping or fatal):
-        return JobFinished(run=run, outcome="failed", reason=failures.unsaved_result, step=status.committed)
+        bad_result = lifecycle.describe_nan_weights(failures.nan_parameter)
+    if bad_result is not None:
+        return JobFinished(run=run, outcome="failed", reason=bad_result, step=status.committed)
     signaled = code > 128  # A stop signal made the agent exit without a grace period.
     # In restart mode, only the membership service knows if all ranks finished.
     if not fatal and (signaled or (code == 0 and status.mode != "ring")):

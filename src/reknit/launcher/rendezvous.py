@@ -26,7 +26,7 @@ from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, stored_secret
-from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized, UsageError
+from reknit.runtime.errors import RendezvousTimeout, Unauthorized, UsageError
 
 from . import output
 from .control_plane import ControlPlane
@@ -150,7 +150,7 @@ async def _wait_for_broker(at: Rendezvous, job: str) -> str:
     while not (found := await _job_at(at)) or job not in ("", found):
         state = f"it serves job {found!r}, not {job!r}" if found else "it is not running yet"
         if time.monotonic() > deadline:
-            raise ControlPlaneUnreachable(
+            raise RendezvousTimeout(
                 f"timed out after {at.timeout:g} s waiting for the broker at {at}: {state}",
                 hint=f"run the same command on {at.host}. If that machine does not recognize the address as its own, "
                 "add --rdzv-conf is_host=1 there",

@@ -38,7 +38,7 @@ class Tasks:
         await asyncio.gather(*self._running, return_exceptions=True)
 
 
-async def readable(connection: socket.socket) -> None:
+async def readable(connection: socket.socket | int) -> None:
     """Wait until a socket has data or a new connection, or has been closed by its peer."""
     loop = asyncio.get_running_loop()
     event = asyncio.Event()

@@ -77,6 +77,12 @@ None of these is an error of the script, so a restart may succeed.
 """
 
 
+class RendezvousTimeout(ControlPlaneUnreachable):
+    """The rendezvous node did not start the broker within `join_timeout` seconds."""
+
+    exit_code = MISSING_NODES_EXIT_CODE
+
+
 class Unauthorized(ControlPlaneUnreachable):
     """The broker or the job rejected the credentials. This error is never retried."""
 

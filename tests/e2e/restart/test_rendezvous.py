@@ -150,7 +150,7 @@ def test_node_beyond_maximum_replaces_a_node_that_leaves(sandbox: Sandbox, port:
 
 def test_node_gives_up_when_broker_is_absent_for_join_timeout(sandbox: Sandbox, port: int) -> None:
     node = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0,join_timeout=0.1")
-    assert node.wait() == 75
+    assert node.wait() == 69
     assert f":{port}" in node.shown
 
 
@@ -160,7 +160,7 @@ def test_node_fails_when_host_does_not_return(sandbox: Sandbox, port: int) -> No
     other = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0,join_timeout=2", home="-b")
     other.until("of 2 gate")
     host.signal(signal.SIGKILL)
-    assert other.wait(120) == 1, other.shown
+    assert other.wait(120) == 69, other.shown
     assert f":{port}" in "\n".join(other.err[-5:]), other.shown
 
 

@@ -281,3 +281,26 @@ def test_request_for_later_step_is_superseded_when_all_workers_leave() -> None:
     harness.publish(steps(0, 10), *(leaving(worker) for worker in "abc"))
     assert [(r.at_step, r.final) for r in harness.requests()] == [(20, False), (11, True)]
     assert harness.failures()[0].superseded
+
+
+@pytest.mark.parametrize(("seconds", "is_canceled"), [(3, False), (20, True), (40, False)])
+def test_periodic_checkpoint_is_canceled_when_exactly_one_fits_into_grace(seconds: int, is_canceled: bool) -> None:
+    harness = service()
+    harness.publish(steps(0, 19), written("r1-1", 0, "b"))
+    harness.tick(seconds)
+    harness.commit("r1-1")
+    harness.publish(steps(20, 39), written("r1-2", 0, "b", 40), steps(40, 45))
+    harness.publish(*(WorkerLeaving(worker=worker, incarnation=1, grace=30.0) for worker in "abc"))
+    harness.tick(1)
+    assert [failure.superseded for failure in harness.failures()] == [True] * is_canceled
+    assert harness.requests()[-1].final == is_canceled
+
+
+def test_failed_attempt_does_not_delay_next_final_checkpoint() -> None:
+    harness = service(checkpoint_every_steps=0)
+    first, second = (last_checkpoint_id("r1", 20, 1, attempt) for attempt in range(2))
+    harness.publish(CheckpointFailed(checkpoint=first, reason="EIO", worker="a"), written(first, 0, "b"))
+    harness.publish(written(second, 0, "b"))
+    harness.tick(200, every=10)  # A periodic checkpoint would time out.
+    harness.write_all(second)
+    assert [manifest.checkpoint for manifest in harness.commits()] == [second]

@@ -27,6 +27,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
+from reknit.runtime.errors import MISSING_NODES_EXIT_CODE
 
 from . import exits, health, membership, ranks, resize, saving, shutdown
 from .devices import lease_device
@@ -145,8 +146,8 @@ def _on_event(state: State, trigger: EventReceived) -> Decision:  # noqa: PLR091
             return membership.on_targets(state, event, trigger.now)
         case NodeQuarantined() as event:
             return membership.on_quarantined(state, event, trigger.ahead, trigger.now)
-        case JobStopRequested(reason=reason, at_once=at_once) if state.submitted or trigger.seq > state.joined:
-            return _stop(state, reason, at_once, trigger.now)
+        case JobStopRequested() as event if state.submitted or trigger.seq > state.joined:
+            return _stop(state, event, trigger.now)
         case event if trigger.seq > state.joined:
             return _on_event_since_joining(state, event, trigger.now)
     return Decision(state)
@@ -191,9 +192,11 @@ def _on_worker_event(state: State, event: WorkerFailed | WorkerFinished | Worker
     return Decision(state.with_record(record))
 
 
-def _stop(state: State, reason: str, at_once: bool, now: float) -> Decision:
-    why = "the run was stopped" + (f": {reason}" if reason else "")
-    if at_once:
+def _stop(state: State, request: JobStopRequested, now: float) -> Decision:
+    why = "the run was stopped" + (f": {request.reason}" if request.reason else "")
+    if request.missing_nodes:
+        state = replace(state, code=MISSING_NODES_EXIT_CODE)
+    if request.at_once:
         return shutdown.leave_immediately(saving.discard(state), now, why, state.code)
     return Decision(state) if state.mode in {"draining", "failing"} else shutdown.leave(state, now, why)
 
@@ -281,7 +284,7 @@ def _on_tick(state: State, trigger: Ticked) -> Decision:
             decision = decision.then(*_report_stuck(state.node, record, notice.state, notice.seconds, trigger.now))
     for rule in (membership.replace_evicted, shutdown.enforce_deadlines):
         decision = rule(decision.state, trigger.now).onto(decision.do)
-    return decision
+    return shutdown.leave_if_stalled(decision.state, trigger).onto(decision.do)
 
 
 def _report_stuck(node: str, record: WorkerRecord, state: str, seconds: float, now: float) -> tuple[Action, ...]:

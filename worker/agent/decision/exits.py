@@ -42,19 +42,21 @@ def backoff_seconds(failures: int) -> float:
 
 
 def after_exit(
-    code: int, *, registered: bool, ever_registered: bool, failures: int, seconds_alive: float
+    code: int, *, registered: bool, ever_registered: bool, failures: int, seconds_alive: float, paused: bool = False
 ) -> RestartDecision:
     """Decide whether and when to restart a worker process that exited unexpectedly.
 
     `code` is the exit status, or the negated signal number. `registered` refers to this process, and `ever_registered`
-    to any process with the same worker ID.
+    to any process with the same worker ID. `paused` means that no worker of the job is training.
     """
     if code == 0:
         return RestartDecision("done", 0.0, 0, "its script exited")
     count = 1 if registered and seconds_alive >= BACKOFF_RESET_SECONDS else failures + 1
-    if code > 0 and code not in EXTERNAL_EXIT_CODES and not ever_registered:
+    is_script_error = code > 0 and code not in EXTERNAL_EXIT_CODES
+    if is_script_error and not ever_registered:
         return RestartDecision("given_up", 0.0, count, "not restarting it, because it failed before joining the job")
-    if not registered and count >= UNREGISTERED_LIMIT:
+    may_be_outage = is_script_error and paused  # The membership service decides for how long the job retries.
+    if not registered and count >= UNREGISTERED_LIMIT and not may_be_outage:
         return RestartDecision(
             "given_up",
             0.0,
@@ -210,6 +212,7 @@ def _restart(state: State, record: WorkerRecord, trigger: Exited, what: str) -> 
         ever_registered=record.ever_registered or record.leasing,
         failures=record.failures,
         seconds_alive=trigger.now - record.forked_at,
+        paused=not state.training,
     )
     message = Report(f"{what}; {after.reason}")
     if after.verdict == "again":

@@ -63,7 +63,7 @@ def reconcile(state: State, now: float) -> Decision:
     if now >= _deadline(state, since):
         message = Report(f"failed to save the latest snapshot within {now - since:.0f} s")
         return Decision(discard(state), (message,) if saving.is_running else ())
-    has_ranks = any(record.living and record.rank >= 0 for record in state.records)
+    has_ranks = any(record.living and (record.rank >= 0 or record.registered) for record in state.records)
     step_may_end = now < since + saver_delay(state.grace, saving.checkpoint_seconds)
     waits_for_ranks = has_ranks and (step_may_end or saving.ranks_are_saving)
     if saving.is_running or waits_for_ranks:

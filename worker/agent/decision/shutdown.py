@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from reknit.events import AgentLeft, JobFinished
+from reknit.runtime.errors import MISSING_NODES_EXIT_CODE
 
-from .state import Decision, End, Kill, Post, Report, RequestExit, State, WorkerRecord
+from . import saving
+from .state import Decision, End, Kill, Post, Report, RequestExit, State, Ticked, WorkerRecord
 
 REAP_SECONDS = 120.0
 """Seconds after SIGKILL before a process is considered stuck in the kernel. Releasing a GPU can take a minute."""
@@ -54,6 +56,23 @@ def leave(state: State, now: float, why: str) -> Decision:
     return request_exit_all(state, now, state.grace, why).onto((Report(f"{state.node} is leaving: {why}"),))
 
 
+def leave_if_stalled(state: State, tick: Ticked) -> Decision:
+    """Drain a node in ring mode that has had no broker and has completed no step for `join_timeout` seconds."""
+    is_limited = state.training_mode == "ring" and state.mode == "running" and state.join_timeout > 0
+    if not is_limited:
+        return Decision(state)
+    if tick.connected or tick.ring_step is None:
+        return Decision(replace(state, stalled_since=None))
+    since = state.stalled_since
+    if since is None or tick.ring_step > state.ring_step:
+        since = tick.now
+    state = replace(state, stalled_since=since, ring_step=tick.ring_step)
+    if tick.now - since < state.join_timeout:
+        return Decision(state)
+    why = f"the broker was unreachable and no step was completed for {state.join_timeout:g} s"
+    return leave(replace(state, code=MISSING_NODES_EXIT_CODE), tick.now, why)
+
+
 def leave_immediately(state: State, now: float, why: str, code: int) -> Decision:
     """Kill all workers of the node, and then exit with `code`."""
     state = replace(state, mode="draining", why=why, code=code, skip_grace=True)
@@ -74,6 +93,7 @@ def finish(state: State, event: JobFinished, now: float) -> Decision:
     failed_at_end = event.outcome == "failed" and not training and any(record.finished for record in state.records)
     if event.outcome == "completed" or failed_at_end:
         why = f"the run failed: {event.reason}" if failed_at_end else "the run completed"
+        state = saving.discard(state)  # The workers have already saved the final state, or have failed to.
         decision = Decision(replace(state, mode="finishing", why=why, code=1 if failed_at_end else state.code))
         for record in state.records:
             # A worker that is not a member would wait for admission forever.

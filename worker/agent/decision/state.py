@@ -112,7 +112,7 @@ class Health:
 
 @dataclass(frozen=True, slots=True)
 class Saving:
-    """What an agent knows about the snapshot that must be saved before it exits in restart mode. See `saving.py`."""
+    """What an agent knows about the snapshot that must be saved before it exits. See `saving.py`."""
 
     may_be_unsaved: bool = False  # The snapshots may have changed since the latest `SaveSnapshot`.
     is_running: bool = False  # That action has not ended yet.
@@ -156,6 +156,9 @@ class State:
     linger_until: float | None = None  # Monotonic time until which an agent without workers waits for the run to end.
     stop_signal: int = signal.SIGTERM  # The signal with which ranks are asked to stop.
     training_mode: events.Mode = "ring"
+    join_timeout: float = 0.0  # Ring mode: seconds without a broker and without a step; 0 means no limit.
+    ring_step: int = 0  # Ring mode: the number of committed steps at the latest tick without a broker.
+    stalled_since: float | None = None  # Ring mode: since when there has been neither a broker nor a step.
     # The remaining fields are only used in restart mode. See `ranks.py`.
     node_rank: int = -1
     allow_remote: bool = True  # torch's unauthenticated connections may span hosts.
@@ -367,6 +370,8 @@ class Ticked:
 
     now: float
     samples: Mapping[str, ProcessSample]
+    connected: bool = True  # Whether the broker is reachable.
+    ring_step: int | None = None  # The number of steps that the local ring workers have committed, if it is known.
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,7 +38,7 @@ class LeaveCheckpoint:
         self.saved = 0  # The number of steps in the latest checkpoint that is known to be on disk.
         self.failed = False  # The checkpoint that this worker waits for cannot be written.
         self._policy = policy
-        self._grace = policy.grace
+        self.grace = policy.grace
         self._leave_step = -1
         self._leave_time = 0.0
         self._requested = self._final = ""
@@ -105,7 +105,7 @@ class LeaveCheckpoint:
 
     def is_urgent(self, now: float) -> bool:
         """Return whether this leaving worker's grace period is too short to keep waiting for joining workers."""
-        deadline = self._leave_time + _AGREEMENT_SHARE * self._grace
+        deadline = self._leave_time + _AGREEMENT_SHARE * self.grace
         return self._policy.enabled and self._leave_step >= 0 and now >= deadline
 
     def remaining(self, now: float) -> float:
@@ -113,7 +113,7 @@ class LeaveCheckpoint:
         if not self._policy.enabled or self._progressed_at is None:
             return 0.0
         if self._leave_step >= 0:
-            deadline = self._leave_time + _WRITE_SHARE * self._grace
+            deadline = self._leave_time + _WRITE_SHARE * self.grace
         elif self._policy.uploads:
             deadline = self._progressed_at + FINAL_UPLOAD_TIMEOUT
         else:
@@ -122,7 +122,7 @@ class LeaveCheckpoint:
 
     def _waits(self, now: float, share: float) -> bool:
         leaving = self._policy.enabled and self._leave_step >= 0
-        return leaving and not self.failed and now < self._leave_time + share * self._grace
+        return leaving and not self.failed and now < self._leave_time + share * self.grace
 
 
 class OfflineSchedule:

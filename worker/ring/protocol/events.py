@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, CheckpointWritten, CheckpointRestored, WorldChanged
+from reknit.events import (
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointRequested,
+    CheckpointRestored,
+    CheckpointWritten,
+    WorldChanged,
+)
 from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.runtime.large_buffers import Buffer

@@ -69,7 +69,13 @@ class Leaving:
             self.exit_reason = event.reason
         worker, incarnation = self._log.worker, self._membership.incarnation
         self._output.publish(
-            WorkerLeaving(worker=worker, incarnation=incarnation, reason=event.reason, unsaved=self._is_unsaved())
+            WorkerLeaving(
+                worker=worker,
+                incarnation=incarnation,
+                reason=event.reason,
+                grace=self._checkpoint.grace,
+                unsaved=self._is_unsaved(),
+            )
         )
 
     def on_stop_requested(self, event: ev.StopRequested) -> None:

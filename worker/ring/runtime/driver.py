@@ -25,7 +25,7 @@ from reknit.links.connect_neighbors import MembershipChangedError
 from reknit.runtime.errors import RefusedByJob
 from reknit.runtime.large_buffers import Buffer
 from reknit.sampling.sample_order import SampleSchedule
-from reknit.worker.process.liveness_lock import note_generation
+from reknit.worker.process.liveness_lock import note_generation, note_step
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.shared_buffers import SharedBuffers
@@ -278,6 +278,7 @@ class RingDriver:
                 case op.ReleaseResult(result):
                     self.pool.release(result)
                 case op.Commit(result, publish):
+                    note_step(result.commit.step + 1)
                     self.network.stream_result(result)
                     self.ledger.mark_stored(result.commit.decision.ledger)
                     self.ledger.add(Record(result.commit, self._loss_of(result)), publish=publish)

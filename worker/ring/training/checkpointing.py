@@ -44,6 +44,7 @@ from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.storage import StoragePath, is_address
 from reknit.checkpoint.tensor_layout import chunk_count, chunk_span
+from reknit.config.child_process_env import RunContext
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -51,6 +52,7 @@ from reknit.events import (
     CheckpointWritten,
     Event,
     Range,
+    Terms,
 )
 from reknit.runtime import _torch_compat, log
 from reknit.runtime.errors import CheckpointError, StateError, StoreUnreachable
@@ -60,6 +62,7 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.checkpoint_timing import FINAL_RETRY_PAUSES
 from reknit.worker.ring.protocol.tasks import StateCopy
 from reknit.worker.ring.runtime.driver import RingDriver
+from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.snapshots.buffers import Snapshot
 
@@ -71,6 +74,7 @@ from .tracked import Tracked
 
 STANDBY_WRITERS = 2
 """The number of workers, besides the first, that report a checkpoint even if they write none of its files."""
+_MAX_ABANDONED = 2  # Each cancelled checkpoint keeps its copy of the state for as long as the storage hangs.
 _UNCONFIRMED = "the workers that were writing it did not confirm it"
 _Versions = tuple[dict[int, int], dict[int, int]]
 """The version counters of the parameters and of the buffers, by tensor ID."""
@@ -126,23 +130,23 @@ class Checkpointer:
         self._export_ledger = export_ledger
         self._versions: _Versions = {}, {}
         self._changes_weights_early = False  # Whether the script modifies weights before its micro-batch loop.
-        self._writer = (
-            Writer(
-                context.worker,
-                job=context.job,
-                checkpoint_dir=context.checkpoint_dir,
-                keep=context.checkpoint_keep,
-                upload_limit=context.upload_limit * 2**20 / max(1, context.nproc_per_node),
-                post=self._post,
-                finite=self._is_finite,
-            )
-            if context.checkpoint_dir
-            else None
-        )
+        self._writer = self._create_writer() if context.checkpoint_dir else None
         self._warm = False
         self._scheduled: tuple[str, Committed] | None = None
         self.checkpoint_id = ""
         self._agreed_id = ""  # The latest checkpoint that the ring agreed on.
+
+    def _create_writer(self) -> Writer:
+        context = self._driver.context
+        return Writer(
+            context.worker,
+            job=context.job,
+            checkpoint_dir=context.checkpoint_dir,
+            keep=context.checkpoint_keep,
+            upload_limit=context.upload_limit * 2**20 / max(1, context.nproc_per_node),
+            post=self._post,
+            finite=self._is_finite,
+        )
 
     def on_event(self, event: Event) -> None:
         """Handle an event of the checkpoint service. This runs on the bus thread."""
@@ -310,7 +314,7 @@ class Checkpointer:
         offline = is_offline_checkpoint(checkpoint)
         if offline:
             writers = writers[:1]
-        if self._worker not in writers:
+        if self._worker not in writers or not self._prepare_writer(checkpoint, step):
             return
         if offline:
             self._offline.started(checkpoint)
@@ -322,6 +326,18 @@ class Checkpointer:
             script = self._export_script()
             self.stall_seconds = time.thread_time() - cpu_start
             future.add_done_callback(lambda done: self._write(done, checkpoint, writers, script))
+
+    def _prepare_writer(self, checkpoint: str, step: int) -> bool:
+        """Handle cancelled checkpoints that block the writer, and return whether a new one may start."""
+        assert self._writer is not None
+        abandoned = self._writer.count_abandoned()
+        if abandoned and step == self._driver.state.total:  # The final checkpoint must not wait for those files.
+            self._writer.close(0.0)
+            self._writer = self._create_writer()
+        elif abandoned >= _MAX_ABANDONED and not is_offline_checkpoint(checkpoint):
+            self._fail(checkpoint, step, f"earlier writes to {self._driver.context.checkpoint_dir} are still blocked")
+            return False
+        return True
 
     def copy_for_joining_workers(self, step: int, chain: int) -> None:
         """Copy the state before ``step`` for all joining workers that wait for it."""
@@ -547,10 +563,9 @@ class OfflineCommitter:
     def _commit(self, files: dict[int, CheckpointWritten]) -> None:
         driver, context = self._driver, self._driver.context
         root = storage_path(context.checkpoint_dir)
-        listed = list_manifests(root, context.job)
-        lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
-        parent = next((item.manifest for item in lineage if item.manifest is not None), None)
-        manifest = commit(root, self._draft(files, parent), self._event_log())
+        parent = latest_manifest(root, context)
+        draft = draft_offline(files, parent, context=context, terms=driver.terms, ledger=driver.ledger, done=self._done)
+        manifest = commit(root, draft, self._event_log())
         print_notice(
             f"checkpoint of step {manifest.step} written without the broker: {root / context.job / manifest.directory}"
         )
@@ -561,35 +576,6 @@ class OfflineCommitter:
             self._apply_retention(root)
         except _STORAGE_ERRORS as error:
             _log.warning("failed to delete old checkpoints; will retry after the next checkpoint", reason=str(error))
-
-    def _draft(self, files: dict[int, CheckpointWritten], parent: Manifest | None) -> Manifest:
-        context, terms, index = self._driver.context, self._driver.terms, files[INDEX_NUMBER]
-        stored = {
-            number: StoredFile(number=number, file=file.file, bytes=file.bytes, hash=file.hash, worker=file.worker)
-            for number, file in files.items()
-        }
-        return draft_manifest(
-            [stored[number] for number in file_numbers(index.chunks)],
-            checkpoint=index.checkpoint,
-            job=context.job,
-            run=context.run,
-            step=index.step,
-            terms=terms,
-            generation=index.generation,
-            chain=index.chain,
-            verified_steps=self._verified_steps(index.step, parent),
-            parent=parent.checkpoint if parent is not None else "",
-            workers=0,
-            finite=index.finite,
-        )
-
-    def _verified_steps(self, step: int, parent: Manifest | None) -> int:
-        """Extend the verified steps of the previous checkpoint with the records that this worker cannot publish."""
-        driver = self._driver
-        first, verified = (parent.step, parent.verified_steps_for(driver.terms)) if parent is not None else (0, 0)
-        if self._done > first:
-            return 0
-        return step if verified == first and driver.ledger.covers(first, step) else min(verified, step)
 
     def _apply_retention(self, root: StoragePath) -> None:
         context = self._driver.context
@@ -612,3 +598,49 @@ class OfflineCommitter:
     def _finish(self, checkpoint: str) -> None:
         self._files.pop(checkpoint, None)
         self._driver.send(ev.OfflineCheckpointEnded(checkpoint))
+
+
+def latest_manifest(root: StoragePath, context: RunContext) -> Manifest | None:
+    """Return the latest checkpoint in the lineage of a run."""
+    listed = list_manifests(root, context.job)
+    lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
+    return next((item.manifest for item in lineage if item.manifest is not None), None)
+
+
+def draft_offline(
+    files: dict[int, CheckpointWritten],
+    parent: Manifest | None,
+    *,
+    context: RunContext,
+    terms: Terms | None,
+    ledger: LedgerQueue,
+    done: int,
+) -> Manifest:
+    """Return the manifest of a checkpoint that one process has written without the checkpoint service."""
+    index = files[INDEX_NUMBER]
+    stored = [
+        StoredFile(number=number, file=file.file, bytes=file.bytes, hash=file.hash, worker=file.worker)
+        for number, file in files.items()
+    ]
+    return draft_manifest(
+        stored,
+        checkpoint=index.checkpoint,
+        job=context.job,
+        run=context.run,
+        step=index.step,
+        terms=terms,
+        generation=index.generation,
+        chain=index.chain,
+        verified_steps=_verified_steps(index.step, parent, terms, ledger, done),
+        parent=parent.checkpoint if parent is not None else "",
+        workers=0,
+        finite=index.finite,
+    )
+
+
+def _verified_steps(step: int, parent: Manifest | None, terms: Terms | None, ledger: LedgerQueue, done: int) -> int:
+    """Extend the verified steps of the previous checkpoint with the records that were not published."""
+    first, verified = (parent.step, parent.verified_steps_for(terms)) if parent is not None else (0, 0)
+    if done > first:
+        return 0
+    return step if verified == first and ledger.covers(first, step) else min(verified, step)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -94,10 +94,17 @@ class MemoryFile(SnapshotMemory):
         Raises:
             StateError: If the snapshot is missing or corrupted.
         """
+        return self._read(self._file.allocate)
+
+    def read_copy(self) -> tuple[RingHeader, memoryview, bytes]:
+        """Like `read`, but without modifying the file, and safe while a worker is taking snapshots."""
+        return self._read(lambda size: np.fromfile(f"/proc/self/fd/{self._fd}", np.uint8, size, offset=DATA))
+
+    def _read(self, load: Callable[[int], npt.NDArray[np.uint8]]) -> tuple[RingHeader, memoryview, bytes]:
         sealed = self.sealed()
         if sealed is None:
             raise StateError("the node's memory contains no snapshot")
-        data = self._file.allocate(sealed.size)
+        data = load(sealed.size)
         rest = os.pread(self._fd, sealed.rest, DATA + sealed.size)
         if _hash(data, rest) != sealed.hash:
             raise StateError(f"the snapshot of step {sealed.step} in the node's memory is corrupted")

@@ -15,8 +15,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint import restore
+from reknit.checkpoint.deadline import list_within
 from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.restore import Restored
 from reknit.events import CheckpointRestored
@@ -35,7 +35,7 @@ from .flat_buffer import FlatLayout
 from .memory_snapshots import MemorySnapshots
 from .tracked import Tracked
 
-_STORE_TIMEOUT = 3.0  # Seconds to wait for an object store while other workers may have the state.
+_STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other workers may have the state.
 _RETRY_PAUSE = 10.0  # Seconds between attempts to download a checkpoint.
 _log = log.get("checkpoint")
 
@@ -81,7 +81,7 @@ class Restorer:
     def restorable_step(self) -> int:
         """Return the step of the latest saved state that this worker can restore, or -1 if there is none.
 
-        If the object store is unreachable, the result is at least 0. The run then waits for the store instead of
+        If the storage is unavailable, the result is at least 0. The run then waits for the storage instead of
         starting from scratch.
         """
         try:
@@ -104,7 +104,7 @@ class Restorer:
         context = self._driver.context
         if not context.checkpoint_dir:
             return None
-        listed = list_checkpoints(context.checkpoint_dir, context.job, timeout=_STORE_TIMEOUT)
+        listed = list_within(context.checkpoint_dir, context.job, timeout=_STORE_TIMEOUT)
         lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
         return next((item.manifest for item in lineage if item.manifest is not None), None)
 

@@ -167,6 +167,11 @@ class Writer:
             self._requests = remaining
             self._condition.notify_all()
 
+    def count_abandoned(self) -> int:
+        """Return the number of cancelled checkpoints that still occupy this writer, because a file operation blocks."""
+        with self._condition:
+            return len(self._cancelled.intersection(self._queued))
+
     def close(self, timeout: float) -> bool:
         """Finish writing all verified checkpoints, and stop the writer thread. Returns False on timeout."""
         if self._thread is None:

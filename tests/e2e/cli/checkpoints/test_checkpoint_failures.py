@@ -67,7 +67,7 @@ def test_training_continues_and_each_failure_is_reported_once(module_sandbox: Sa
     replace_with_file(sandbox.directory / "mount/saved")
 
     def reports() -> int:
-        return sum("File exists" in line for line in run.err)
+        return sum("File exists" in line and "snapshot" not in line for line in run.err)
 
     poll(lambda: reports() >= 2, "two failed checkpoints")
     poll(lambda: any(e["alert"] == "checkpoint-failed" for e in events(sandbox, "t", "monitor.alert")), "the alert")

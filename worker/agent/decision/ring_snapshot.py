@@ -1,0 +1,59 @@
+"""Decides whether a leaving agent in ring mode must write its node's snapshot as a checkpoint.
+
+The workers save at a step boundary. They cannot if they are evaluating, hang, or have already exited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+
+from reknit.events import CheckpointCommitted, CheckpointRestored, Event, WorkerHeartbeat, WorldChanged
+
+_RECENT_STEP = 2.0  # Seconds after a step for which the agent expects the workers to reach another step boundary.
+
+
+@dataclass(frozen=True, slots=True)
+class SavedState:
+    """What an agent knows about the checkpoints of its run, and about its workers' ability to take one."""
+
+    step: int = 0  # The number of steps in the latest checkpoint.
+    restored: CheckpointRestored | None = None  # The latest restore, which can invalidate a snapshot.
+    done: int = 0  # The number of steps in a state that the script has loaded itself.
+    committed: int = 0
+    committed_at: float | None = None
+    finishing: frozenset[str] = frozenset()  # The workers that have left the training loop.
+
+
+def observe(saved: SavedState, event: Event, run: str) -> SavedState:
+    """Return the state after the next event of the job."""
+    match event:
+        case CheckpointCommitted() if event.checkpoint.rpartition("-")[0] == run:
+            return replace(saved, step=event.step)
+        case CheckpointRestored(memory=True) if event.run == run:
+            return replace(saved, restored=event)
+        case CheckpointRestored() if event.run == run:
+            return replace(saved, step=event.step, restored=event, done=saved.done if event.checkpoint else event.step)
+    return saved
+
+
+def would_lose_steps(saved: SavedState, snapshot_step: int, world: WorldChanged, node: str) -> bool:
+    """Return whether the node's snapshot has steps that are neither saved nor handed over to other nodes."""
+    nodes = {member.node for member in world.members}
+    is_handed_over = bool(nodes) and node not in nodes
+    return snapshot_step > saved.step and not is_handed_over
+
+
+def note_heartbeat(saved: SavedState, heartbeat: WorkerHeartbeat, now: float) -> SavedState:
+    """Return the state after a heartbeat of a local worker."""
+    if heartbeat.committed > saved.committed:
+        saved = replace(saved, committed=heartbeat.committed, committed_at=now)
+    if heartbeat.phase == "finish":
+        return replace(saved, finishing=saved.finishing | {heartbeat.worker})
+    return replace(saved, finishing=saved.finishing - {heartbeat.worker})
+
+
+def are_workers_saving(saved: SavedState, workers: Collection[str], now: float) -> bool:
+    """Return whether the workers can save by themselves, so that a saver would only compete for the storage."""
+    are_training = saved.committed_at is not None and now - saved.committed_at < _RECENT_STEP
+    return are_training or saved.finishing.issuperset(workers)
