@@ -55,6 +55,8 @@ def test_blocked_operation_fails_when_the_context_ends(tmp_path: Path) -> None:
 
 
 def test_failing_file_system_cannot_be_listed(storage: FaultyFileSystem) -> None:
+    (storage.backing / "file").touch()
+    assert [file.name for file in storage.outside_path.iterdir()] == ["file"]
     storage.fail()
     with pytest.raises(OSError, match=os.strerror(errno.EIO)):
         list(storage.outside_path.iterdir())

@@ -18,6 +18,7 @@ class Outcome:
             its latest checkpoint.
         pause_seconds: The longest time from one step until the next, or None if training did not resume.
         trained_meanwhile: Whether the job completed a step in the last seconds of the disturbance.
+        exited: Whether so many launchers had exited that the job could never train again.
         exit_codes: The exit code of each node's launcher, or None for one that was still running.
     """
 
@@ -26,6 +27,7 @@ class Outcome:
     steps_lost: int
     pause_seconds: float | None = None
     trained_meanwhile: bool = False
+    exited: bool = False
     exit_codes: tuple[int | None, ...] = ()
 
     @property
@@ -94,9 +96,7 @@ def describe(outcome: Outcome | None) -> str:
         return "not measured"
     lost = f"{_count(outcome.steps_lost, 'step')} lost"
     if not outcome.survived:
-        # A negative code means that the benchmark has killed the launcher.
-        has_exited = any(code is not None and code >= 0 for code in outcome.exit_codes)
-        return f"{'exits' if has_exited else 'hangs'}, {lost}"
+        return f"{'exits' if outcome.exited else 'hangs'}, {lost}"
     pause = f"pause {outcome.pause_seconds:.0f} s"
     if outcome.restarts == 0:
         return f"continues, {pause}"

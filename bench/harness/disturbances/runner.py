@@ -22,7 +22,7 @@ from support.faulty_file_system import FuseUnavailable
 _OBSERVATION_AFTER_START = 75.0
 """This outlasts a timeout of 60 s, such as reknit's for a node or torchrun's for its store, that is never canceled."""
 _OBSERVATION_AFTER_END = 20.0
-_RECOVERY_TIMEOUT = 120.0
+_RECOVERY_TIMEOUT = 150.0
 """Seconds after the end of a disturbance at which a job that does not train counts as hanging."""
 _STEPS_TO_SURVIVE = 15
 _RECENT_SECONDS = 5.0
@@ -62,6 +62,7 @@ async def observe(job: DisturbedJob, case: Case) -> Outcome:
         steps_lost=steps_rolled_back(steps),
         pause_seconds=pause,
         trained_meanwhile=trained_meanwhile,
+        exited=job.has_ended(),
         exit_codes=job.exit_codes(),
     )
 

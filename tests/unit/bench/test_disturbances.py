@@ -13,7 +13,7 @@ from harness.disturbances.results import Outcome, Row, Target, describe, misses,
 
 SCRIPT = Path(__file__).parents[3] / "bench" / "disturbances.py"
 CONTINUED = Outcome(survived=True, restarts=0, steps_lost=0, pause_seconds=6.6, exit_codes=(None, None))
-EXITED = Outcome(survived=False, restarts=0, steps_lost=0, exit_codes=(1, 1))
+EXITED = Outcome(survived=False, restarts=0, steps_lost=0, exited=True, exit_codes=(1, 1))
 HUNG = Outcome(survived=False, restarts=0, steps_lost=25, exit_codes=(None, -9))
 
 
