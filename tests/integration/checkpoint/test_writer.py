@@ -206,7 +206,18 @@ def test_callback_exception_affects_only_one_checkpoint(tmp_path: Path) -> None:
     writer.write(snapshot(1), "a", (0,))
     writer.write(snapshot(2), "b", (0,))
     assert writer.close(30)
-    assert events == ["a", "b"]
+    assert events == ["a", "a", "b"]  # The second report is the failure.
+
+
+def test_unexpected_error_fails_checkpoint(tmp_path: Path) -> None:
+    def finite(_snapshot: object) -> bool:
+        raise MemoryError
+
+    events: list[CheckpointWritten | CheckpointFailed] = []
+    writer = Writer("w", job=JOB, checkpoint_dir=tmp_path, post=events.append, finite=finite)
+    writer.write(snapshot(1), "a", (0,))
+    assert writer.close(30)
+    assert [type(event) for event in events] == [CheckpointFailed]
 
 
 # ------------------------------------------------------------------------------------------------- durable files

@@ -195,7 +195,9 @@ class Writer:
             except _Cancelled:
                 _log.debug("checkpoint was cancelled during the write", checkpoint=request.checkpoint)
             except Exception as error:  # noqa: BLE001 - a failing callback must not prevent later checkpoints
-                _log.error("failed to report the checkpoint", checkpoint=request.checkpoint, exc_info=error)
+                _log.error("failed to write or report the checkpoint", checkpoint=request.checkpoint, exc_info=error)
+                with contextlib.suppress(Exception):  # Without a report, later checkpoints would wait for this one.
+                    self._fail(request, f"{self._worker}: {error!r}")
             finally:
                 with self._condition:
                     self._queued.remove(request.checkpoint)
