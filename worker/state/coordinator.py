@@ -89,7 +89,9 @@ class Coordinator:
         self._generation, self._snapshot_count = attached.generation, 0
         self._memory = MemorySnapshots(self.group, agent, attached, self._context)
         agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
-        self._checkpoints = Checkpoints(self.group, agent, self._context, attached.event_log)
+        self._checkpoints = Checkpoints(
+            self.group, agent, self._context, attached.event_log, announced=attached.latest_checkpoint
+        )
         self._announced_checkpoint = attached.latest_checkpoint
         agent_channel.exit_handlers.append(self._checkpoints.wait_before_exit)
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = self._next_coordination = 0
@@ -133,7 +135,7 @@ class Coordinator:
         complete = complete_snapshots(self._memory.copies)
         for snapshot in resume_order(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps)):
             # A checkpoint after the end of a loop does not take precedence over the snapshot before its last step.
-            if self._checkpoints.has_newer(complete[max(complete)][0].part, self._announced_checkpoint):
+            if self._checkpoints.has_newer(complete[max(complete)][0].part):
                 break
             part = complete[snapshot][0].part
             if part.is_result and part.planned and part.previous in complete and not self._is_saved(part.step):

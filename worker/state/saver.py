@@ -37,7 +37,9 @@ def save_latest_snapshot(
     """
     group = Group()
     memory = MemorySnapshots(group, agent, attached, context)
-    checkpoints = Checkpoints(group, agent, context, attached.event_log, local_ranks=context.nproc)
+    checkpoints = Checkpoints(
+        group, agent, context, attached.event_log, announced=attached.latest_checkpoint, local_ranks=context.nproc
+    )
     headers = [copies[0].part for copies in complete_snapshots(memory.copies).values()]
     if not headers:
         raise CheckpointError("some of its parts are only on nodes that have left or are unresponsive")
@@ -46,7 +48,7 @@ def save_latest_snapshot(
     headers.sort(key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
     # Unless that is necessary, a checkpoint of the same step suffices.
     outdated = latest if latest.loop_ended else msgspec.structs.replace(latest, step=latest.step - 1)
-    if checkpoints.has_newer(outdated, attached.latest_checkpoint):
+    if checkpoints.has_newer(outdated):
         return
     part, written = _read_first_intact(headers, memory, group, context.node)
     attempt = group.all_gather(secrets.randbits(20), int)[0]

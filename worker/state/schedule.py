@@ -82,7 +82,7 @@ def keeps_waiting(wait: Wait, *, age: float, idle: float, has_stalled: bool) -> 
 
     Args:
         wait: The kind of wait.
-        age: The seconds since the latest checkpoint was started.
+        age: The seconds since the latest checkpoint or commit was started.
         idle: The seconds since any rank last made progress with a checkpoint.
         has_stalled: Whether an earlier wait for the same operation has timed out.
     """

@@ -69,15 +69,25 @@ _log = log.get("checkpoint")
 class Checkpoints:
     """The checkpoints of one run. The methods that find, start or finish a checkpoint are collective.
 
-    ``local_ranks`` is the number of ranks whose parts this process writes.
+    Args:
+        announced: The generation and step of the run's latest checkpoint in the event log.
+        local_ranks: The number of ranks whose parts this process writes.
     """
 
     def __init__(
-        self, group: Group, agent: socket.socket, context: RunContext, event_log: str = "", *, local_ranks: int = 1
+        self,
+        group: Group,
+        agent: socket.socket,
+        context: RunContext,
+        event_log: str = "",
+        *,
+        announced: tuple[int, int] | None = None,
+        local_ranks: int = 1,
     ) -> None:
         self.event_log = event_log
         """The event log on whose behalf rank 0 commits. See :func:`commit`."""
         self._group, self._agent, self._context = group, agent, context
+        self._announced = announced
         # A run that has two event logs can give two checkpoints the same ID, so the files must have different names.
         suffix = f"-{xxhash.xxh32_hexdigest(event_log.encode())[:4]}" if event_log else ""
         self._writer = Writer(
@@ -97,6 +107,7 @@ class Checkpoints:
         self._newest: PendingCheckpoint | None = None
         self._result: PendingCheckpoint | None = None  # The checkpoint after a loop, until the script trains again.
         self._tasks: list[Future[None]] = []  # The commits and retries.
+        self._started_at = time.monotonic()  # When the latest checkpoint or commit was started.
         self._progress_at = time.monotonic()
         self._has_stalled = False
         self._is_unshared = False
@@ -132,13 +143,10 @@ class Checkpoints:
         step, age = self._group.maximum(ours if self._group.rank == 0 else (0, 0.0))
         return int(step), age
 
-    def has_newer(self, part: Part, announced: tuple[int, int] | None = None) -> bool:
+    def has_newer(self, part: Part) -> bool:
         """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale.
 
-        Args:
-            part: A part of the snapshot.
-            announced: The generation and step of the latest checkpoint in the event log. They decide if the storage
-                is unavailable.
+        If the storage is unavailable, the event log decides.
         """
         context = self._context
         position = None
@@ -147,7 +155,7 @@ class Checkpoints:
                 self._listed = self._latest(list_within(context.checkpoint_dir, context.job))
             except StoreUnreachable as error:
                 self._warn(f"the checkpoints are unavailable: {error}")
-                position = announced
+                position = self._announced
             if self._listed is not None and self._listed.run == context.run:
                 position = self._listed.generation, self._listed.step
         newer = position is not None and position > (part.snapshot[0], part.step)
@@ -211,8 +219,10 @@ class Checkpoints:
         checkpoint = rank_checkpoint_id(self._context.run, generation, number, saver)
         count = sum(len(plan.places(one.part.rank)) for one in written) + (self._group.rank == 0)
         pending = PendingCheckpoint(checkpoint, parts, after_failure, evaluation, count)
-        if not self._has_stalled:
-            self._progress_at = time.monotonic()
+        self._started_at = time.monotonic()
+        is_still_stalled = self._has_stalled and self.is_writing()
+        if not is_still_stalled:
+            self._progress_at = self._started_at
         self._queue.append(pending)
         self._newest = pending
         empty = Snapshot(
@@ -268,7 +278,8 @@ class Checkpoints:
         """
         pending = self._queue.pop(0)
         self.cpu_seconds = pending.cpu_seconds
-        self._progress_at = time.monotonic()
+        self._started_at = time.monotonic()
+        self._progress_at = self._started_at
         self._has_stalled = False
         outcomes = self._group.gather(pending.outcome())
         if pending is not self._result:
@@ -279,7 +290,7 @@ class Checkpoints:
         """Wait until all checkpoints have been committed or have failed, and return False if that takes too long."""
         while self._newest is not None:
             now = time.monotonic()
-            ours = self.is_writing(), now - self._newest.start_time, self._progress_at - now
+            ours = self.is_writing(), now - self._started_at, self._progress_at - now
             is_writing, age, negated_idle = self._group.maximum(ours)
             if not is_writing and not self._queue:
                 break
@@ -478,7 +489,8 @@ class Checkpoints:
             except ReknitError as failure:
                 error = f"{failure}; {failure.hint}" if failure.hint else str(failure)
                 spans_nodes = self._group.size > int(os.environ["LOCAL_WORLD_SIZE"])
-                self._is_unshared = isinstance(failure, FileNotVisible) and spans_nodes and not self._parent
+                has_saved_before = bool(self._parent) or self._announced is not None
+                self._is_unshared = isinstance(failure, FileNotVisible) and spans_nodes and not has_saved_before
             except OSError as failure:
                 error = str(failure)
         if error is not None:

@@ -1,0 +1,103 @@
+"""Tests for how long a rank waits for its checkpoints."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from reknit.checkpoint.commit import commit
+from reknit.checkpoint.manifest import Manifest
+from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.worker.process import agent_channel
+from reknit.worker.state.capture import capture
+from reknit.worker.state.checkpoints import rank_checkpoints
+from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
+from reknit.worker.state.group import Group
+from reknit.worker.state.items import Items
+from reknit.worker.state.schedule import OUTAGE_TIMEOUT, STALL_TIMEOUT, Wait
+from reknit.worker.state.snapshots.contents import PartContents
+from reknit.worker.state.snapshots.parts import Part
+from support.checkpoints import JOB, RUN
+
+
+class SlowCommits(Group):
+    """A group of one rank that is also its clock. While commits are blocked, each collective takes a second."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.commits_resume_at = 0.0
+        self._now = time.monotonic()
+        self._advanced = threading.Condition()
+
+    def monotonic(self) -> float:
+        return self._now
+
+    def advance(self, seconds: float) -> None:
+        with self._advanced:
+            self._now += seconds
+            self._advanced.notify_all()
+
+    def maximum(self, values: Sequence[float]) -> list[float]:
+        if self._now < self.commits_resume_at:
+            self.advance(1.0)
+        return super().maximum(values)
+
+    def commit(self, root: Path, draft: Manifest, event_log: str) -> Manifest:
+        with self._advanced:
+            self._advanced.wait_for(lambda: self._now >= self.commits_resume_at)
+        return commit(root, draft, event_log)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SlowCommits:
+    for name, value in {"WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0"}.items():
+        monkeypatch.setenv(name, value)
+    clock = SlowCommits()
+    monkeypatch.setattr(rank_checkpoints, "time", clock)
+    monkeypatch.setattr(rank_checkpoints, "commit", clock.commit)
+    monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.01)
+    return clock
+
+
+@pytest.fixture
+def checkpoints(tmp_path: Path, clock: SlowCommits) -> Iterator[Checkpoints]:
+    context = WorkerContext(
+        endpoint=Endpoint(url=""), job=JOB, run=RUN, node="n", worker="n-0", incarnation=1, checkpoint_dir=str(tmp_path)
+    )
+    agent, rank = agent_channel.pair()
+    with agent, rank:
+        yield Checkpoints(clock, rank, context)
+
+
+def start(checkpoints: Checkpoints, step: int) -> None:
+    values = {"model": torch.nn.Linear(2, 2)}
+    header = Part(step=step, rank=0, world_size=1, snapshot=(1, step))
+    contents = PartContents(capture(Items(values), values), b"", header, Group())
+    written, _ = contents.write(np.zeros(contents.part.size, np.uint8))
+    checkpoints.start([written])
+
+
+def test_long_step_does_not_use_up_the_time_for_the_commit(checkpoints: Checkpoints, clock: SlowCommits) -> None:
+    start(checkpoints, 1)
+    assert checkpoints.is_written_within(None)
+    clock.advance(10 * STALL_TIMEOUT)
+    clock.commits_resume_at = clock.monotonic() + STALL_TIMEOUT / 2
+    assert checkpoints.wait(Wait.BRIEFLY)
+
+
+def test_stall_that_has_ended_does_not_shorten_the_final_save(checkpoints: Checkpoints, clock: SlowCommits) -> None:
+    start(checkpoints, 1)
+    assert checkpoints.is_written_within(None)
+    clock.commits_resume_at = clock.monotonic() + 3 * STALL_TIMEOUT
+    assert not checkpoints.wait(Wait.UNTIL_STALLED)
+    clock.advance(3 * STALL_TIMEOUT)
+    checkpoints.wait_before_exit(0)  # Waits for the commit without a collective.
+    clock.advance(2 * OUTAGE_TIMEOUT)
+    start(checkpoints, 2)
+    assert checkpoints.finish()
