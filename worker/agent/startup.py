@@ -61,7 +61,7 @@ def _run_agent(context: AgentContext) -> int:
 
     telemetry.setup("reknit-agent", instance=context.node, job=context.job, run=context.run, node=context.node)
     try:
-        with log.in_background():
+        with log.non_blocking():
             return asyncio.run(supervise(context, forkserver, display, threads))
     finally:
         forkserver.stop(2.0)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from reknit.runtime import log
+from reknit.runtime.background_writer import resolve
 from reknit.runtime.errors import CheckpointError, StoreUnreachable
 
 from .local_cache import list_checkpoints
@@ -36,14 +37,7 @@ def in_background(work: Callable[[], T]) -> concurrent.futures.Future[T]:
     """Start `work` on a thread that does not keep the process from exiting."""
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
     future.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:  # noqa: BLE001 - The thread that waits for the result raises it.
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="checkpoint-storage", daemon=True).start()
+    threading.Thread(target=resolve, args=(future, work), name="checkpoint-storage", daemon=True).start()
     return future
 
 

@@ -23,6 +23,16 @@ _OPERATION_BYTES = 256  # The approximate memory that a queued operation takes i
 _writers: weakref.WeakSet[BackgroundWriter] = weakref.WeakSet()
 
 
+def resolve(future: Future[T], work: Callable[[], T]) -> None:
+    """Run `work` on this thread, and pass its result or exception to `future`."""
+    try:
+        result = work()
+    except BaseException as error:  # noqa: BLE001 - The thread that waits for the result raises it.
+        future.set_exception(error)
+    else:
+        future.set_result(result)
+
+
 class BackgroundWriter:
     """A thread that runs I/O operations in order. It starts with the first operation.
 
@@ -87,10 +97,7 @@ class BackgroundWriter:
 
         def run() -> None:
             if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(operation())
-                except Exception as error:  # noqa: BLE001 - the caller receives it
-                    future.set_exception(error)
+                resolve(future, operation)
 
         self.submit(run)
         return future

@@ -58,7 +58,7 @@ def setup(service: str, **fields: str) -> None:
 
 
 @contextlib.contextmanager
-def in_background() -> Iterator[None]:
+def non_blocking() -> Iterator[None]:
     """Write records on a thread while the context is active, because stderr may be a file or a pipe that blocks."""
     global _background  # noqa: PLW0603 - a process has one stderr
     writer = BackgroundWriter("log")

@@ -145,7 +145,7 @@ def instance_name(name: str) -> str:
 def run_process(name: str, service: Coroutine[Any, Any, None]) -> None:
     """Run a service as the main coroutine. On a `ReknitError`, print one line to stderr and exit with its code."""
     try:
-        with log.in_background():
+        with log.non_blocking():
             asyncio.run(service)
     except ReknitError as error:
         sys.stderr.write(f"{name}: {error}" + (f" ({error.hint})" if error.hint else "") + "\n")

@@ -26,6 +26,7 @@ from pathlib import Path
 import torch
 
 from reknit.runtime import log
+from reknit.runtime.background_writer import resolve
 from reknit.runtime.errors import StateError
 from reknit.worker.process.accelerator import side_streams
 from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
@@ -131,7 +132,7 @@ class Snapshotter:
                 step, chain, generation, captured.layout, memory, seconds=seconds, first=span.start, digests=digests
             )
 
-        thread = threading.Thread(target=_resolve, args=(future, copy), name=f"snapshot-{step}", daemon=True)
+        thread = threading.Thread(target=resolve, args=(future, copy), name=f"snapshot-{step}", daemon=True)
         self._running.append(thread)
         thread.start()
         return future
@@ -176,15 +177,6 @@ class Snapshotter:
                 self._idle.append(memory)
             else:
                 memory.drop()
-
-
-def _resolve(future: Future[Snapshot], copy: Callable[[], Snapshot]) -> None:
-    try:
-        snapshot = copy()
-    except BaseException as error:  # noqa: BLE001 - the future raises it in the waiting thread
-        future.set_exception(error)
-    else:
-        future.set_result(snapshot)
 
 
 def _clone_volatile(captured: Capture) -> Capture:
