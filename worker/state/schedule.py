@@ -20,7 +20,7 @@ _MAX_COORDINATION_INTERVAL = 200
 STALL_TIMEOUT = 5.0
 """Seconds for which training waits for storage that completes no file."""
 OUTAGE_TIMEOUT = 120.0
-"""Seconds for which ranks that cannot continue without a checkpoint wait for storage that completes no file."""
+"""Seconds for which ranks that cannot continue without a checkpoint wait for storage that makes no progress."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

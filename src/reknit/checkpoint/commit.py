@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -30,11 +31,13 @@ class FileNotVisible(CheckpointError):
     """A file that a worker has written does not exist on the machine that commits the checkpoint."""
 
 
-def commit(root: StoragePath, draft: Manifest, event_log: str = "") -> Manifest:
+def commit(
+    root: StoragePath, draft: Manifest, event_log: str = "", on_checked: Callable[[str], None] = lambda _file: None
+) -> Manifest:
     """Commit a checkpoint whose files are durable by writing its manifest, and return the manifest.
 
     If the checkpoint is already committed, its existing manifest is returned. `event_log` is the caller's
-    `Bus.event_log_id`, if it is known.
+    `Bus.event_log_id`, if it is known. `on_checked` receives the name of each file that has been checked.
 
     Raises:
         CheckpointError: If a file is missing or has the wrong size, or another event log has taken over the job.
@@ -45,7 +48,7 @@ def commit(root: StoragePath, draft: Manifest, event_log: str = "") -> Manifest:
     if (path / MANIFEST).exists():
         with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.
             return make_durable(path, read_manifest(path))
-    _check_files(path, draft)
+    _check_files(path, draft, on_checked)
     committed = [item.manifest for item in list_manifests(root, draft.job) if item.manifest is not None]
     _check_order(draft, committed)
     number = max((other.number for other in committed), default=0) + 1
@@ -76,7 +79,7 @@ def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
             )
 
 
-def _check_files(path: StoragePath, draft: Manifest) -> None:
+def _check_files(path: StoragePath, draft: Manifest, on_checked: Callable[[str], None]) -> None:
     """Check that all files of a checkpoint exist with the expected sizes.
 
     For an object store, this takes one listing, plus one request for each file that the listing omits.
@@ -98,6 +101,7 @@ def _check_files(path: StoragePath, draft: Manifest) -> None:
             raise CheckpointError(f"failed to check {path / stored.file}: {error.strerror}") from error
         if size != stored.bytes:
             raise CheckpointError(f"{path / stored.file} has {size} bytes, but {stored.worker} wrote {stored.bytes}")
+        on_checked(stored.file)
 
 
 def make_durable(path: StoragePath, manifest: Manifest) -> Manifest:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +14,7 @@ import torch
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.manifest import Manifest
 from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.runtime.atomic_file import DurableFile
 from reknit.worker.process import agent_channel
 from reknit.worker.state.capture import capture
 from reknit.worker.state.checkpoints import rank_checkpoints
@@ -24,6 +25,7 @@ from reknit.worker.state.schedule import OUTAGE_TIMEOUT, STALL_TIMEOUT, Wait
 from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.parts import Part
 from support.checkpoints import JOB, RUN
+from support.timeouts import TIMEOUT
 
 
 class SlowCommits(Group):
@@ -32,6 +34,7 @@ class SlowCommits(Group):
     def __init__(self) -> None:
         super().__init__()
         self.commits_resume_at = 0.0
+        self._collectives = 0
         self._now = time.monotonic()
         self._advanced = threading.Condition()
 
@@ -43,15 +46,25 @@ class SlowCommits(Group):
             self._now += seconds
             self._advanced.notify_all()
 
+    def take(self, seconds: float) -> None:
+        """Make an operation last for some time, and return after the waiting rank has read the clock."""
+        with self._advanced:
+            self._now += seconds
+            awaited = self._collectives + 2
+            self._advanced.wait_for(lambda: self._collectives >= awaited, TIMEOUT)
+
     def maximum(self, values: Sequence[float]) -> list[float]:
+        with self._advanced:
+            self._collectives += 1
+            self._advanced.notify_all()
         if self._now < self.commits_resume_at:
             self.advance(1.0)
         return super().maximum(values)
 
-    def commit(self, root: Path, draft: Manifest, event_log: str) -> Manifest:
+    def commit(self, root: Path, draft: Manifest, event_log: str, on_checked: Callable[[str], None]) -> Manifest:
         with self._advanced:
             self._advanced.wait_for(lambda: self._now >= self.commits_resume_at)
-        return commit(root, draft, event_log)
+        return commit(root, draft, event_log, on_checked)
 
 
 @pytest.fixture
@@ -66,9 +79,21 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SlowCommits:
 
 
 @pytest.fixture
-def checkpoints(tmp_path: Path, clock: SlowCommits) -> Iterator[Checkpoints]:
+def upload_limit() -> float:
+    return 0.0
+
+
+@pytest.fixture
+def checkpoints(tmp_path: Path, clock: SlowCommits, upload_limit: float) -> Iterator[Checkpoints]:
     context = WorkerContext(
-        endpoint=Endpoint(url=""), job=JOB, run=RUN, node="n", worker="n-0", incarnation=1, checkpoint_dir=str(tmp_path)
+        endpoint=Endpoint(url=""),
+        job=JOB,
+        run=RUN,
+        node="n",
+        worker="n-0",
+        incarnation=1,
+        checkpoint_dir=str(tmp_path),
+        upload_limit=upload_limit,
     )
     agent, rank = agent_channel.pair()
     with agent, rank:
@@ -101,3 +126,37 @@ def test_stall_that_has_ended_does_not_shorten_the_final_save(checkpoints: Check
     clock.advance(2 * OUTAGE_TIMEOUT)
     start(checkpoints, 2)
     assert checkpoints.finish()
+
+
+def test_slow_storage_is_not_an_outage(
+    checkpoints: Checkpoints, clock: SlowCommits, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = DurableFile.write
+    stat = Path.stat
+
+    def write_slowly(file: DurableFile, data: bytes) -> None:
+        clock.take(0.6 * OUTAGE_TIMEOUT)
+        write(file, data)
+
+    def stat_slowly(path: Path, **options: bool) -> object:
+        if path.name.startswith(("chunk-", "index-")):
+            clock.take(0.6 * OUTAGE_TIMEOUT)
+        return stat(path, **options)
+
+    monkeypatch.setattr(DurableFile, "write", write_slowly)
+    monkeypatch.setattr(Path, "stat", stat_slowly)
+    start(checkpoints, 1)
+    assert checkpoints.finish()
+
+
+@pytest.mark.parametrize(("upload_limit", "is_saved"), [(0.0, False), (0.1, True)])
+def test_upload_limit_extends_the_wait(
+    checkpoints: Checkpoints, clock: SlowCommits, is_saved: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.001)
+    start(checkpoints, 1)
+    assert checkpoints.is_written_within(None)
+    clock.commits_resume_at = clock.monotonic() + 1.2 * OUTAGE_TIMEOUT
+    assert checkpoints.finish() == is_saved
+    clock.advance(OUTAGE_TIMEOUT)
+    checkpoints.wait_before_exit(0)

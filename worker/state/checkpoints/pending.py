@@ -43,6 +43,7 @@ class PendingCheckpoint:
     start_time: float = dataclasses.field(default_factory=time.monotonic)
     written: dict[int, StoredFile] = dataclasses.field(default_factory=dict)  # The files on a disk, by number.
     stored: set[int] = dataclasses.field(default_factory=set)  # Those that do not wait for an upload.
+    operations: set[str] = dataclasses.field(default_factory=set)  # Those that have counted as progress.
     finite: bool = True
     cpu_seconds: float = 0.0
     seconds: float = 0.0  # The time until the latest file. The commit waits for a step, which may be an evaluation.

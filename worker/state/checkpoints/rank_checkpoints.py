@@ -90,6 +90,9 @@ class Checkpoints:
         self._announced = announced
         # A run that has two event logs can give two checkpoints the same ID, so the files must have different names.
         suffix = f"-{xxhash.xxh32_hexdigest(event_log.encode())[:4]}" if event_log else ""
+        upload_limit = context.upload_limit * 2**20 / int(os.environ["LOCAL_WORLD_SIZE"])
+        # The seconds between two uploads, which do not count toward an outage.
+        self._upload_pause = CHUNK_BYTES / upload_limit if upload_limit else 0.0
         self._writer = Writer(
             f"rank{group.rank}{suffix}",
             job=context.job,
@@ -97,7 +100,8 @@ class Checkpoints:
             post=self._record,
             finite=self._is_finite,
             keep=context.checkpoint_keep,
-            upload_limit=context.upload_limit * 2**20 / int(os.environ["LOCAL_WORLD_SIZE"]),
+            upload_limit=upload_limit,
+            on_progress=self._record_piece,
             threads=MAX_THREADS * local_ranks,
         )
         self.cpu_seconds = 0.0
@@ -259,7 +263,8 @@ class Checkpoints:
             return all(pending.is_stored or pending.error is not None for pending in self._queue)
 
         def remaining() -> float:
-            deadline = self._progress_at + schedule.OUTAGE_TIMEOUT if seconds is None else started_at + seconds
+            outage_deadline = self._progress_at + self._upload_pause + schedule.OUTAGE_TIMEOUT
+            deadline = outage_deadline if seconds is None else started_at + seconds
             return deadline - time.monotonic()
 
         with self._changed:
@@ -288,9 +293,10 @@ class Checkpoints:
 
     def wait(self, wait: Wait) -> bool:
         """Wait until all checkpoints have been committed or have failed, and return False if that takes too long."""
+        pause = self._upload_pause if wait is Wait.THROUGH_OUTAGE else 0.0
         while self._newest is not None:
             now = time.monotonic()
-            ours = self.is_writing(), now - self._started_at, self._progress_at - now
+            ours = self.is_writing(), now - self._started_at, self._progress_at + pause - now
             is_writing, age, negated_idle = self._group.maximum(ours)
             if not is_writing and not self._queue:
                 break
@@ -345,7 +351,7 @@ class Checkpoints:
 
     def wait_before_exit(self, exit_code: int) -> None:
         """Give the commits and retries a bounded time to finish after the script has ended. This is not collective."""
-        timeout = schedule.OUTAGE_TIMEOUT
+        timeout = self._upload_pause + schedule.OUTAGE_TIMEOUT
         if exit_code == 0 and self._result is not None and self._has_tasks():
             self._group.report(f"waiting for the final checkpoint, for up to {timeout:g} s without progress")
         with self._changed:
@@ -380,6 +386,17 @@ class Checkpoints:
                 self._progress_at = time.monotonic()
             self._changed.notify_all()
 
+    def _record_piece(self, checkpoint: str, piece: str) -> None:
+        for pending in self._unfinished():
+            if pending.checkpoint == checkpoint:
+                self._record_progress(pending, f"wrote {piece}")
+
+    def _record_progress(self, pending: PendingCheckpoint, operation: str) -> None:
+        """Count an operation only once, so that retries which keep failing cannot extend a wait forever."""
+        if operation not in pending.operations:
+            pending.operations.add(operation)
+            self._progress_at = time.monotonic()
+
     def _is_finite(self, snapshot: Snapshot) -> bool:
         shares = [share for pending in self._unfinished() for share in pending.shares]
         return all(share.is_finite() for share in shares if share.snapshot is snapshot)
@@ -409,7 +426,6 @@ class Checkpoints:
         earlier: Sequence[Future[None]],
     ) -> None:
         """Repeat this rank's failed writes. Rank 0 also commits as soon as it finds the expected files of all ranks."""
-        found: set[str] = set()
         while not (result.is_committed if self._group.rank == 0 else result.is_stored):
             with self._changed:
                 if self._changed.wait_for(lambda: self._result is not result, RETRY_PAUSE):
@@ -420,7 +436,7 @@ class Checkpoints:
             is_our_turn = result.is_stored and all(task.done() for task in earlier)
             if self._group.rank == 0 and is_our_turn:
                 try:
-                    self._commit_expected(result, expected, found)
+                    self._commit_expected(result, expected)
                 except (OSError, ReknitError) as error:
                     self._report_unsaved(result, str(error))
         self._report_unsaved(result, None)
@@ -434,15 +450,14 @@ class Checkpoints:
             self._writer.write(share.snapshot, pending.checkpoint, missing)
 
     def _commit_expected(
-        self, result: PendingCheckpoint, expected: Mapping[PendingCheckpoint, Sequence[bytes]], found: set[str]
+        self, result: PendingCheckpoint, expected: Mapping[PendingCheckpoint, Sequence[bytes]]
     ) -> None:
         """Commit the result and the checkpoints before it. A file has its final name only once it is durable."""
         job = storage_path(self._context.checkpoint_dir) / self._context.job
         needed = {file.file for outcome in _decode(expected[result]) for file in outcome.files}
         present = needed & {path.name for path in (job / directory_name(result.step, result.checkpoint)).iterdir()}
-        if not present <= found:
-            found |= present
-            self._progress_at = time.monotonic()
+        for name in present:
+            self._record_progress(result, f"found {name}")
         if missing := needed - present:
             raise CheckpointError(f"{min(missing)} has not been written")
         for pending, gathered in expected.items():
@@ -523,7 +538,7 @@ class Checkpoints:
             after_failure=pending.after_failure,
             measured=pending.evaluation,
         )
-        manifest = commit(root, draft, self.event_log)
+        manifest = commit(root, draft, self.event_log, lambda name: self._record_progress(pending, f"checked {name}"))
         if is_address(context.checkpoint_dir):
             with suppress(OSError):  # The store has the checkpoint, whatever is wrong with the local copy.
                 mark_uploaded(context.checkpoint_dir, manifest)

@@ -67,6 +67,7 @@ class Writer:
     Args:
         post: Called on the writer's thread for each durable file, and once for each checkpoint that fails.
         finite: Returns whether the weights in a snapshot are finite. The result is reported with the first file.
+        on_progress: Called with the checkpoint's ID and a name for each piece of a file that has been written.
     """
 
     def __init__(
@@ -81,7 +82,9 @@ class Writer:
         keep: int = 3,  # Number of local copies to keep of checkpoints in an object store.
         upload_limit: float = 0.0,  # In bytes per second; 0 means no limit.
         threads: int = MAX_THREADS,  # Number of files that are written or uploaded at the same time.
+        on_progress: Callable[[str, str], None] = lambda _checkpoint, _piece: None,
     ) -> None:
+        self._on_progress = on_progress
         self._threads = threads
         self._worker = worker
         self._root = local_directory(checkpoint_dir) / job
@@ -287,6 +290,7 @@ class Writer:
                     # The memory may change after a cancellation, so such a file must never get its final name.
                     if request.checkpoint in self._cancelled:
                         raise _Cancelled
+                    self._on_progress(request.checkpoint, f"{name}:{at + len(piece)}")
         return CheckpointWritten(
             checkpoint=request.checkpoint,
             step=snapshot.step,
