@@ -12,7 +12,8 @@ import pytest
 import torch
 
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.delete import remove_leftover_files
+from reknit.checkpoint.manifest import MANIFEST, Manifest, list_manifests, write_manifest
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.runtime.atomic_file import DurableFile
 from reknit.worker.process import agent_channel
@@ -160,3 +161,32 @@ def test_upload_limit_extends_the_wait(
     assert checkpoints.finish() == is_saved
     clock.advance(OUTAGE_TIMEOUT)
     checkpoints.wait_before_exit(0)
+
+
+def test_removal_during_a_commit_leaves_no_manifest(
+    checkpoints: Checkpoints, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def remove_and_commit(path: Path, manifest: Manifest) -> None:
+        remove_leftover_files(path, frozenset())
+        write_manifest(path, manifest)
+
+    monkeypatch.setattr("reknit.checkpoint.commit.write_manifest", remove_and_commit)
+    start(checkpoints, 1)
+    assert not checkpoints.finish()
+    assert not list_manifests(tmp_path, JOB)
+
+
+def test_commit_during_a_removal_leaves_no_manifest(
+    checkpoints: Checkpoints, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit_and_remove(path: Path, keep: frozenset[str]) -> None:
+        (path / MANIFEST).touch()
+        remove_leftover_files(path, keep)
+
+    monkeypatch.setattr(rank_checkpoints, "remove_leftover_files", commit_and_remove)
+    start(checkpoints, 1)
+    assert checkpoints.is_written_within(None)
+    checkpoints.cancel()
+    start(checkpoints, 2)
+    assert checkpoints.finish()
+    assert len(list_manifests(tmp_path, JOB)) == 1

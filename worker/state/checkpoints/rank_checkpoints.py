@@ -539,6 +539,7 @@ class Checkpoints:
             measured=pending.evaluation,
         )
         manifest = commit(root, draft, self.event_log, lambda name: self._record_progress(pending, f"checked {name}"))
+        _withdraw_if_incomplete(root / context.job / manifest.directory, manifest)
         if is_address(context.checkpoint_dir):
             with suppress(OSError):  # The store has the checkpoint, whatever is wrong with the local copy.
                 mark_uploaded(context.checkpoint_dir, manifest)
@@ -565,7 +566,21 @@ class Checkpoints:
                 if is_fenced(root, job, run, self.event_log):
                     return  # The nodes that have taken over may be writing these files.
                 remove_leftover_files(path, frozenset())
+                (path / MANIFEST).unlink(missing_ok=True)  # See `_withdraw_if_incomplete`.
                 remove_directory(path)
+
+
+def _withdraw_if_incomplete(path: StoragePath, manifest: Manifest) -> None:
+    """Undo a commit during which the savers have removed the files of the ranks, or the other way around.
+
+    If they remove files only after this check, they remove the manifest too.
+    """
+    unlisted = {stored.file for stored in manifest.files}
+    with suppress(FileNotFoundError):
+        unlisted -= {file.name for file in path.iterdir()}
+    if not all(exists(path / name) for name in unlisted):  # A listing may omit recent files.
+        (path / MANIFEST).unlink(missing_ok=True)
+        raise CheckpointError("the checkpoint of a later step has replaced it")
 
 
 def _decode(gathered: Sequence[bytes]) -> list[Outcome]:
