@@ -19,12 +19,14 @@ from .manifest import (
     encode_manifest,
     is_offline_checkpoint,
     list_manifests,
+    parse_directory,
     read_manifest,
+    run_of,
     write_manifest,
 )
 from .object_store import ObjectPath
 from .run_record import FENCED, is_fenced
-from .storage import StoragePath, claim
+from .storage import StoragePath, claim, exists
 
 
 class FileNotVisible(CheckpointError):
@@ -49,7 +51,9 @@ def commit(
         with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.
             return make_durable(path, read_manifest(path))
     _check_files(path, draft, on_checked)
-    committed = [item.manifest for item in list_manifests(root, draft.job) if item.manifest is not None]
+    superseded = _superseded(path.parent, draft) if isinstance(path, Path) else set()
+    listed = list_manifests(root, draft.job, optional=superseded)
+    committed = [item.manifest for item in listed if item.manifest is not None]
     _check_order(draft, committed)
     number = max((other.number for other in committed), default=0) + 1
     manifest = msgspec.structs.replace(draft, number=number, created=time.time())
@@ -63,6 +67,19 @@ def commit(
     except FileNotFoundError:
         manifest = read_manifest(path)  # Another service instance committed it and removed our temporary file.
     return make_durable(path, manifest)
+
+
+def _superseded(job: Path, draft: Manifest) -> set[str]:
+    """Return the directories with an earlier step than the draft's parent, or else than its run's latest checkpoint.
+
+    The draft's number does not depend on them, so a permanent I/O error in one of them must not prevent all commits.
+    """
+    found = [(*parsed, path) for path in job.iterdir() if (parsed := parse_directory(path.name))]
+    for step, checkpoint, path in sorted(found, reverse=True):
+        is_predecessor = checkpoint == draft.parent if draft.parent else run_of(checkpoint) == draft.run
+        if is_predecessor and exists(path / MANIFEST):
+            return {other.name for other_step, _, other in found if other_step < step}
+    return set()
 
 
 def _check_order(draft: Manifest, committed: list[Manifest]) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -329,27 +329,35 @@ def read_manifest(path: StoragePath) -> Manifest:
     return manifest
 
 
-def list_manifests(checkpoint_dir: StoragePath, job: str) -> list[Listed]:
+def list_manifests(checkpoint_dir: StoragePath, job: str, *, optional: Container[str] = ()) -> list[Listed]:
     """List a job's committed checkpoints, latest first. Those with an unreadable manifest come last.
 
-    Directories without a manifest (incomplete or aborted checkpoints) and unrelated directories are omitted.
+    Directories without a manifest (incomplete or aborted checkpoints) and unrelated directories are omitted. So are the
+    directories named in `optional` if they cannot be read.
 
     Raises:
         CheckpointError: If the directory cannot be read. An outage never makes a checkpoint appear missing or damaged.
     """
     directory = checkpoint_dir / job
     try:
-        return _list(directory, job)
+        return _list(directory, job, optional)
     except OSError as error:
         raise CheckpointError(f"failed to list {directory}: {error.strerror}") from error
 
 
-def _list(directory: StoragePath, job: str) -> list[Listed]:
+def _list(directory: StoragePath, job: str, optional: Container[str]) -> list[Listed]:
     try:
         paths = {path.name: path for path in directory.iterdir() if parse_directory(path.name)}
     except FileNotFoundError:
         paths = {}
-    listed = [_read(path, job) for path in paths.values() if exists(path / MANIFEST)]
+    listed = []
+    for name, path in paths.items():
+        try:
+            if exists(path / MANIFEST):
+                listed.append(_read(path, job))
+        except (CheckpointError, OSError):
+            if name not in optional:
+                raise
     if not isinstance(directory, Path):  # An object store's listing may omit recent writes.
         highest = max((item.manifest.number for item in listed if item.manifest is not None), default=0)
         late = [directory / name for name in find_unlisted(directory, highest) if name not in paths]

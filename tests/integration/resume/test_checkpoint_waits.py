@@ -190,3 +190,17 @@ def test_commit_during_a_removal_leaves_no_manifest(
     start(checkpoints, 2)
     assert checkpoints.finish()
     assert len(list_manifests(tmp_path, JOB)) == 1
+
+
+@pytest.mark.parametrize(("unreadable", "is_saved"), [(0, False), (1, True)])
+def test_commit_needs_only_the_latest_manifest(
+    checkpoints: Checkpoints, tmp_path: Path, unreadable: int, is_saved: bool
+) -> None:
+    for step in (1, 2):
+        start(checkpoints, step)
+        assert checkpoints.finish()
+    file = tmp_path / JOB / list_manifests(tmp_path, JOB)[unreadable].path.name / MANIFEST
+    file.unlink()
+    file.symlink_to("/proc/self/mem")  # Reading its first page fails with EIO.
+    start(checkpoints, 3)
+    assert checkpoints.finish() == is_saved
