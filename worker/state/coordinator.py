@@ -93,7 +93,8 @@ class Coordinator:
             self.group, agent, self._context, attached.event_log, announced=attached.latest_checkpoint
         )
         self._announced_checkpoint = attached.latest_checkpoint
-        agent_channel.exit_handlers.append(self._checkpoints.wait_before_exit)
+        agent_channel.exit_handlers.append(self._before_exit)
+        self._lacks_final_save = False  # Whether a step has been completed since the end of a loop or a stop.
         self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = self._next_coordination = 0
         self._snapshot_at = self._checkpoint_at = self._coordination_at = time.monotonic()
         self._snapshot_seconds = 0.0
@@ -195,6 +196,7 @@ class Coordinator:
         if self._stopped:
             return
         self._step += 1
+        self._lacks_final_save = True
         publish_step(self._step_counter, self._step)
         self._milestones.step_completed(self._step)
         self._memory.record(self._step, self._check.record_step(self._step) if self._is_recorded(self._step) else None)
@@ -244,6 +246,13 @@ class Coordinator:
         """Complete the saves that are in progress, because the script is leaving its loop."""
         if not self._stopped:
             self._finish_saving()
+
+    def _before_exit(self, exit_code: int) -> None:
+        if exit_code == 0 and self._lacks_final_save:
+            self.group.report(
+                "the training loop was left early, so reknit's latest checkpoint may be older than the final weights"
+            )
+        self._checkpoints.wait_before_exit(exit_code)
 
     def _is_saved(self, step: int) -> bool:
         """Return whether the checkpoint directory or the event log has a checkpoint with at least this step."""
@@ -450,6 +459,7 @@ class Coordinator:
             planned=planned,
             loop_ended=is_result and not planned,
             is_result=is_result,
+            evaluation=evaluation.get(self.keep_best.metric),
         )
         captured = capture(self._items, {**self._items.values, LOOPS: values})
         contents = PartContents(captured, position, header, self.group)
@@ -474,6 +484,7 @@ class Coordinator:
     def _start_final_save(self, measured: schedule.Measurements) -> None:
         """Keep the agent from starting a saver, and cancel a periodic checkpoint that would use up the grace period."""
         agent_channel.send(self._agent, agent_channel.FinalSaveStarted())
+        self._lacks_final_save = False
         if not (measured.stop_requested and self._checkpoints.has_pending):
             return
         timeout = None

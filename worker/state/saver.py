@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
+from reknit.checkpoint.policy import metric_of
 from reknit.config.child_process_env import AgentContext
 from reknit.runtime.errors import CheckpointError
 from reknit.runtime.large_buffers import Buffer
@@ -47,12 +48,17 @@ def save_latest_snapshot(
     # The code after a loop may use the variables of its last iteration, so the next run must repeat that iteration.
     headers.sort(key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
     # Unless that is necessary, a checkpoint of the same step suffices.
-    outdated = latest if latest.loop_ended else msgspec.structs.replace(latest, step=latest.step - 1)
-    if checkpoints.has_newer(outdated):
+    repeats_last_step = latest.loop_ended and after_failure
+    outdated = latest if repeats_last_step else msgspec.structs.replace(latest, step=latest.step - 1)
+    # The listing may be stale, and the previous snapshot must not be committed on top of the job's result.
+    is_announced = attached.latest_checkpoint == (latest.snapshot[0], latest.step)
+    has_result = latest.loop_ended and not after_failure and is_announced
+    if checkpoints.has_newer(outdated) or group.maximum([has_result])[0]:
         return
     part, written = _read_first_intact(headers, memory, group, context.node)
     attempt = group.all_gather(secrets.randbits(20), int)[0]
-    checkpoints.start(written, saver=attempt, after_failure=after_failure)
+    evaluation = None if part.evaluation is None else {metric_of(context.keep_best): part.evaluation}
+    checkpoints.start(written, saver=attempt, after_failure=after_failure, evaluation=evaluation)
     if not checkpoints.is_written_within(None):
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
     is_unchanged = group.is_true_on_all(memory.is_unchanged(part.snapshot))

@@ -314,7 +314,8 @@ def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
     commands = []
     if status.terms is not None:
         commands.append(f"`reknit dashboard --job {status.job}`")
-    if status.saving.step >= 0 and status.saving.finite and outcome in {"completed", "stopped"}:
+    has_result = outcome == "completed" and status.saving.step >= (_reached_step(status) or 0)
+    if status.saving.step >= 0 and status.saving.finite and (has_result or outcome == "stopped"):
         commands.append(f"`reknit checkpoints export --job {status.job} --to model.safetensors`")
     return [(f"  next: {' or '.join(commands)}", "")] if commands else []
 

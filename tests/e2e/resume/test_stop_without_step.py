@@ -124,3 +124,12 @@ def test_reknit_stop_returns_once_the_snapshot_is_saved_during_the_setup_of_a_re
     assert [one.manifest.step for one in list_manifests(sandbox.directory / "saved", JOB)] == [8]
     wait_for_exit(node)
     assert SAVED in node.shown
+
+
+def test_break_saves_the_latest_snapshot_with_its_evaluation(sandbox: Sandbox) -> None:
+    job = run(sandbox, launcher(sandbox, 2, "--keep-best=min:loss"), SCRIPT, "", BREAK="1", **WITH_TORCH)
+    print(job.shown)
+    [saved] = list_manifests(sandbox.directory / "saved", JOB)
+    assert (saved.manifest.step, saved.manifest.measured) == (9, {"loss": 0.5})
+    assert "may be older than the final weights" in job.shown
+    assert "latest checkpoint at step 9" in job.shown

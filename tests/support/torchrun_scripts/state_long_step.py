@@ -1,13 +1,22 @@
 """With WAIT, step 11 lasts until the file `continue` exists. The script has its own SIGTERM handler."""
-import gc, hashlib, os, signal, time
+
+import gc
+import hashlib
+import os
+import signal
+import time
 from pathlib import Path
+
 import torch
 import torch.distributed as dist
+
 import reknit
+
 
 def handle(*_):
     print("HANDLED", flush=True)
     os._exit(0)
+
 
 signal.signal(signal.SIGTERM, handle)
 while Path("slow-setup").exists():
@@ -29,6 +38,11 @@ for step in state.loop(range(1, 21)):
     model(torch.randn(4, 128)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
+    if os.environ.get("BREAK"):
+        if step == 9:
+            reknit.log(loss=0.5)
+        if step == 10:
+            break
 if rank == 0:
     print("RESULT", hashlib.sha256(model.module.weight.detach().numpy().tobytes()).hexdigest()[:16], flush=True)
 dist.barrier()

@@ -14,6 +14,7 @@ from reknit.events import (
     JobFinished,
     JobStopRequested,
     ResumeChecked,
+    WorldChanged,
 )
 from reknit.run.grace import pending_checkpoint_timeout
 from reknit.worker.agent.decision.saving import SAVE_TIMEOUT
@@ -21,6 +22,7 @@ from reknit.worker.agent.decision.state import End, Kill, SaveEnded, SaveSnapsho
 from reknit.worker.state.snapshots.parts import Copy, Part, assign_writers
 from support.worker.nodes import Node
 
+COMPLETED = JobFinished(run="run", outcome="completed")
 FAILED = JobFinished(run="run", outcome="failed", root_worker="w0-0")
 
 
@@ -47,7 +49,8 @@ def exit_all(node: Node) -> None:
 
 
 @pytest.mark.parametrize(
-    "event", [JobStopRequested(), DrainRequested(target="w0"), JobFinished(run="run", outcome="failed"), FAILED]
+    "event",
+    [JobStopRequested(), DrainRequested(target="w0"), JobFinished(run="run", outcome="failed"), FAILED, COMPLETED],
 )
 def test_agent_without_ranks_saves_at_once_and_exits_afterward(event: Event) -> None:
     node = node_with_snapshot(has_ranks=False)
@@ -62,7 +65,7 @@ def test_agent_without_ranks_saves_at_once_and_exits_afterward(event: Event) -> 
     "events",
     [
         [JobStopRequested(at_once=True)],
-        [JobFinished(run="run", outcome="completed")],
+        [WorldChanged(run="run", generation=2, mode="restart", status="running", members=()), COMPLETED],
         [ResumeChecked(run="run", generation=1, step=5, verdict="differs", detail=""), FAILED],
     ],
 )

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from reknit.events import CheckpointCommitted, Event, JobFinished, ResumeChecked
+from reknit.events import CheckpointCommitted, Event, JobFinished, ResumeChecked, WorldChanged
 from reknit.run.grace import saver_delay
 
 from .state import Decision, Report, SaveSnapshot, SnapshotsChanged, State
 
 SAVE_TIMEOUT = 1800.0
-"""Seconds for which a failed run may try to write its latest snapshot, for example to a file system that hangs."""
+"""Seconds for which a finished run may try to write its latest snapshot, for example to a file system that hangs."""
 
 
 def note_event(state: State, event: Event) -> State:
@@ -24,7 +24,9 @@ def note_event(state: State, event: Event) -> State:
             saving = replace(saving, checkpoint_seconds=event.seconds)
         case ResumeChecked(run=state.run, verdict="differs"):
             saving = replace(saving, resume_differed=True)
-        case JobFinished(run=state.run, outcome="completed"):
+        case WorldChanged(run=state.run, mode="restart", status="running"):
+            saving = replace(saving, is_spare=all(member.node != state.node for member in event.members))
+        case JobFinished(run=state.run, outcome="completed") if state.training_mode == "ring" or saving.is_spare:
             return discard(state)
         case JobFinished(run=state.run, outcome="failed") if event.root_worker:
             if saving.resume_differed:
@@ -53,7 +55,7 @@ def on_save_ended(state: State) -> Decision:
 
 def reconcile(state: State, now: float) -> Decision:
     """Start or abandon the save of an exiting agent. Called after every reducer input."""
-    if state.mode not in {"draining", "failing"}:
+    if state.mode not in {"draining", "finishing", "failing"}:
         return Decision(state)
     since = now if state.saving.exiting_since is None else state.saving.exiting_since
     saving = replace(state.saving, exiting_since=since)

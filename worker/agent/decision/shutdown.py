@@ -52,6 +52,8 @@ def kill(state: State, record: WorkerRecord, now: float, why: str, *, respawn: b
 
 def leave(state: State, now: float, why: str) -> Decision:
     """Drain the node: ask all of its workers to exit gracefully."""
+    if state.mode == "finishing":  # A save that is in progress gets the whole grace period.
+        state = replace(state, saving=replace(state.saving, exiting_since=now))
     state = replace(state, mode="draining", why=why)
     return request_exit_all(state, now, state.grace, why).onto((Report(f"{state.node} is leaving: {why}"),))
 
@@ -93,7 +95,8 @@ def finish(state: State, event: JobFinished, now: float) -> Decision:
     failed_at_end = event.outcome == "failed" and not training and any(record.finished for record in state.records)
     if event.outcome == "completed" or failed_at_end:
         why = f"the run failed: {event.reason}" if failed_at_end else "the run completed"
-        state = saving.discard(state)  # The workers have already saved the final state, or have failed to.
+        if state.training_mode == "ring" or failed_at_end:
+            state = saving.discard(state)  # The workers have already saved the final state, or have failed to.
         decision = Decision(replace(state, mode="finishing", why=why, code=1 if failed_at_end else state.code))
         for record in state.records:
             # A worker that is not a member would wait for admission forever.

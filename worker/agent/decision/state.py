@@ -120,6 +120,7 @@ class Saving:
     ranks_are_saving: bool = False
     after_failure: bool = False  # A rank has made the run fail, so the snapshot may contain the cause.
     resume_differed: bool = False
+    is_spare: bool = False  # The latest attempt was started without this node.
     checkpoint_seconds: float | None = None  # The duration of the job's latest checkpoint.
     exiting_since: float | None = None
 

@@ -45,6 +45,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     planned: bool = False  # The ranks stopped after this snapshot.
     loop_ended: bool = False  # An outermost loop had run to its end.
     is_result: bool = False  # The checkpoint at the end of an outermost loop is written from this snapshot.
+    evaluation: float | None = None  # The value of the metric of `--keep-best` for this state.
 
 
 class StepDigests(NamedTuple):
