@@ -432,6 +432,8 @@ class Coordinator:
         """Commit a checkpoint whose files are complete, and give the storage a moment if the next one is due."""
         if measured.stop_requested and measured.saver_succeeded:
             self._checkpoints.cancel()  # The savers have superseded them, and removed their files.
+        if measured.writing:
+            self._checkpoints.warn_if_slow()
         is_due = self._intervals.checkpoints.is_due_by_steps(self._step, self._checkpoint_step)
         if is_due and not measured.stop_requested:
             return dataclasses.replace(measured, writing=not self._checkpoints.wait(schedule.Wait.BRIEFLY))

@@ -474,6 +474,7 @@ class Launch:
         return self._notice or (signal.Signals(self._signals[0]).name if self._signals else "")
 
     async def _leave(self, bus: Bus) -> None:
+        self._observer.is_leaving = True
         # An agent that is still starting has no ranks, and ignores some of the other signals.
         self._supervisor.signal(AGENT, self._signals[0] if self._observer.has_joined else signal.SIGTERM)
         self._notice = self._notice or await self._notices.poll()
@@ -483,7 +484,7 @@ class Launch:
         again = "" if self._notice_came_first else " again"
         within = f"up to {self._order.here.grace:g} s; press Ctrl-C{again} to stop immediately"
         if self._observer.status.mode != "ring":
-            rest = f"; the ranks on {', '.join(others)} restart when enough nodes are available" if others else ""
+            rest = "; any nodes that remain restart their ranks when enough nodes are available" if others else ""
             if others and self._plane.ours:
                 rest += " and the broker, which runs on this node, is reachable"
             limit = f"they have {self._order.here.grace:g} s to save and exit; pressing Ctrl-C now kills them"

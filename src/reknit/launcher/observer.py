@@ -69,6 +69,7 @@ class Observer:
         self.has_joined = False  # Whether this node's agent has joined the job.
         self.successor = ""  # The older run to which this node's run has given way, if any.
         self.was_removed = False  # Whether an operator made the latest request to drain a part of this node.
+        self.is_leaving = False  # Whether this node has received a signal, and therefore waits for no other node.
         self.over = asyncio.Event()
         self.save_failed = asyncio.Event()  # Set by each checkpoint that fails.
         self.live = False  # False while past events are replayed, which are not displayed.
@@ -147,9 +148,11 @@ class Observer:
             self.was_removed = not (event.alert or event.replace)
 
     def _is_routine(self, event: Event, before: Status) -> bool:
-        """Return whether an event occurs in every healthy run, and therefore does not need to be printed."""
+        """Return whether an event occurs in every healthy run or stop, and therefore does not need to be printed."""
         if isinstance(event, CheckpointCommitted):
             return not before.saving.failures
+        if isinstance(event, WorldChanged) and event.mode == "restart" and event.awaiting and self.is_leaving:
+            return True
         if not isinstance(event, WorldChanged) or self._has_started:
             return False
         self._has_started = event.status == "running"

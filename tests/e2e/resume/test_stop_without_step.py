@@ -81,6 +81,7 @@ def test_snapshot_is_saved_during_a_hang(sandbox: Sandbox, expected: str, every_
     for node in nodes:
         assert "latest checkpoint at step 8" in node.shown
         assert "continues on" not in node.shown
+        assert "more node" not in node.shown.partition("stopping the ranks")[2]
     assert_resumes(sandbox, 8, expected)
 
 

@@ -204,3 +204,14 @@ def test_commit_needs_only_the_latest_manifest(
     file.symlink_to("/proc/self/mem")  # Reading its first page fails with EIO.
     start(checkpoints, 3)
     assert checkpoints.finish() == is_saved
+
+
+def test_warning_about_the_grace_period_precedes_the_commit(
+    checkpoints: Checkpoints, clock: SlowCommits, capfd: pytest.CaptureFixture[str]
+) -> None:
+    start(checkpoints, 1)
+    for seconds, warnings in ((0, 0), (3600, 1), (3600, 0)):
+        clock.advance(seconds)
+        checkpoints.warn_if_slow()
+        assert "".join(capfd.readouterr()).count("longer than --grace") == warnings
+    checkpoints.cancel()

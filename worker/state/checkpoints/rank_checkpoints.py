@@ -114,6 +114,7 @@ class Checkpoints:
         self._started_at = time.monotonic()  # When the latest checkpoint or commit was started.
         self._progress_at = time.monotonic()
         self._has_stalled = False
+        self._has_exceeded_grace = False
         self._is_unshared = False
         self._warnings: set[str] = set()  # Those since the latest commit.
         self._parent = ""
@@ -276,6 +277,17 @@ class Checkpoints:
         """Return whether this rank is still writing the oldest pending checkpoint, or committing an earlier one."""
         return self._has_tasks() or any(not oldest.is_stored and oldest.error is None for oldest in self._queue[:1])
 
+    def warn_if_slow(self) -> None:
+        """Warn once if a checkpoint has outlasted the grace period. Call this only while a rank :meth:`is_writing`."""
+        oldest = self._queue[0] if self._queue else None
+        grace = self._context.grace
+        if oldest is not None and not self._has_exceeded_grace and time.monotonic() - oldest.start_time > grace:
+            self._has_exceeded_grace = True
+            self._group.report(
+                f"warning: the checkpoint of step {oldest.step} is taking longer than --grace ({grace:g} s), so a stop "
+                "or preemption could not save; check the storage, or raise --grace and your scheduler's grace period"
+            )
+
     def commit_oldest(self) -> None:
         """Commit the oldest pending checkpoint in the background, once no rank :meth:`is_writing`.
 
@@ -298,6 +310,8 @@ class Checkpoints:
             now = time.monotonic()
             ours = self.is_writing(), now - self._started_at, self._progress_at + pause - now
             is_writing, age, negated_idle = self._group.maximum(ours)
+            if is_writing:
+                self.warn_if_slow()
             if not is_writing and not self._queue:
                 break
             if not is_writing:
