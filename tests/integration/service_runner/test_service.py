@@ -379,6 +379,7 @@ async def test_publication_creates_spans_only_when_it_starts_trace(broker: Broke
             await until(lambda: generations(received) == [1], "the first generation")
             await bus.publish("j", numbered(2))
             await until(lambda: generations(received) == [1, 2], "another")
+            await until(lambda: any(tmp_path.glob("reknit-membership-*.jsonl")), "the trace file")
             (file,) = tmp_path.glob("reknit-membership-*.jsonl")
             await until(lambda: file.read_text().count("\n") == 2, "root and span")
             root, span = map(json.loads, file.read_text().splitlines())
