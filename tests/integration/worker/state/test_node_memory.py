@@ -36,7 +36,7 @@ def put(file: MemoryFile, step: int, generation: int = 1, size: int = SIZE) -> N
 
 def test_sealed_snapshot_is_readable_by_other_openers() -> None:
     memory = SnapshotStore(context("w"))
-    assert memory.heartbeat_fields() == {"copied": -1, "copied_bytes": 0}
+    assert memory.heartbeat_fields() == {"copied": -1, "copied_bytes": 0, "snapshot_parts": ()}
     one, two = open_files(memory.ring_paths())
     assert latest((one, two)) is None
     put(one, 3)
