@@ -567,9 +567,8 @@ def _record_failure(
     else:
         failure = new_failure(text=_describe_exit(event), cause=_cause_of_exit(event), log=event.log)
     if failure.is_script_error and not failure.leased:
-        before = log_state.ring_attempt
         attempt = ring_retries.with_failure(log_state, failure)
-        failure = dataclasses.replace(failure, counts=before is None or attempt.series is not before.series)
+        failure = dataclasses.replace(failure, counts=attempt.first == process)
         log_state = dataclasses.replace(log_state, ring_attempt=attempt)
     dampers = log_state.dampers
     if not failure.leased and failure.cause != "external":  # A failure in a leased shard counts against the shard.

@@ -17,7 +17,9 @@ def with_failure(log_state: LogState, failure: Failure) -> RingAttempt:
     """Return the latest attempt after a failure of the script."""
     attempt = log_state.ring_attempt
     if attempt is None or max(failure.step, failure.committed) > attempt.step:
-        return _failed_attempt(log_state, failure, FailureSeries(failure.at), failure.step)
+        # The failing step may itself be committed, because a script can raise after its micro-batch loop.
+        reached = max(failure.step + 1, failure.committed)
+        return _failed_attempt(log_state, failure, FailureSeries(failure.at), reached)
     has_failed_before = attempt.workers.get(failure.worker, failure.incarnation) != failure.incarnation
     if has_failed_before and next_attempt_at(log_state, failure.at) is None:
         return _failed_attempt(log_state, failure, attempt.series, attempt.step)
@@ -28,7 +30,8 @@ def _failed_attempt(log_state: LogState, failure: Failure, series: FailureSeries
     series = series.with_failure(frozenset())
     is_last_restart = log_state.spec is not None and log_state.restarts + 1 == log_state.spec.max_restarts
     pause = series.next_pause(failure.at, log_state.worked_seconds, is_last_restart=is_last_restart)
-    return RingAttempt(series, step, failure.at, pause, {failure.worker: failure.incarnation})
+    first = (failure.worker, failure.incarnation)
+    return RingAttempt(series, step, failure.at, pause, first, {failure.worker: failure.incarnation})
 
 
 def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:

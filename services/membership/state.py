@@ -281,9 +281,10 @@ class RingAttempt:
     """The latest failed attempt of the workers to get past a step. See ``ring_retries.py``."""
 
     series: FailureSeries
-    step: int
+    step: int  # Only a run that gets beyond this step has made progress.
     failed_at: float  # On the broker's clock.
     pause: float  # Seconds until the next attempt.
+    first: WorkerIncarnation  # The process whose exit counts as the restart.
     workers: Mapping[str, int]  # The incarnation of each worker that has failed in this attempt.
 
 

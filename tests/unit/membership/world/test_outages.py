@@ -6,10 +6,12 @@ import itertools
 
 import pytest
 
-from reknit.events import StepsCommitted, WorkerFinished
+from reknit.events import StepsCommitted, WorkerFailed, WorkerFinished
+from reknit.services.membership import event_handlers
 from support.membership.fake_cluster import FakeCluster
 
 WORKERS = ("a-0", "a-1", "a-2", "a-3", "a-4")
+FAILING_STEPS = [pytest.param(5, id="uncommitted"), pytest.param(3, id="committed")]
 
 
 def ring_after(worked: float, **spec: object) -> FakeCluster:
@@ -21,14 +23,14 @@ def ring_after(worked: float, **spec: object) -> FakeCluster:
     return cluster
 
 
-def fail_for(cluster: FakeCluster, seconds: float) -> None:
+def fail_for(cluster: FakeCluster, seconds: float, step: int) -> None:
     """Make all workers raise whenever they train, and restart them as their agent would."""
     end = cluster.now + seconds
     incarnations = itertools.count(2)
     while cluster.now < end and cluster.end is None:
         incarnation = next(incarnations)
         for worker in WORKERS:
-            cluster.failed(worker, "OSError: no data", 5)
+            cluster.failed(worker, "OSError: no data", step)
         cluster.run(0.5)
         for worker in WORKERS:
             cluster.register(worker, incarnation)
@@ -37,9 +39,10 @@ def fail_for(cluster: FakeCluster, seconds: float) -> None:
 
 @pytest.mark.parametrize("spec", [{}, {"max_restarts": 3, "stop_on_repeat": False}])
 @pytest.mark.parametrize(("worked", "outage"), [(3.0, 8.0), (60.0, 60.0)])
-def test_job_outlasts_outage_of_data_source(worked: float, outage: float, spec: dict[str, object]) -> None:
+@pytest.mark.parametrize("step", FAILING_STEPS)
+def test_job_outlasts_outage_of_data_source(step: int, worked: float, outage: float, spec: dict[str, object]) -> None:
     cluster = ring_after(worked, **spec)
-    fail_for(cluster, outage)
+    fail_for(cluster, outage, step)
     assert (cluster.end, cluster.world.status) == (None, "running")
     pauses = [world.retry_at for world in cluster.worlds if world.status == "paused"]
     assert pauses[0] is None
@@ -47,11 +50,22 @@ def test_job_outlasts_outage_of_data_source(worked: float, outage: float, spec: 
 
 
 @pytest.mark.parametrize(("worked", "limit"), [(0.1, 2.0), (3.0, 40.0)])
-def test_retries_end_sooner_when_run_has_worked_less(worked: float, limit: float) -> None:
+@pytest.mark.parametrize("step", FAILING_STEPS)
+def test_retries_end_sooner_when_run_has_worked_less(step: int, worked: float, limit: float) -> None:
     cluster = ring_after(worked)
-    fail_for(cluster, limit)
+    fail_for(cluster, limit, step)
     assert cluster.end is not None
     assert cluster.end.outcome == "failed"
+
+
+def test_attempt_counts_as_restart_when_more_workers_fail_than_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(event_handlers, "_KEPT_FAILURES", 2)
+    cluster = ring_after(60.0)
+    for worker in WORKERS:
+        cluster.publish(WorkerFailed(worker=worker, incarnation=1, error="OSError: no data", traceback="", step=5))
+    for worker in WORKERS:
+        cluster.exited(worker, code=1, last_step=5)
+    assert cluster.replay().log_state.restarts == 1
 
 
 @pytest.mark.parametrize("has_started", [False, True])
