@@ -161,7 +161,8 @@ def finish_event(
         clean = bool(ends) and all(end is not None and _succeeded_or_left(end) for end in ends)
         joined = status.terms is not None
         has_run_to_end = any(end is not None and not end.asked_to_leave for end in ends)
-        if clean and (0 < status.steps <= status.committed if joined else has_run_to_end):
+        has_result = 0 < status.steps <= status.committed and failures.unsaved_result is None
+        if clean and (has_result if joined else has_run_to_end):
             message = "all scripts exited" + (
                 "" if joined or status.leases.current_leases else "; no step was trained in the ring"
             )

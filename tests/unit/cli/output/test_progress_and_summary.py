@@ -358,6 +358,15 @@ def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure(
     assert found.root is None
 
 
+@pytest.mark.parametrize(("error", "outcome"), [(None, "completed"), ("the grace period ended", "stopped")])
+def test_run_stopped_after_last_step_completes_only_when_saved(error: str | None, outcome: str) -> None:
+    ended = status(exited("w1", 0, expected=True))
+    ended = dataclasses.replace(ended, terms=TERMS, stopping="a stop was requested")
+    ended = dataclasses.replace(ended, committed=ended.steps)
+    finished = WorkerFinished(worker="w1", incarnation=1, generation=1, step=ended.steps, save_error=error)
+    assert finish_event(ended, failures(submitted(), finished), run="r", node="n", code=0).outcome == outcome
+
+
 @pytest.mark.parametrize("outcome", ["failed", "completed"])
 def test_launcher_does_not_end_run_when_another_node_has_not_left(outcome: str) -> None:
     end = msgspec.structs.replace(JobFinished(run="r", outcome="failed"), outcome=outcome)
