@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -29,9 +30,9 @@ def storage(sandbox: Sandbox) -> Iterator[FaultyFileSystem]:
         yield mounted
 
 
-def start_on(sandbox: Sandbox, storage: FaultyFileSystem, *flags: str) -> Command:
+def start_on(sandbox: Sandbox, storage: FaultyFileSystem, *flags: str, **variables: str) -> Command:
     command = ["run", "--ring", f"--job={JOB}", "--nproc-per-node=2", f"--checkpoint-dir={storage.path}", *flags]
-    node = sandbox.start(*command, str(SCRIPT), wrap=storage.wrap)
+    node = sandbox.start(*command, str(SCRIPT), wrap=storage.wrap, env=sandbox.env | variables)
     until(lambda: node.shown.count(GATE) == 2, "both workers to reach the gate", TIMEOUT)
     return node
 
@@ -56,6 +57,18 @@ def test_final_checkpoint_outlasts_storage_errors(sandbox: Sandbox, storage: Fau
     storage.heal()
     assert finish(node)
     assert saved_step(storage.backing) == 100
+
+
+def test_job_waits_for_slow_final_checkpoint(sandbox: Sandbox, storage: FaultyFileSystem) -> None:
+    size = 48 << 20
+    seconds = 80
+    node = start_on(sandbox, storage, "--stuck-after=60", PADDING_BYTES=str(size))
+    storage.limit_writes(size / seconds)
+    opened_at = time.monotonic()
+    sandbox.open("gate")
+    assert finish(node)
+    assert saved_step(storage.backing) == 100, node.shown
+    assert time.monotonic() - opened_at >= seconds
 
 
 def test_job_fails_after_script_ends_when_disk_stays_full(sandbox: Sandbox, storage: FaultyFileSystem) -> None:

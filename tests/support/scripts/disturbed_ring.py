@@ -20,6 +20,8 @@ if os.environ.get("READS_AT_START"):
     read_data()
 data = torch.utils.data.TensorDataset(torch.randn(200, 4))
 model = torch.nn.Linear(4, 1)
+if padding := os.environ.get("PADDING_BYTES"):
+    model.padding = torch.nn.Parameter(torch.randn(int(padding) // 4), requires_grad=False)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     for step in ring.steps(data, micro_batch=1, slots=2, epochs=1, seed=0):
