@@ -7,7 +7,7 @@ For a disturbance that is shorter than the timeout for unresponsive nodes, the b
 torchrun does not, or loses more steps. It also fails if reknit does not survive a case, if storage trouble stops its
 training, or if a disturbance has no effect. The logs are then kept. docs/benchmarks.md describes the method.
 
-The benchmark needs root, iproute2 and libfuse 2. All cases together take about 20 minutes on two cores.
+The benchmark needs root, iproute2 and libfuse 2. All cases together take about 25 minutes on two cores.
 """
 
 from __future__ import annotations

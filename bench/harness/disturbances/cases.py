@@ -18,7 +18,7 @@ class Case:
     """A disturbance, the job that it applies to, and what reknit must achieve.
 
     Attributes:
-        is_timed: Whether the main result is a time. Such cases run last, when the CPUs are nearly idle.
+        is_timed: Whether the result depends on the speed of a restart. Such cases run last, two at a time.
     """
 
     name: str
@@ -141,12 +141,14 @@ _CASES = (
         "Each step raises an exception for 8 s.",
         _TWO_NODES,
         partial(faults.data_outage, seconds=8),
+        is_timed=True,
     ),
     Case(
         "data-outage-default",
         "Each step raises an exception for 8 s, without `--max-restarts`.",
         Setup(flags=()),
         partial(faults.data_outage, seconds=8),
+        is_timed=True,
     ),
     Case(
         "checkpoint-commit-hang",

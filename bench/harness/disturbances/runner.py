@@ -27,6 +27,7 @@ _RECOVERY_TIMEOUT = 150.0
 _STEPS_TO_SURVIVE = 15
 _RECENT_SECONDS = 5.0
 _CONCURRENT_STARTS = 2
+_TIMED_AT_ONCE = 2
 _MAX_SERIES = 4
 """Longer series of cases with the same setup are split, so that no single series determines the total duration."""
 
@@ -87,6 +88,7 @@ class Runner:
         async with asyncio.TaskGroup() as tasks:
             for series in _into_series([case for case in cases if not case.is_timed]):
                 tasks.create_task(run_in_slot(series))
+        slots = asyncio.Semaphore(min(parallel, _TIMED_AT_ONCE))
         async with asyncio.TaskGroup() as tasks:
             for case in cases:
                 if case.is_timed:
