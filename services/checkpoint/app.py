@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any
 
 from reknit.bus.bus import Bus
-from reknit.checkpoint.commit import commit
+from reknit.checkpoint.commit import FileNotVisible, commit
 from reknit.checkpoint.deadline import in_thread
 from reknit.checkpoint.local_cache import commit_locally, mark_uploaded
 from reknit.checkpoint.manifest import Manifest
@@ -62,14 +62,16 @@ async def act(bus: Bus, job: str, action: Any) -> None:
 async def _commit(bus: Bus, job: str, action: Commit) -> None:
     draft: Manifest = msgpack_codec.decode(action.draft, Manifest)
     started_ns, reason, manifest = time.time_ns(), "", None
+    unshared = False
     try:
         manifest = await in_thread(commit, _directory(action.directory), draft, bus.event_log_id)
     except (CheckpointError, StoreUnreachable, OSError) as error:
         reason = f"failed to write the manifest: {error}" if isinstance(error, OSError) else str(error)
+        unshared = isinstance(error, FileNotVisible) and not draft.parent
     about: dict[str, telemetry.Value] = {"job": job, "checkpoint": draft.checkpoint, "step": draft.step}
     telemetry.add(action.trace, "checkpoint.commit", started_ns, time.time_ns(), error=reason, attributes=about)
     if manifest is None:
-        failed = CheckpointFailed(checkpoint=draft.checkpoint, reason=reason, step=draft.step)
+        failed = CheckpointFailed(checkpoint=draft.checkpoint, reason=reason, step=draft.step, unshared=unshared)
         await bus.publish(job, failed, id=f"{draft.checkpoint}-failed", trace=action.trace)
         return
     if is_address(action.directory):

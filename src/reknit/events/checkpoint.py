@@ -72,6 +72,7 @@ class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
     worker: str = ""
     superseded: bool = False  # The job has stopped or resumed before any worker reported on this checkpoint.
     lost: tuple[str, ...] = ()  # The writers that were lost, if that is why the checkpoint failed.
+    unshared: bool = False  # The committer cannot see the written files, and the run has no earlier checkpoint.
 
 
 class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):

@@ -248,6 +248,8 @@ class Checkpointer:
             if failure is None:
                 offline = True
                 continue
+            if failure.unshared and driver.context.max_nodes > 1:
+                return None  # As in restart mode, the launcher has warned that such nodes cannot have checkpoints.
             pause = 0.0 if failure.lost else next(pauses, None)
             if pause is None or pause >= self._remaining_wait():
                 return failure.reason
