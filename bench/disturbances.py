@@ -46,7 +46,7 @@ def parse_arguments() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--only", nargs="+", action="extend", metavar="CASE", help="run only these cases")
-    parser.add_argument("--parallel", type=int, default=6, help="cases at once, with about 2 GiB each (default: 6)")
+    parser.add_argument("--parallel", type=int, default=6, help="concurrent cases, with about 2 GiB each (default: 6)")
     parser.add_argument("--json", action="store_true", help="print the results as JSON instead of a Markdown table")
     parser.add_argument("--keep-logs", action="store_true", help="keep the logs even if no case fails")
     parser.add_argument("--table", type=Path, metavar="FILE", help="only print the table for a stored output of --json")

@@ -40,7 +40,7 @@ spec:
             - --ring
             # Trains with two to four pods. Use --nnodes=4 if the script needs a fixed world size.
             - --nnodes=2:4
-            # A pod may be pending for hours, so the others wait for it without a limit.
+            # A pod may be pending for hours, so the other pods wait for it without a limit.
             - --rdzv-conf=join_timeout=0
             - --nproc-per-node=1
             # A replacement pod rejoins under the same node name.

@@ -99,7 +99,7 @@ def snapshot_holders(log_state: LogState, local: LocalObservations, present: Col
 
 
 def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float) -> bool:
-    """Return whether a restart would leave out a node, although the snapshots of the others are not known yet."""
+    """Return whether a restart would leave out a node, although the snapshots of the other nodes are not known yet."""
     attempt = log_state.attempts.latest
     if attempt is None or not attempt.lost:
         return False
@@ -186,5 +186,5 @@ def _names(nodes: Collection[str]) -> str:
 
 
 def describe_timeout(seconds: float, awaited: str | None) -> str:
-    """Return why a run ends after it has waited for nodes in vain."""
+    """Return why a run ends after its wait for nodes has timed out."""
     return f"timed out after {seconds:g} s waiting for {awaited}; requeue the job, or raise --rdzv-conf join_timeout"

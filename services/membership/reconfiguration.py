@@ -58,7 +58,7 @@ def propose(state: MembershipState, verdict: Verdict, now: float) -> WorldChange
 def _propose_without_ring(
     state: MembershipState, verdict: Verdict, staying: Sequence[Member], now: float
 ) -> WorldChanged | None:
-    """Return the membership that starts a new ring, or one that says what the job is waiting for."""
+    """Return the membership that starts a new ring, or one that states what the job is waiting for."""
     log_state, local = state.log_state, state.local
     inside = [log_state.workers[m.worker] for m in staying]
     present = [*inside, *admissible_workers(log_state, local, now)]

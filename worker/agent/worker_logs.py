@@ -1,4 +1,4 @@
-"""Keeps copies of the workers' output in the state directory, as long as that directory has room for them."""
+"""Keeps copies of the workers' output in the state directory, as long as that directory has space for them."""
 
 from __future__ import annotations
 

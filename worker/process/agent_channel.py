@@ -138,13 +138,13 @@ class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
 
 
 class ReplicationChanged(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent why a rank's snapshots do not reach another node, or that they do again."""
+    """Message that reports to the agent why a rank's snapshots do not reach another node, or that they do again."""
 
     error: str | None
 
 
 class ResultChanged(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent whether the job would lack its final checkpoint if the rank exited now."""
+    """Message that reports to the agent whether the job would lack its final checkpoint if the rank exited now."""
 
     error: str | None
 
@@ -188,14 +188,14 @@ class StopRequested(msgspec.Struct, frozen=True, tag=True):
 
 
 class Peers(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent where the nodes of an attempt serve their snapshot files."""
+    """Message that reports to the agent where the nodes of an attempt serve their snapshot files."""
 
     generation: int
     addresses: dict[str, str]  # By node, including this one.
 
 
 class FinalSaveStarted(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent that the ranks are saving for a stop or after a loop, so no saver is needed."""
+    """Message that notifies the agent that the ranks are saving for a stop or after a loop, so no saver is needed."""
 
 
 class FinalSaveEnded(msgspec.Struct, frozen=True, tag=True):
@@ -208,7 +208,7 @@ SaverStatus = Literal["running", "succeeded", "failed"]
 
 
 class SaverChanged(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that tells a rank that a saver has started or ended."""
+    """Message from the agent that notifies a rank that a saver has started or ended."""
 
     status: SaverStatus
 

@@ -6,6 +6,8 @@ import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from reknit.runtime.formatting import format_count
+
 
 @dataclass(frozen=True)
 class Outcome:
@@ -94,13 +96,13 @@ def describe(outcome: Outcome | None) -> str:
     """Summarize an outcome in a few words."""
     if outcome is None:
         return "not measured"
-    lost = f"{_count(outcome.steps_lost, 'step')} lost"
+    lost = f"{format_count(outcome.steps_lost, 'step')} lost"
     if not outcome.survived:
         return f"{'exits' if outcome.exited else 'hangs'}, {lost}"
     pause = f"pause {outcome.pause_seconds:.0f} s"
     if outcome.restarts == 0:
         return f"continues, {pause}"
-    return f"{_count(outcome.restarts, 'restart')}, {lost}, {pause}"
+    return f"{format_count(outcome.restarts, 'restart')}, {lost}, {pause}"
 
 
 def markdown_table(rows: Sequence[Row], descriptions: Mapping[str, str]) -> str:
@@ -111,7 +113,3 @@ def markdown_table(rows: Sequence[Row], descriptions: Mapping[str, str]) -> str:
         for row in rows
     ]
     return "\n".join(lines)
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -1,7 +1,7 @@
 """Applies the cases to jobs of both launchers, and observes the outcomes.
 
-Starting a job takes far more CPU time than training does. Several pairs of jobs therefore run at once, and a job that a
-case has left unharmed also serves the next case with the same setup.
+Starting a job takes far more CPU time than training does. Several pairs of jobs therefore run concurrently, and a job
+that a case has left unharmed also serves the next case with the same setup.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Runner:
         self._rows: dict[str, Row] = {}
 
     async def run(self, cases: Sequence[Case], parallel: int) -> list[Row]:
-        """Return the row of each case. At most `parallel` cases run at once."""
+        """Return the row of each case. At most `parallel` cases run concurrently."""
         slots = asyncio.Semaphore(parallel)
 
         async def run_in_slot(series: list[Case]) -> None:

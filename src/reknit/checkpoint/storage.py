@@ -32,7 +32,7 @@ def is_address(text: str) -> bool:
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether an error or its cause says that a file system is unavailable, rather than that a file is bad."""
+    """Return whether an error or its cause shows that a file system is unavailable, rather than that a file is bad."""
     if isinstance(error, OSError):
         return error.errno in _OUTAGE_ERRORS
     return error.__cause__ is not None and is_outage(error.__cause__)

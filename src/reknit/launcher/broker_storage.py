@@ -26,7 +26,7 @@ from ._nats_server_compat import has_known_layout, log_files
 SERVER_LOG = "nats.log"
 RESERVE_BYTES = 8 << 20  # Enough for the events of three restarts of 512 ranks.
 _RESERVE_INTERVAL = 300.0  # Seconds between two attempts to replace a reserve that was used.
-_MIN_ROOM_BYTES = 1 << 20  # The space with which a restart of nats-server is worthwhile.
+_MIN_FREE_BYTES = 1 << 20  # The space with which a restart of nats-server is worthwhile.
 _MIN_LOCAL_BYTES = 256 << 20  # The free space that TMPDIR needs in addition to the existing event log.
 _FINAL_COPY_TIMEOUT = 15.0
 
@@ -80,10 +80,10 @@ class BrokerStorage:
             self._writer.submit(self._copy_events)
             self._writer.submit(self._replace_reserve)
 
-    def make_room(self) -> bool:
+    def free_space(self) -> bool:
         """Delete the reserve, and return whether a restarted nats-server would find space."""
         self._delete_reserve()
-        return _has_room(self.directory) or _has_room(self._store)
+        return _has_space(self.directory) or _has_space(self._store)
 
     def close(self) -> str | None:
         """Copy the remaining events after nats-server has exited. Return a warning if that fails."""
@@ -131,7 +131,7 @@ class BrokerStorage:
             working = Path(tempfile.mkdtemp(prefix=self._prefix, dir=parent))
             on_failure.callback(shutil.rmtree, working, ignore_errors=True)
             LogCopy(self._store, working).update()
-            if shutil.disk_usage(working).free >= _MIN_LOCAL_BYTES and _has_room(working):
+            if shutil.disk_usage(working).free >= _MIN_LOCAL_BYTES and _has_space(working):
                 on_failure.pop_all()
                 return working
         return None
@@ -175,9 +175,9 @@ class BrokerStorage:
             file.write(os.urandom(RESERVE_BYTES))  # A file system with compression would not store zeros.
 
 
-def _has_room(directory: Path) -> bool:
+def _has_space(directory: Path) -> bool:
     try:
-        state_files.probe(directory, _MIN_ROOM_BYTES)
+        state_files.probe(directory, _MIN_FREE_BYTES)
     except OSError:
         return False
     return True

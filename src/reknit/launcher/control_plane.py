@@ -351,7 +351,7 @@ class ControlPlane:
         failure = await asyncio.wrap_future(self._storage_checker.call(broker.check_storage))
         if failure is None:
             self.storage_problem = None
-        elif failure.has_room:
+        elif failure.has_space:
             broker.stop()
             broker.start()
             self._notify(f"restarted the broker, which has space again after a failed write to {failure.cause}", True)

@@ -207,7 +207,7 @@ class StorageFailure:
     """Why the broker cannot store events, and whether there is enough space to restart it."""
 
     cause: str
-    has_room: bool
+    has_space: bool
 
 
 class PortInUseError(UsageError):
@@ -376,7 +376,7 @@ class Broker:
             self._process = None
 
     def check_storage(self) -> StorageFailure | None:
-        """Check that the server can still store events, and try to make room if it cannot. This call can block.
+        """Check that the server can still store events, and try to free space if it cannot. This call can block.
 
         After a failed write, nats-server acknowledges no events until it is restarted. Stored events are not lost.
         """
@@ -391,7 +391,7 @@ class Broker:
             self._write_error = self._write_error or (error.strerror or str(error)).lower()
         if not self._write_error:
             return None
-        return StorageFailure(f"{files.path}: {self._write_error}", self.storage.make_room())
+        return StorageFailure(f"{files.path}: {self._write_error}", self.storage.free_space())
 
     # ------------------------------------------------------------------------------------------------------ parts
 

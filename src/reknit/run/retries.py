@@ -1,7 +1,7 @@
 """Decides when a script that keeps failing is started again, and when the job gives up. All functions are pure.
 
-An outage of a data source and a bug both raise the same exception in every attempt. Only waiting tells them apart, and
-the longer a run has worked, the more waiting it is worth. See docs/design/disturbances.md.
+An outage of a data source and a bug both raise the same exception in every attempt. Only waiting distinguishes them,
+and the longer a run has worked, the more waiting it is worth. See docs/design/disturbances.md.
 """
 
 from __future__ import annotations

@@ -271,9 +271,9 @@ def test_full_disk_is_reported_and_broker_restarts_when_space_is_freed(tmp_path:
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
     assert done.returncode == 0, done.stderr[-2000:]
     first, second = done.stdout.splitlines()
-    assert "has_room=False" in first
+    assert "has_space=False" in first
     assert "no space left on device" in first
-    assert "has_room=True" in second
+    assert "has_space=True" in second
 
 
 def test_stop_terminates_suspended_server(broker: Broker) -> None:

@@ -1,11 +1,11 @@
-"""Decides whether the state directory has room for copies of the output, and describes its faults."""
+"""Decides whether the state directory has space for copies of the output, and describes its faults."""
 
 from __future__ import annotations
 
 import dataclasses
 
 MIN_FREE_BYTES = 32 << 20  # The copies leave this much space to the event log and to the script.
-RECOVERY_SECONDS = 30.0  # Deleting the copies frees space at once, which does not mean that the cause is gone.
+RECOVERY_SECONDS = 30.0  # Deleting the copies frees space immediately, which does not mean that the cause is gone.
 UNRESPONSIVE_SECONDS = 10.0
 
 

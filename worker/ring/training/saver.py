@@ -41,7 +41,7 @@ def save(request: SaveRequest) -> None:
     try:
         root = storage_path(context.checkpoint_dir)
         # Every node has the whole state, and the broker may be unavailable, so the storage elects the writer. The name
-        # ensures that neither a lost node nor one with an outdated snapshot blocks the others.
+        # ensures that neither a lost node nor one with an outdated snapshot blocks the other savers.
         claim = root / context.job / f".saving-{context.run}-g{header.generation}-g{request.generation}"
         if not _create(claim, context.node):
             while claim.exists():  # A scheduler may kill all nodes as soon as one of them exits.

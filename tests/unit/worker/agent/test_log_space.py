@@ -1,4 +1,4 @@
-"""Tests for the decision whether the state directory has room for copies of the output."""
+"""Tests for the decision whether the state directory has space for copies of the output."""
 
 from reknit.worker.agent.decision import log_space
 from reknit.worker.agent.decision.log_space import RECOVERY_SECONDS, UNRESPONSIVE_SECONDS, Fault
