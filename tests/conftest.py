@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -54,6 +55,20 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail a test instead of skipping it")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("emulated") and "cuda_emulator" not in sys.modules:
+        pytest.skip("needs the CUDA emulator; run `make test-cuda`")
+    for mark in item.iter_markers("gpu"):
+        _require_gpus(*mark.args, **mark.kwargs)
+
+
+def _require_gpus(count: int = 2) -> None:
+    import torch
+
+    if torch.cuda.device_count() < count:
+        pytest.skip(f"needs {count} GPUs, found {torch.cuda.device_count()}")
 
 
 @pytest.hookimpl(wrapper=True)
