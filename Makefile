@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format docs screenshot bench bench-peers soak coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format docs screenshot bench bench-peers soak coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -65,13 +65,17 @@ test-slow: setup  ## Run only the tests marked slow
 test-all: setup  ## Run all tests, including those marked slow
 	$(BIN)/pytest -m '' -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
 
-# Without two GPUs, the cases that need them are skipped, and the same tests run on the CPU and on a fake device.
+# Only the files with GPU tests are collected, because importing all tests takes long.
+GPU_TESTS ?= $(sort $(shell grep -rlF --include='test_*.py' pytest.mark.gpu tests))
 GPU_REPORT := build/gpu-report.txt
-test-gpu: setup  ## Test kills, standbys and snapshots on this machine's GPUs, and write a report
+test-gpu: setup  ## Run the tests marked gpu on this machine's GPUs, and write a report
+	@$(BIN)/python -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2)' || \
+		{ echo "These tests need two GPUs and a CUDA build of torch. Without GPUs, run make test-cuda." >&2; exit 1; }
 	@mkdir -p build
-	@$(BIN)/python -m torch.utils.collect_env > $(GPU_REPORT)
-	@$(BIN)/pytest -m '' -v tests/integration/worker/collective/test_devices.py tests/e2e/restart/test_devices.py \
-		>> $(GPU_REPORT); code=$$?; cat $(GPU_REPORT); echo "Attach $(GPU_REPORT) to an issue."; exit $$code
+	@{ $(BIN)/reknit --version; $(BIN)/python -m torch.utils.collect_env; } > $(GPU_REPORT)
+	@echo "Running the tests. $(GPU_REPORT) shows their progress."
+	@$(BIN)/pytest -m gpu -v $(GPU_TESTS) >> $(GPU_REPORT) 2>&1; \
+		code=$$?; cat $(GPU_REPORT); echo "Attach $(GPU_REPORT) to an issue."; exit $$code
 
 # TensorFlow gets a separate environment, because it restricts the versions of packages that reknit also uses.
 TENSORFLOW := build/tensorflow
@@ -86,16 +90,38 @@ test-tensorflow: setup $(TENSORFLOW)/.ready  ## Install tensorflow-cpu under bui
 # This environment sees the packages of .venv, so torch is not installed again. DeepSpeed's build imports torch.
 FRAMEWORKS := build/frameworks
 PURELIB := import sysconfig; print(sysconfig.get_path("purelib"))
+share-packages = echo "import site; site.addsitedir('$$($(BIN)/python -c '$(PURELIB)')')" \
+	> "$$($(1)/bin/python -c '$(PURELIB)')/base.pth"
 $(FRAMEWORKS)/.ready: tests/e2e/frameworks/requirements.txt $(STAMP)
 	$(BIN)/python -m venv --clear --without-pip $(FRAMEWORKS)
-	echo "import site; site.addsitedir('$$($(BIN)/python -c '$(PURELIB)')')" \
-		> "$$($(FRAMEWORKS)/bin/python -c '$(PURELIB)')/base.pth"
+	$(call share-packages,$(FRAMEWORKS))
 	$(FRAMEWORKS)/bin/python -m pip install -q --disable-pip-version-check --no-build-isolation -c constraints.txt -r $<
 	@touch $@
 
 # -P keeps this directory out of sys.path. DeepSpeed looks for ninja on the PATH.
 test-frameworks: $(FRAMEWORKS)/.ready  ## Install DeepSpeed, TRL and torchtitan under build/, and test all frameworks
 	PATH="$(CURDIR)/$(FRAMEWORKS)/bin:$$PATH" $(FRAMEWORKS)/bin/python -P -m pytest -m '' --no-skips tests/e2e/frameworks
+
+# This environment sees .venv only after torch is installed, so that it gets its own copies of NVIDIA's packages.
+CUDA_VENV := build/cuda
+CUDA_INSTALL := $(CUDA_VENV)/bin/python -m pip install -q --disable-pip-version-check -c $(CUDA_VENV)/constraints.txt
+$(CUDA_VENV)/.torch: tests/cuda_emulator/requirements.txt constraints.txt | $(STAMP)
+	@$(BIN)/python tests/cuda_emulator/install.py --check
+	@echo "Installing the CUDA build of torch into $(CUDA_VENV). It needs about 6 GB."
+	$(BIN)/python -m venv --clear $(CUDA_VENV)
+	grep -v '^torch==' constraints.txt > $(CUDA_VENV)/constraints.txt
+	$(CUDA_INSTALL) -r $<
+	$(call share-packages,$(CUDA_VENV))
+	@touch $@
+
+$(CUDA_VENV)/.ready: tests/e2e/gpu/requirements.txt $(CUDA_VENV)/.torch
+	CUDA_EMULATOR=0 CUDA_VISIBLE_DEVICES= $(CUDA_INSTALL) --no-build-isolation -r $<
+	@touch $@
+
+test-cuda: setup $(CUDA_VENV)/.ready  ## Build a CUDA emulator under build/, and run the tests marked gpu on it
+	$(CUDA_VENV)/bin/python tests/cuda_emulator/install.py
+	env -u CUDA_VISIBLE_DEVICES PATH="$(CURDIR)/$(CUDA_VENV)/bin:$$PATH" $(CUDA_VENV)/bin/python -P -m pytest \
+		-m gpu --no-skips -n auto --maxprocesses 8 --dist loadgroup $(GPU_TESTS)
 
 # Ray's actors import reknit, so both must be in the same environment.
 $(VENV)/.ray: $(READY)

@@ -1,4 +1,4 @@
-"""Restart mode on GPUs with NCCL, and the same tests on CPUs with gloo. ``make test-gpu`` runs both."""
+"""Restart mode on GPUs with NCCL, and the same tests on CPUs with gloo."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from support.launchers import Sandbox
 from support.restart_jobs import READY
 
 GPUS = torch.cuda.device_count()
-ON_GPUS = [pytest.mark.gpu, pytest.mark.skipif(GPUS < 2, reason="needs two GPUs")]
-DEVICES = ["cpu", pytest.param("cuda", marks=ON_GPUS)]
+DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 
 
 @pytest.mark.parametrize("device", DEVICES)

@@ -26,6 +26,7 @@ CHOICES = {
     "interruption": ("sigkill", "abort", "exception", "sigterm_one", "sigterm_all", "stop"),
     "moment": ("first_step", "accumulation", "before_update", "epoch_end", "evaluation", "last_step"),
 }
+CUDA_INTERRUPTIONS = ("nccl_timeout", "cuda_error", "out_of_memory")
 
 # Each rule reads: if this choice has one of these values, that choice must have one of those values.
 _RULES = (
@@ -36,6 +37,8 @@ _RULES = (
     ("loop", {"prefetch", "iterator"}, "loader", {"stateful", "random"}),
     ("moment", {"accumulation"}, "accumulation", {"in_step", "across_steps", "across_steps_no_sync"}),
     ("moment", {"evaluation"}, "evaluation", {"per_epoch", "periodic"}),
+    # The first step creates communicators, and the process group's timeout does not apply to that.
+    ("interruption", {"nccl_timeout"}, "moment", set(CHOICES["moment"]) - {"first_step"}),
 )
 
 
@@ -56,10 +59,11 @@ class Case:
     interruption: str
     moment: str
     step: int
+    device: str
 
     @property
     def name(self) -> str:
-        return "-".join(str(value) for value in vars(self).values())
+        return "-".join(str(getattr(self, field)) for field in (*CHOICES, "step"))
 
     @property
     def ranks(self) -> int:
@@ -86,10 +90,15 @@ def is_allowed(row: Row) -> bool:
     )
 
 
-def generate(seed: int) -> list[Case]:
+def generate(seed: int, device: str = "cpu") -> list[Case]:
     """Return cases that contain every valid pair of choices."""
     rng = random.Random(seed)
-    return [Case(**row, step=rng.choice(_possible_steps(row))) for row in cover(CHOICES, is_allowed, rng)]
+    choices = dict(CHOICES)
+    if device == "cuda":
+        choices["interruption"] += CUDA_INTERRUPTIONS
+    return [
+        Case(**row, step=rng.choice(_possible_steps(row)), device=device) for row in cover(choices, is_allowed, rng)
+    ]
 
 
 def _last_step(loop: str) -> int:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import jinja2
 
+from support.gpu_jobs import GPU_VARIABLES
 from support.launcher_comparison import Outcome, run_in_sequence, torchrun
 from support.launchers import WITH_TORCH, Command, Sandbox
 from support.saved_files import saved_files
@@ -36,7 +37,7 @@ def run_references(directory: Path, selected: Sequence[Case]) -> dict[str, Outco
         (directory / f"{case.name}.py").write_text(script_text(case, with_state=False))
     outcomes: dict[str, Outcome] = {}
     for ranks in {case.ranks for case in selected}:
-        scripts = {case.name: {} for case in selected if case.ranks == ranks}
+        scripts = {case.name: GPU_VARIABLES for case in selected if case.ranks == ranks}
         outcomes |= run_in_sequence(directory, torchrun(ranks), scripts, source=directory)
     return outcomes
 
@@ -78,5 +79,5 @@ def _start(sandbox: Sandbox, case: Case, script: Path, **variables: str) -> Comm
     # Otherwise each rank of each attempt imports these large packages itself.
     imported = re.findall(r"^from (torch[\w.]+) import", script.read_text(), re.MULTILINE)
     preload = ",".join([WITH_TORCH["REKNIT_PRELOAD_MODULES"], *imported])
-    env = sandbox.env | {"REKNIT_PRELOAD_MODULES": preload, "OMP_NUM_THREADS": "1"} | variables
+    env = sandbox.env | GPU_VARIABLES | {"REKNIT_PRELOAD_MODULES": preload, "OMP_NUM_THREADS": "1"} | variables
     return sandbox.start("run", *flags, str(script), env=env)
