@@ -107,6 +107,9 @@ class _CountingStream(torch.Stream):
     def synchronize(self) -> None:
         counters["syncs"] += 1
 
+    def query(self) -> bool:
+        return False
+
     def record_event(self, _event: Any = None) -> Any:
         return _Event()
 
@@ -121,6 +124,9 @@ class _Event:
         self._queries += 1
         return self._queries > 1
 
+    def synchronize(self) -> None:
+        counters["syncs"] += 1
+
 
 class FakeDeviceGroup(GlooGroup):
     """A process group that transfers tensors between fake devices without a copy to the host, as NCCL does."""
@@ -130,5 +136,6 @@ class FakeDeviceGroup(GlooGroup):
 
 
 torch.accelerator.current_stream = lambda _device=None: _CountingStream(DEVICE)  # type: ignore[assignment]
+torch.accelerator.synchronize = lambda _device=None: _CountingStream(DEVICE).synchronize()  # type: ignore[assignment]
 transport.TRANSPORTS["gloo"] = transport.process_group_transport("gloo", "fake", FakeDeviceGroup)
 torch.autograd.set_multithreading_enabled(False)

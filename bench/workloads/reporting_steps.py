@@ -11,7 +11,6 @@ import torch
 import reknit
 from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
-from reknit.worker.state.coordinator import publish_step
 
 STEPS, ROUNDS = map(int, sys.argv[1:])
 loss, norm = torch.ones((), requires_grad=True) * 2, torch.ones(())
@@ -22,7 +21,9 @@ def published(steps: int) -> Iterator[int]:
     counter = StepCounter()
     for step in range(steps):
         yield step
-        publish_step(counter, step + 1)
+        counter.store(step + 1)
+        recorder.step = step + 1
+        recorder.poll()
 
 
 def microseconds_per_step(steps: Iterable[int]) -> list[float]:

@@ -92,7 +92,7 @@ class Recorder:
     """The metrics of this process. Other threads may call only :meth:`latest` and :meth:`take_new`.
 
     Attributes:
-        step: The number of steps that ``State`` has completed, or None without it.
+        step: The number of steps that ``State`` has counted on the host, or None without it.
         goal: The name of the metric of ``--keep-best``, or an empty string.
         evaluation: The value of that metric, until ``State`` has saved or discarded it.
     """

@@ -18,6 +18,7 @@ from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.worker.process import agent_channel
+from reknit.worker.process.collective_errors import check_process_groups
 from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
 
@@ -29,6 +30,7 @@ from .ddp.ordered_reduction import OrderedHooks
 from .ddp.reduction_servers import RankServers
 from .deferred_sigterm import DeferredSigterm
 from .description import LOOPS
+from .device_queue import DeviceQueue
 from .group import Group
 from .initial_state import initialize
 from .items import Items
@@ -45,13 +47,6 @@ Locate = Callable[[], tuple[bytes, Any]]
 """A callback that returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
 
 _log = log.get("state")
-
-
-def publish_step(counter: StepCounter, step: int) -> None:
-    """Make the number of completed steps known to the agent and to ``reknit.log``."""
-    counter.store(step)
-    recorder.step = step
-    recorder.poll()
 
 
 class Coordinator:
@@ -95,8 +90,11 @@ class Coordinator:
         self._announced_checkpoint = attached.latest_checkpoint
         agent_channel.exit_handlers.append(self._before_exit)
         self._lacks_final_save = False  # Whether a step has been completed since the end of a loop or a stop.
-        self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = self._next_coordination = 0
-        self._snapshot_at = self._checkpoint_at = self._coordination_at = time.monotonic()
+        self._step = self._snapshot_step = self._checkpoint_step = self._next_coordination = 0
+        self._snapshot_at = self._checkpoint_at = time.monotonic()
+        self._timer = schedule.StepTimer(self._step, time.monotonic())
+        self._queue = DeviceQueue(self._publish_completed)
+        self._has_accelerator = False  # Whether any rank has one.
         self._snapshot_seconds = 0.0
         self._snapshot_durations: collections.deque[float] = collections.deque(maxlen=2)
         self._digest_interval = 1
@@ -159,7 +157,7 @@ class Coordinator:
             if path := self._context.init_from:
                 self.group.report(initialize(self._items, path, self._context.init_digest, self.group.is_true_on_all))
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
-            publish_step(self._step_counter, self._step)
+            self._start_at(0)
             self.restored()
             return None
         manifest, saved = found
@@ -178,15 +176,20 @@ class Coordinator:
         looping = looping and not self._stopped
         if looping:
             self.sigterm.start()
+        else:
+            with suppress(RuntimeError):  # An error of the device may be the reason why the script has left the loop.
+                self._queue.poll()
         self._announce(looping=looping, sigterm_pending=not looping and self.sigterm.stop())
 
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield, which is the batch if that loop is the innermost one."""
+        self._check.end_loading()
         if not self._stopped and self._is_recorded(self._step + 1):
+            self._queue.wait()  # Earlier steps must not count as the cost of reading a batch from the device.
             self._check.record_batch(item)
 
     def step_completed(self, locate: Locate, *, first: bool, resumable: bool) -> None:
-        """Record a completed training step, and take a snapshot or checkpoint if one is due.
+        """Record a training step that the host has launched, and take a snapshot or checkpoint if one is due.
 
         Args:
             locate: Returns the current position of the loops.
@@ -197,18 +200,32 @@ class Coordinator:
             return
         self._step += 1
         self._lacks_final_save = True
-        publish_step(self._step_counter, self._step)
-        self._milestones.step_completed(self._step)
-        self._memory.record(self._step, self._check.record_step(self._step) if self._is_recorded(self._step) else None)
+        recorder.step = self._step
+        recorder.poll()
+        if first:
+            self._queue.use(self._items.accelerator())
+        self._queue.add(self._step)
+        is_recorded = self._is_recorded(self._step)
+        waited = self._queue.wait() if first or is_recorded else 0.0
+        digests = self._check.record_step(self._step) if is_recorded else None
+        if digests is not None and not self._has_accelerator:
+            self._memory.record(self._step, digests)
         if self._step == self._check.last_step:
             self._conclude_check()
         evaluated = resumable and self.keep_best.is_pending
-        if first or evaluated or self._step >= self._next_coordination or 0 < self._check.test_step <= self._step:
+        # The result of a collective that has failed on another rank can reach this rank through a second process group.
+        confirms_digests = self._has_accelerator and self._is_digest_due(self._step)
+        is_scheduled = self._step >= self._next_coordination or 0 < self._check.test_step <= self._step
+        if first or evaluated or confirms_digests or is_scheduled:
             with self.keep_best.explaining_delay() if evaluated else nullcontext():
                 measured = self._measure_at_boundary(resumable=resumable)
             if resumable and measured.evaluated and measured.not_evaluated:
                 raise self.keep_best.missing_on_some_ranks()
+            if confirms_digests:
+                self._memory.record(self._step, digests)
             self._meet(locate, measured)
+        if is_recorded:
+            self._check.start_loading(lost_lead=waited)
 
     def outer_iteration_completed(self, locate: Locate, *, resumable: bool) -> None:
         """Write a checkpoint after an iteration with inner loops, if a rank has logged the metric of ``--keep-best``.
@@ -230,6 +247,7 @@ class Coordinator:
         """
         if self._stopped:
             return
+        self._queue.wait_for_all_streams()
         measured = self._measure(postpone=True)
         if self._check.last_step:
             self._conclude_check()
@@ -302,12 +320,29 @@ class Coordinator:
 
     def _resume(self, saved: SavedState) -> None:
         saved.check_world_size()
-        self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = saved.step
-        publish_step(self._step_counter, self._step)
+        self._start_at(saved.step)
+
+    def _start_at(self, step: int) -> None:
+        self._step = self._snapshot_step = self._checkpoint_step = step
+        self._timer.start_step = step
+        self._step_counter.store(step)
+        recorder.step = step
+
+    @property
+    def _completed_step(self) -> int:
+        return self._step - len(self._queue)
+
+    def _publish_completed(self, step: int) -> None:
+        self._step_counter.store(step)
+        self._milestones.step_completed(step)
+        self._memory.record(step, None)
 
     def _is_recorded(self, step: int) -> bool:
+        return self._is_digest_due(step) or self._check.needs(step)
+
+    def _is_digest_due(self, step: int) -> bool:
         # The first step after a snapshot is always due, because every resume that repeats a step repeats this one.
-        return (step - self._snapshot_step - 1) % self._digest_interval == 0 or self._check.needs(step)
+        return (step - self._snapshot_step - 1) % self._digest_interval == 0
 
     def _conclude_check(self) -> None:
         if self._check.conclude():
@@ -347,6 +382,9 @@ class Coordinator:
     def _measure(self, *, postpone: bool) -> schedule.Measurements:
         """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
         self._checkpoints.continue_training()
+        self._queue.use(self._items.accelerator())
+        # A stop would have to wait for all queued steps. One of them remains, so that the device stays busy.
+        self._queue.wait(remaining=1)
         self._receive_messages()
         while self._server_changes:
             change = self._server_changes.popleft()
@@ -360,7 +398,7 @@ class Coordinator:
             postpone=postpone,
             stop_requested=self._stop is not None,
             writing=self._checkpoints.is_writing(),
-            step_seconds=(now - self._coordination_at) / max(1, self._step - self._coordination_step),
+            step_seconds=self._timer.measure(now, completed=self._completed_step),
             snapshot_seconds=self._snapshot_seconds + self._memory.replication_seconds,
             digest_seconds=self._check.digest_seconds,
             since_snapshot=now - self._snapshot_at,
@@ -374,6 +412,7 @@ class Coordinator:
             not_evaluated=not self.keep_best.is_pending,
             saver_running=self._saver == "running",
             saver_succeeded=self._saver == "succeeded",
+            has_accelerator=self._queue.device is not None,
         )
         measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
         if measured.step != -measured.negated_step:
@@ -399,7 +438,11 @@ class Coordinator:
             self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
         )
         self._digest_interval = plan.digest_interval
+        self._has_accelerator = bool(measured.has_accelerator)
         starts_test = 0 < self._check.test_step <= self._step and not measured.postpone
+        if plan.snapshot or starts_test:
+            # This wait is training time. If it hangs, the agent must remain free to save the previous snapshot.
+            self._queue.wait_for_all_streams()
         if plan.stop:
             self._start_final_save(measured)
         if plan.snapshot or starts_test:
@@ -422,11 +465,8 @@ class Coordinator:
                 self._wait_for_signal()
             else:
                 self.sigterm.deliver()
-        self._coordination_step, self._coordination_at, self._next_coordination = (
-            self._step,
-            time.monotonic(),
-            plan.next_coordination,
-        )
+        self._timer.restart(time.monotonic(), launched=self._step, completed=self._completed_step)
+        self._next_coordination = plan.next_coordination
 
     def _advance_checkpoints(self, measured: schedule.Measurements) -> schedule.Measurements:
         """Commit a checkpoint whose files are complete, and give the storage a moment if the next one is due."""
@@ -465,6 +505,8 @@ class Coordinator:
         )
         captured = capture(self._items, {**self._items.values, LOOPS: values})
         contents = PartContents(captured, position, header, self.group)
+        # All ranks have now read their tensors, and `state_dict()` may have run further collectives.
+        check_process_groups(self._queue.device)
         leaving = self._stop is not None and self._stop.leaving
         if self._intervals.in_memory and not self._memory.prepare(contents.part.size, leaving=leaving):
             self._intervals = dataclasses.replace(self._intervals, in_memory=False)

@@ -55,6 +55,31 @@ class Measurements:
     not_evaluated: float = 0.0  # A rank has not.
     saver_running: float = 0.0  # The agents are writing the latest snapshot, because a stop could not wait for a step.
     saver_succeeded: float = 0.0  # They have done so.
+    has_accelerator: float = 0.0
+
+
+@dataclasses.dataclass(slots=True)
+class StepTimer:
+    """Estimates the duration of a step while the host may run ahead of the device.
+
+    A measurement counts only the steps that were both launched and completed within it, so it is never too short.
+    """
+
+    start_step: int  # The number of steps that had been launched at `start_time`.
+    start_time: float
+    seconds: float = 0.0
+
+    def measure(self, now: float, *, completed: int) -> float:
+        """Return the seconds per step, or the previous estimate if the measurement does not contain a step yet."""
+        if completed > self.start_step:
+            self.seconds = (now - self.start_time) / (completed - self.start_step)
+        return self.seconds
+
+    def restart(self, now: float, *, launched: int, completed: int) -> None:
+        """Start the next measurement, unless the device is still running the first step of the current one."""
+        if completed > self.start_step or completed == launched:
+            self.start_step = launched
+            self.start_time = now
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

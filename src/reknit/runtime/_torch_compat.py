@@ -448,6 +448,41 @@ def set_backend_timeout(options: Any, timeout: datetime.timedelta) -> None:
     options._timeout = timeout
 
 
+def accelerator_backends() -> Iterator[tuple[str, Any]]:
+    """Yield the name and the accelerator's backend of each process group, including those of device meshes."""
+    for group, name in list(sys.modules["torch.distributed"].distributed_c10d._world.pg_names.items()):
+        for device in group._device_types:
+            if device.type != "cpu":
+                backend = group._get_backend(device)
+                yield name, getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG adds a wrapper.
+
+
+def backend_error(backend: Any) -> str | None:
+    """Return the name of the first error that a backend has recorded, such as ``TIMEOUT``, or None."""
+    try:
+        name: str = backend.get_error().name
+    except (AttributeError, RuntimeError):  # In earlier versions of torch, only NCCL records errors.
+        return None
+    return None if name == "SUCCESS" else name
+
+
+def is_nccl_aborted(backend: Any, device: torch.device | None) -> bool:
+    """Return whether a ``ProcessGroupNCCL`` has aborted its communicator. This waits for an abort in progress."""
+    torch = sys.modules["torch"]
+    try:
+        with torch.accelerator.device_index(None if device is None else device.index):
+            backend._comm_ptr()
+    except torch.distributed.DistBackendError:
+        return True
+    return False
+
+
+def can_read_nccl_errors() -> bool:
+    """Return whether NCCL's backend has the methods that ``backend_error`` and ``is_nccl_aborted`` call."""
+    backend = sys.modules["torch.distributed"].ProcessGroupNCCL
+    return hasattr(backend, "get_error") and hasattr(backend, "_comm_ptr")
+
+
 def missing_nccl_apis() -> list[str]:
     """Return the attributes that ``batch_send_recv`` and ``set_backend_timeout`` need and that NCCL's backend lacks."""
     backend = sys.modules["torch.distributed"].ProcessGroupNCCL

@@ -117,6 +117,20 @@ def _probe_group_timeout() -> None:
         dist.destroy_process_group()
 
 
+def _probe_collective_errors() -> None:
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
+    try:
+        dist.new_group()
+        errors = {name: _torch_compat.backend_error(backend) for name, backend in _torch_compat.accelerator_backends()}
+        _expect("the errors of two process groups", list(errors.values()), [None, None])
+    finally:
+        dist.destroy_process_group()
+    if dist.is_nccl_available():
+        _expect("the error state of NCCL", _torch_compat.can_read_nccl_errors(), True)
+
+
 def _probe_hang_detection() -> None:
     """Let one of two ranks enter an all-reduce before the other, and check what the flight recorder shows."""
     import torch
@@ -215,6 +229,11 @@ GROUP_TIMEOUT = Feature(
     "the collectives of reknit.State time out after 30 minutes",
     _probe_group_timeout,
 )
+COLLECTIVE_ERRORS = Feature(
+    "detecting failed NCCL collectives",
+    "a snapshot after an NCCL timeout can be corrupt unless you set TORCH_NCCL_ASYNC_ERROR_HANDLING=3",
+    _probe_collective_errors,
+)
 BUCKET_ORDER = Feature(
     "saving the order of DDP's gradient buckets",
     "with three or more ranks, a resumed run can differ by rounding",
@@ -230,6 +249,7 @@ NCCL_TRANSPORT = Feature("the NCCL transport of ring mode", "--transport nccl is
 FEATURES = (
     HANG_DETECTION,  # This is first, because torch configures its flight recorder with the first process group.
     GROUP_TIMEOUT,
+    COLLECTIVE_ERRORS,
     BUCKET_ORDER,
     LOADER_ITERATOR,
     RING_MODE,

@@ -8,6 +8,8 @@ which count from 0. For example, `kill=5,9` kills rank 1 once in step 5 and once
     delay=S          Wait before each fault.
     seconds=S        End `hang` and `gpu_hang` after this time.
     fault_timeout=S  Shorten the process group's timeout in the step of a fault, so that a slow start cannot exceed it.
+    error_handling=A,B
+                     Set TORCH_NCCL_ASYNC_ERROR_HANDLING to A until the first fault, to B until the second, and so on.
     query            Import a package that initializes CUDA. This needs the emulator.
     width=N, layers=N, batch_norm
                      Change the model.
@@ -79,6 +81,9 @@ FAULTS = {
     "ecc": lambda: EMULATOR.fail(),
 }
 _injected = {marker.name for marker in Path().glob("fault-*")}
+if option("error_handling"):
+    _modes = option("error_handling").split(",")
+    os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = _modes[len(_injected) % len(_modes)]
 
 
 def fault(step):

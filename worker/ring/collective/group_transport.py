@@ -34,6 +34,7 @@ from reknit.runtime import _torch_compat, torch_features
 from reknit.runtime.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.process import accelerator
+from reknit.worker.process.collective_errors import check_backend
 from reknit.worker.reduction.flat_layout import Chunk, Shape
 from reknit.worker.reduction.link_monitor import LinkMonitor
 
@@ -50,6 +51,9 @@ class Group(Protocol):
 
     def abort(self) -> None:
         """Cancel all pending operations and release the group's resources. This may block."""
+
+    def check(self) -> None:
+        """Raise an error if a transfer for which the device has waited did not succeed."""
 
 
 GroupFactory = Callable[[Store, int, int, torch.device], Group]
@@ -114,6 +118,7 @@ class NcclGroup:
         options = kind.Options()
         _torch_compat.set_backend_timeout(options, timedelta(seconds=EXCHANGE_TIMEOUT))
         self._backend = kind(store, rank, size, options)
+        self._device = device
         self._previous, self._next = (rank - 1) % size, (rank + 1) % size
         with torch.accelerator.device_index(device.index):
             self._backend.eager_connect_single_device(device)
@@ -125,6 +130,10 @@ class NcclGroup:
     def abort(self) -> None:
         """Cancel all pending operations and release the group's resources. This may block."""
         self._backend.abort()
+
+    def check(self) -> None:
+        """Raise an error if torch's watchdog, which the user can enable, has aborted a transfer."""
+        check_backend(self._backend, self._device, "the ring's process group")
 
 
 class GlooGroup:
@@ -144,6 +153,9 @@ class GlooGroup:
 
     def abort(self) -> None:
         """Do nothing, because gloo cannot cancel operations. They fail when the peer exits, or they time out."""
+
+    def check(self) -> None:
+        """Do nothing, because `exchange` raises gloo's errors."""
 
 
 def abort_group(group: Group) -> threading.Thread:
@@ -206,6 +218,20 @@ class OrderedReduce:
             into = self._transfers(tick, (route.place - 1) % route.size, open_block=work.receives_open_block)
             if route.size > 1 and (out or into):
                 exchange(out, into)
+
+    @contextlib.contextmanager
+    def protecting_buffers(self, stream: torch.Stream) -> Iterator[None]:
+        """Keep the allocator from reusing the buffers of an abandoned all-reduce until `stream` has finished.
+
+        The abort of the process group releases the kernels behind a failed transfer, which then write to the buffers.
+        """
+        try:
+            yield
+        except BaseException:
+            if self.total.is_cuda:
+                self.total.record_stream(stream)
+                self._open_block.record_stream(stream)
+            raise
 
     def _transfers(self, tick: int, sender: int, *, open_block: bool) -> list[torch.Tensor]:
         """Return this worker's memory for the tensors that the worker at position `sender` sends in a tick."""
@@ -323,7 +349,7 @@ class GroupTransport:
             assert group is not None
             self._wait_for(lambda: group.exchange(out, into))
 
-        with _current_stream(self._stream):
+        with reduction.protecting_buffers(self._stream), _current_stream(self._stream):
             self._await_training_stream()
             reduction.run(exchange, self._await_training_stream)
             checksum = downloads.start(accelerator.checksum(reduction.total))
@@ -331,7 +357,9 @@ class GroupTransport:
                 downloads.start(torch.stack(sums)) if sums else torch.empty(0, device=accelerator.HOST)
                 for sums in (reduction.sent, reduction.received)
             )
-        self._wait_for(downloads.wait)
+            self._wait_for(downloads.wait)
+        if group is not None:
+            group.check()
         return checksum, sent.numpy().tobytes(), received.numpy().tobytes()
 
     def _await_training_stream(self) -> None:

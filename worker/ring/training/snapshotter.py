@@ -121,9 +121,10 @@ class Snapshotter:
         future: Future[Snapshot] = Future()
 
         def copy() -> Snapshot:
-            started = time.thread_time()
             for stream in streams:
                 torch.accelerator.set_stream(stream)
+                stream.synchronize()  # CUDA spins while it waits, so the step's kernels would count as CPU time.
+            started = time.thread_time()
             memory = self._reserve(len(span), for_joining_workers=for_joining_workers)
             write(captured, memory, span)
             digests = digest(as_copied(captured, memory, span)) if digest is not None else (0, 0)
