@@ -21,6 +21,7 @@ def published(steps: int) -> Iterator[int]:
     counter = StepCounter()
     for step in range(steps):
         yield step
+        counter.store_launched(step + 1)
         counter.store(step + 1)
         recorder.step = step + 1
         recorder.poll()

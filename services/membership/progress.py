@@ -15,9 +15,14 @@ A deadlock lasts until a collective times out, so this must exceed torch's defau
 
 
 def steps_reached(attempt: Attempt) -> StepRange | None:
-    """Return the steps that the ranks had completed when they exited, or ``None`` if no rank reported a step."""
-    steps = [exit_.last_step for exit_ in attempt.exits.values() if exit_.last_step >= 0]
-    return StepRange(min(steps), max(steps)) if steps else None
+    """Return the steps that the ranks had reached when they exited, or ``None`` if no rank reported a step."""
+    exits = [exit_ for exit_ in attempt.exits.values() if exit_.last_step >= 0]
+    if not exits:
+        return None
+    # The host and the accelerator are at different steps, and either of them may have failed.
+    completed = min(exit_.last_step for exit_ in exits)
+    launched = max(exit_.last_step + exit_.queued_steps for exit_ in exits)
+    return StepRange(completed, launched)
 
 
 def made_progress(attempt: Attempt, previous_failure: StepRange | None, seconds: float) -> bool:

@@ -373,6 +373,7 @@ class Ranks:
             unsaved_result=process.unsaved_result,
             stack=stack,
             step=counter.step,
+            queued_steps=max(0, counter.launched_step - counter.step),
             idle_seconds=idle_seconds if counter.step == step_counter.UNKNOWN else exited.now - counter.step_at,
             saving_before=counter.saving_before,
             saving_after=counter.saving_after,

@@ -19,7 +19,7 @@ from reknit.runtime import memfd
 UNKNOWN = -1
 """The step of a counter until ``reknit.State`` has determined the step at which training starts."""
 
-_LAYOUT = struct.Struct("qdddqq")
+_LAYOUT = struct.Struct("qdddqqq")
 
 
 class Reading(NamedTuple):
@@ -31,6 +31,7 @@ class Reading(NamedTuple):
     saving_after: float = 0.0  # The same after `step_at`.
     snapshot_step: int = UNKNOWN  # The step of the latest snapshot in memory.
     is_saving: int = 0  # 1 while saving blocks the process.
+    launched_step: int = UNKNOWN  # Like `step`, but with the steps that may still be queued on the accelerator.
 
 
 class StepCounter:
@@ -47,13 +48,18 @@ class StepCounter:
         # Each field is written with one aligned store. `pack_into` would first clear the memory.
         self._step, self._seconds = memory[:8].cast("q"), memory[8:32].cast("d")
         self._snapshot_step = memory[32:40].cast("q")
-        self._is_saving = memory[40:].cast("q")
+        self._is_saving = memory[40:48].cast("q")
+        self._launched_step = memory[48:].cast("q")
 
     def store(self, step: int) -> None:
         """Record the number of completed steps, including those before the latest restart."""
         seconds = self._seconds
         seconds[0], seconds[1], seconds[2] = time.monotonic(), seconds[1] + seconds[2], 0.0
         self._step[0] = step
+
+    def store_launched(self, step: int) -> None:
+        """Record the number of steps that the host has launched."""
+        self._launched_step[0] = step
 
     def store_snapshot(self, step: int) -> None:
         """Record the step of the latest snapshot in memory."""

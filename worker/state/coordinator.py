@@ -200,6 +200,7 @@ class Coordinator:
             return
         self._step += 1
         self._lacks_final_save = True
+        self._step_counter.store_launched(self._step)
         recorder.step = self._step
         recorder.poll()
         if first:

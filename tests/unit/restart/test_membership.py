@@ -57,6 +57,7 @@ class Cluster:
         self.alive: list[str] = []
         self.stalls: dict[int, Stall] = {}
         self.steps: dict[int, int] = {}  # The step counter of each rank that has one.
+        self.queued_steps = 0
         self.checked: dict[str, int] = {}  # The last successful health check of each node that has one.
         self._incarnations = itertools.count(1)
         size = {"min_nodes": len(nodes), "max_nodes": len(nodes), "nproc_per_node": 2, "stuck_after": 0}
@@ -121,6 +122,7 @@ class Cluster:
     def exit(self, rank: int, code: int, error: RankError | None = None, *, expected: bool = False) -> None:
         m = self.attempts[-1].members[rank]
         details = {"expected": expected, "error": error, "last_step": self.steps.get(rank, -1), "stderr_tail": "output"}
+        details["queued_steps"] = self.queued_steps
         self.desk.publish(WorkerExited(m.worker, m.incarnation, m.node, 2, code, worked_seconds=self.worked, **details))
         self.wait(0.25)
 
@@ -381,6 +383,14 @@ def test_same_failure_ends_the_run_only_without_progress(
         assert cluster.end is None
         cluster.abort(*steps, after=seconds)
     assert (cluster.end is None) == survives
+
+
+def test_shorter_device_queue_is_no_progress() -> None:
+    cluster = Cluster("a")
+    for completed in (40, 45):
+        cluster.queued_steps = 50 - completed
+        cluster.abort(completed, completed)
+    assert cluster.end is not None
 
 
 def test_progress_before_a_planned_restart_separates_two_failures_in_the_setup() -> None:

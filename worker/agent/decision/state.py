@@ -297,6 +297,7 @@ class Exited:
     idle_seconds: float | None = None  # This field and the next three are those of `WorkerExited`.
     saving_before: float = 0.0
     saving_after: float = 0.0
+    queued_steps: int = 0
     worked_seconds: float = 0.0
     unsaved_result: str | None = None  # Why the final checkpoint of `reknit.State` is not durable.
 
