@@ -118,6 +118,7 @@ nav:
       - architecture.md
       - design/restart-mode.md
       - design/disturbances.md
+      - design/hangs.md
       - design/standby-processes.md
       - design/state.md
       - design/transformers.md

@@ -11,7 +11,7 @@ import dataclasses
 
 from reknit.events import AgentJoined, Event, NodeReady, NodeUnhealthy, WorkerFailed
 
-from .state import Attempts, put
+from .state import Attempts
 
 
 def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
@@ -19,8 +19,8 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
     attempt = attempts.latest
     match event:
         case WorkerFailed() if attempt is not None and attempt.failure is event:
-            node = attempt.members[event.rank].node
-            return dataclasses.replace(attempts, blamed=put(attempts.blamed, node, attempt.generation))
+            suspected = {member.node: attempt.generation for member in attempt.suspects}
+            return dataclasses.replace(attempts, blamed={**attempts.blamed, **suspected})
         case NodeUnhealthy() if event.run == run:
             ready = {node: report for node, report in attempts.ready.items() if node != event.node}
             return dataclasses.replace(attempts, ready=ready, unhealthy=attempts.unhealthy | {event.node})

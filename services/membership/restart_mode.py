@@ -15,7 +15,6 @@ See docs/design/restart-mode.md.
 from __future__ import annotations
 
 import dataclasses
-import signal
 from collections.abc import Sequence
 from typing import Literal
 
@@ -40,7 +39,6 @@ from reknit.events import (
 )
 from reknit.run.hangs import find_hang
 from reknit.runtime.formatting import format_count
-from reknit.status.exit_status import describe_exit_code
 
 from . import health, missing_nodes, quarantine, resize_plan
 from .admission import quarantined_nodes
@@ -48,6 +46,7 @@ from .failure_series import FailureSeries
 from .missing_nodes import RETURN_TIMEOUT, live_nodes
 from .observations import node_is_gone
 from .progress import made_progress, steps_reached
+from .root_cause import hang_failure, root_cause
 from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, put
 from .topology import natural_sort_key
 
@@ -209,7 +208,7 @@ def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed
     repeated = bool(failure.signature) and failure.signature == attempts.last_signature
     fails_alone = attempts.series is not None and attempts.series.nodes == {node}
     # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
-    suspects_node = repeated and fails_alone and can_exclude_node
+    suspects_node = repeated and fails_alone and can_exclude_node and not failure.unattributed
     fatal = _reason_to_give_up(log_state, failure, repeated=repeated and not suspects_node)
     dampers = log_state.dampers
     if failure.signature and not fatal:
@@ -217,7 +216,7 @@ def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed
         if suspects_node:
             reason = f"the same failure occurred twice: {failure.error}"
             dampers = quarantine.quarantine(dampers, node, log_state.clock, reason)
-        elif not repeated:
+        elif not repeated and not failure.unattributed:
             dampers = quarantine.failed(dampers, node, log_state.clock, failure.error, alone=not can_exclude_node)
     attempts = dataclasses.replace(
         attempts,
@@ -233,7 +232,7 @@ def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed
 def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
     if not failure.signature:  # The cause is outside the script.
         return log_state
-    nodes = {attempt.members[failure.rank].node}
+    nodes = set() if failure.unattributed else {attempt.members[failure.rank].node}
     for exit_ in attempt.exits.values():
         if exit_.error is not None and exit_.error.origin == failure.signature:
             nodes.add(exit_.node)
@@ -315,6 +314,8 @@ def _failed_end(log_state: LogState) -> JobFinished | None:
         return JobFinished(run=log_state.run, outcome="failed", reason=attempts.timed_out, missing_nodes=True)
     if (failure := attempts.fatal_failure) is not None:
         reason = f"{failure.error}; {attempts.fatal}"
+        if failure.unattributed:
+            return JobFinished(run=log_state.run, outcome="failed", reason=reason, unattributed=True)
         return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker)
     return None
 
@@ -335,66 +336,8 @@ def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged
     return _world(state, "paused", attempt.planned, planned=True)
 
 
-def root_cause(attempt: Attempt) -> WorkerFailed | None:
-    """Return the failure that ended an attempt in which no rank is running, or ``None`` if all ranks succeeded.
-
-    When one rank fails, its peers usually fail too, with a communication error or (under NCCL) with SIGABRT. Such
-    failures are the root cause only if there is no other.
-    """
-    failed = [exit_ for exit_ in attempt.exits.values() if exit_.error is not None or not exit_.expected]
-    primary = [exit_ for exit_ in failed if not _may_be_secondary(exit_)]
-    lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.worker not in attempt.exits]
-    if not lost and not failed:  # A node that was declared lost has returned and stopped its ranks.
-        lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.node in attempt.lost]
-    # Without an exception, an exit code may be any program's reaction to the loss of a peer. SIGKILL is not.
-    independent = [
-        e for e in primary if e.error is not None or (e.code == -signal.SIGKILL and e.node not in attempt.lost)
-    ]
-    if lost and not independent:
-        rank, member = lost[0]
-        return _failure(attempt, rank, f"node {member.node} was lost: {attempt.lost[member.node]}")
-    if not failed:
-        return None
-    exit_ = (primary or failed)[0]
-    failed_rank = attempt.rank_of(exit_.worker, exit_.incarnation)
-    assert failed_rank is not None
-    subject = f"rank {failed_rank} on {exit_.node}"
-    if exit_.error is None:
-        how = describe_exit_code(exit_.code, out_of_memory=exit_.out_of_memory)
-        external = quarantine.is_external(exit_)
-        text = f"{subject} {'was ' if exit_.code < 0 else ''}{how}"
-        # A process that is killed from outside writes nothing about it, so its latest output is unrelated.
-        output = "" if external or exit_.out_of_memory else exit_.stderr_tail
-        return _failure(attempt, failed_rank, text, output, signature="" if external else how)
-    text = f"{subject} failed: {exit_.error.summary}"
-    finished = [e for e in attempt.exits.values() if e.code == 0 and e.error is None]
-    if not primary and finished:
-        early = attempt.rank_of(finished[0].worker, finished[0].incarnation)
-        text = f"rank {early} exited with code 0 while other ranks still needed it, and {text}"
-    return _failure(attempt, failed_rank, text, exit_.error.traceback, exit_.error.origin, fatal=exit_.error.fatal)
-
-
-def _may_be_secondary(exit_: WorkerExited) -> bool:
-    return exit_.error.communication if exit_.error is not None else exit_.code == -signal.SIGABRT
-
-
 def _has_failed(attempt: Attempt) -> bool:
     return attempt.failure is not None or bool(attempt.lost) or any(not e.expected for e in attempt.exits.values())
-
-
-def _failure(
-    attempt: Attempt, rank: int, error: str, traceback: str = "", signature: str = "", *, fatal: bool = False
-) -> WorkerFailed:
-    member = attempt.members[rank]
-    return WorkerFailed(
-        worker=member.worker,
-        incarnation=member.incarnation,
-        error=error,
-        traceback=traceback,
-        rank=rank,
-        signature=signature,
-        fatal=fatal,
-    )
 
 
 def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
@@ -423,8 +366,9 @@ def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Pro
         stalls = [local.stalls.get(m.node, {}).get((m.worker, m.incarnation)) for m in attempt.members]
         # A node that has not preloaded the script's imports starts much later than the others. That is not a hang.
         initializing = any(stall is not None and stall.initializing for stall in stalls)
-        if not initializing and (hang := find_hang(stalls, log_state.spec.stuck_after)) is not None:
-            return _failure(attempt, hang.rank, hang.description, hang.stack, signature=f"hang {hang.stack}")
+        hang = find_hang(stalls, [member.node for member in attempt.members], log_state.spec.stuck_after)
+        if hang is not None and not initializing:
+            return hang_failure(attempt, hang)
     # Once a rank has finished, a restart would repeat the end of the script.
     return None if attempt.exits else _resize(state, attempt, now)
 
@@ -564,7 +508,7 @@ def _world(
 ) -> WorldChanged:
     log_state, previous = state.log_state, state.log_state.attempts.latest
     before = {member.worker for member in previous.members} if previous is not None else set()
-    failure = previous.failure if previous is not None and members else None
+    suspects = previous.suspects if previous is not None and members else ()
     return WorldChanged(
         generation=log_state.generation + 1,
         run=log_state.run,
@@ -575,7 +519,7 @@ def _world(
         evidence=tuple(evidence),
         decided_by=state.proposer,
         added=tuple(member.worker for member in members if member.worker not in before),
-        removed=(failure.worker,) if failure is not None else (),
+        removed=tuple(member.worker for member in suspects),
         awaiting=awaiting,
         restarts=log_state.restarts,
         planned=planned,

@@ -89,6 +89,13 @@ class Attempt:
         """The workers of this launch that have not reported an exit and whose nodes have not been lost."""
         return tuple(m for m in self.members if m.worker not in self.exits and m.node not in self.lost)
 
+    @property
+    def suspects(self) -> tuple[Member, ...]:
+        """The rank that has caused the failure, or all ranks if the evidence identifies no node."""
+        if self.failure is None:
+            return ()
+        return self.members if self.failure.unattributed else (self.members[self.failure.rank],)
+
     def rank_of(self, worker: str, incarnation: int) -> int | None:
         """Return the rank of a process, or ``None`` if it is not part of this attempt."""
         ranks = (rank for rank, m in enumerate(self.members) if (m.worker, m.incarnation) == (worker, incarnation))
@@ -112,7 +119,7 @@ class Attempts:
     fatal_failure: WorkerFailed | None = None  # That failure, if it ends the run.
     awaiting: str = ""  # What the run is waiting for, according to the latest membership change.
     blamed: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    """For each node that has caused a failure, the generation of the latest such attempt."""
+    """For each node that may have caused a failure, the generation of the latest such attempt."""
     unhealthy: frozenset[str] = frozenset()  # The nodes whose latest health check has failed.
 
 

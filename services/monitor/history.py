@@ -227,7 +227,7 @@ def _observation(event: Event, time: float) -> tuple[str, Span] | None:  # noqa:
         case WorkerExited() if not event.expected:
             how = event.signal or f"exit code {event.code}"
             return event.worker, Span("detected", event.node, time, time, f"{event.worker} exited: {how}", failed=True)
-        case WorkerFailed():
+        case WorkerFailed() if not event.unattributed:
             message = f"{event.worker} failed: {event.error}"
             return event.worker, Span("detected", event.worker, time, time, message, failed=True)
         case WorkerLeaving():

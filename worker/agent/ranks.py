@@ -42,6 +42,7 @@ from reknit.worker.restart.environment import lasting_environment, rank_environm
 
 from . import procfs
 from .decision.state import Blocked, Connecting, Exited, Input, Post, RestartRequested, SnapshotsChanged
+from .final_stall import FinalStall
 from .progress import RankProgress, node_progress
 from .snapshot_store import SnapshotStore
 from .standbys import Role
@@ -61,6 +62,7 @@ class RankProcess:
     started_at: float | None = None  # Monotonic time at which the script was started.
     progress: Progress | None = None
     training: RankProgress = dataclasses.field(default_factory=RankProgress)
+    final_stall: FinalStall = dataclasses.field(default_factory=FinalStall)
     error: RankError | None = None
     replication_error: str | None = None
     unsaved_result: str | None = None  # Why the final checkpoint is not durable.
@@ -317,6 +319,7 @@ class Ranks:
         self._receive_all(worker)
         process = self._processes[worker]
         process.stop_requested = True
+        process.final_stall.freeze(time.monotonic())
         process.deferred_signal = number
         if graceful and process.looping:
             with suppress(ConnectionError):
@@ -362,8 +365,8 @@ class Ranks:
             for flag in _flags_that_need_state(self._spec):
                 self._warn_once(f"{flag} had no effect, because the script has not run a loop of reknit.State")
         stack = process.progress.stack if process.progress is not None else ""
-        stall = process.progress.stall if process.progress is not None else None
-        idle_seconds = stall.seconds if stall is not None and stall.collective else None
+        stall = process.final_stall.freeze(exited.now)
+        idle_seconds = process.final_stall.waited_seconds(exited.now)
         process.training.observe_counter(counter)
         lifetime = 0.0 if process.started_at is None else exited.now - process.started_at
         return dataclasses.replace(
@@ -372,6 +375,7 @@ class Ranks:
             error=process.error,
             unsaved_result=process.unsaved_result,
             stack=stack,
+            stall=stall,
             step=counter.step,
             queued_steps=max(0, counter.launched_step - counter.step),
             idle_seconds=idle_seconds if counter.step == step_counter.UNKNOWN else exited.now - counter.step_at,
@@ -462,6 +466,7 @@ class Ranks:
         match message:
             case agent_channel.Progress():
                 process.progress = message
+                process.final_stall.observe(time.monotonic(), message)
                 process.training.observe_report(time.monotonic(), message.collective_count, message.metrics)
                 # Only a report after the signal counts, because the rank may have left the collective since the last.
                 if message.blocked and process.stop_requested and not process.deferred_signal:
@@ -470,6 +475,7 @@ class Ranks:
                 self._warn_once(warning)
             case agent_channel.Raised() if not process.stop_requested:
                 process.error = message.error
+                process.final_stall.freeze(time.monotonic())
             case agent_channel.Connecting():
                 self._dispatch_soon(Connecting(worker, time.monotonic()))
             case agent_channel.Attach():

@@ -54,6 +54,7 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
     collective_count: int | None = None  # The number of collectives that the rank has started, if it is known.
     metrics: dict[str, LoggedValue] = {}
     waits: Waits | None = None
+    short_stall: Stall | None = None  # What the counters and the stack show before the rank reports `stall`.
 
 
 class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import sys
@@ -16,6 +17,8 @@ from reknit.worker.process import agent_channel
 
 T = TypeVar("T")
 
+_GROUPS_INTERVAL = 1.0  # Seconds between two readings of the same process groups, whose timeouts a script can change.
+
 
 class FlightRecorder:
     """Reads torch's flight recorder once the script has a process group, and reports if that is impossible.
@@ -29,6 +32,9 @@ class FlightRecorder:
         self._agent, self._required = agent, required
         self._available = True
         self._checked = False  # The recorder has shown a collective in the expected format.
+        self._groups: list[_torch_compat.GroupSettings] = []
+        self._group_ids: list[int] = []
+        self._groups_read_at = -math.inf
 
     def counters(self) -> list[dict[str, Any]]:
         """Return counters that change whenever a collective starts or completes."""
@@ -38,17 +44,55 @@ class FlightRecorder:
         """Return the number of collectives that have started, or None if the recorder has not seen any."""
         return self._read(lambda: _torch_compat.count_collectives(counters)) if counters else None
 
-    def oldest_pending(self) -> tuple[str, str] | None:
-        """Return the description and input shapes of the oldest incomplete collective, if there is one."""
-        return self._read(_torch_compat.oldest_pending_collective)
+    def progress(self, counters: list[dict[str, Any]]) -> object:
+        """Return a value that remains the same while the rank is stalled."""
+        return self._read(lambda: _torch_compat.collective_progress(counters))
+
+    def pending(self) -> list[_torch_compat.PendingCollective]:
+        """Return the incomplete operations, starting with the oldest collective."""
+        return self._read(_torch_compat.pending_collectives) or []
+
+    def update_groups(self, now: float) -> None:
+        """Read the settings of the script's process groups if they may have changed."""
+        self._read(lambda: self._update_groups(now))
+
+    @property
+    def shortest_timeout(self) -> float:
+        """The seconds after which torch may end a wait of this rank."""
+        return min((timeout for group in self._groups for timeout in group.timeouts), default=math.inf)
+
+    @property
+    def sees_all_collectives(self) -> bool:
+        """Whether the counters change with every collective of this rank."""
+        return self._available and not any(group.unobservable_backends for group in self._groups)
+
+    def members(self, name: str) -> tuple[int, ...] | None:
+        """Return the ranks of a process group, or None if it is unknown or has all ranks."""
+        world = next((group.ranks for group in self._groups if group.is_default), None)
+        return next((group.ranks for group in self._groups if group.name == name and group.ranks != world), None)
 
     def may_be_pending(self, counters: list[dict[str, Any]]) -> bool:
-        """Return whether :meth:`oldest_pending`, which is much slower, may find a collective."""
+        """Return whether :meth:`pending`, which is much slower, may find a collective."""
         return bool(self._read(lambda: _torch_compat.may_have_pending_collective(counters)))
 
     def running(self, counters: list[dict[str, Any]]) -> list[tuple[int, int, int]]:
         """Return a value that identifies the incomplete collectives of each process group that has any."""
         return self._read(lambda: _torch_compat.running_collectives(counters)) or []
+
+    def _update_groups(self, now: float) -> None:
+        ids = _torch_compat.process_group_ids()
+        if ids == self._group_ids and now - self._groups_read_at < _GROUPS_INTERVAL:
+            return
+        self._group_ids = ids
+        self._groups_read_at = now
+        self._groups = _torch_compat.process_group_settings()
+        for group in self._groups:
+            for backend in group.unobservable_backends:
+                reason = f"torch's flight recorder does not record the backend {backend}"
+                if group.is_default:
+                    raise RuntimeError(reason)
+                warning = f"{HANG_DETECTION.name} does not cover all process groups ({reason})"
+                agent_channel.send(self._agent, agent_channel.FeatureDisabled(warning))
 
     def _checked_counters(self) -> list[dict[str, Any]]:
         counters = _torch_compat.collective_counters()
@@ -58,7 +102,7 @@ class FlightRecorder:
             except (TypeError, ValueError):  # The script has just destroyed its process group.
                 return counters
             _torch_compat.check_flight_recorder(backends)
-            _torch_compat.oldest_pending_collective()
+            _torch_compat.pending_collectives()
             self._checked = bool(counters)
         return counters
 

@@ -18,7 +18,7 @@ from types import FrameType
 from typing import Any
 
 from reknit.events import Stall
-from reknit.runtime import _stdlib_compat
+from reknit.runtime import _stdlib_compat, _torch_compat
 from reknit.runtime.periodic import until_next_period
 from reknit.worker.process import agent_channel, metrics
 from reknit.worker.process.script_runner import is_launcher_frame
@@ -28,6 +28,8 @@ from .wait_sampler import SAMPLE_INTERVAL, WaitSampler
 
 _INTERVAL = 0.25  # Seconds between two observations.
 _QUIET_REPORT_SECONDS = 1.0  # Seconds between two reports while the rank is neither stalled nor blocked.
+_TIMEOUT_MARGIN = 2 * _INTERVAL  # gloo retires a collective when it times out, so only an earlier report can show it.
+_SHORT_STALL_SECONDS = 1.0
 _STACK_DEPTH = 25
 _ACTIVE_REPORTS = 2  # Reports with new collectives and no new imports, after which the script has started up.
 _QUIET_SECONDS = 10.0  # Time without new imports after which a script that runs no collectives has started up.
@@ -71,7 +73,10 @@ class ProgressReporter:
         self._is_connecting = False
         self._activity: object = None
         self._active_at = time.monotonic()
-        self._pending: tuple[str, str] | None = None
+        self._pending: list[_torch_compat.PendingCollective] | None = None
+        self._call: _torch_compat.DistributedCall | None = None
+        self._called_at = self._active_at
+        self._wall_time = time.time  # The script may patch the module.
         self._stack = ""
         self._reported = agent_channel.Progress("")
         self._next_report_at = 0.0
@@ -133,19 +138,25 @@ class ProgressReporter:
         if (initializing or initialized) and not self._is_connecting:
             self._is_connecting = True
             agent_channel.send(self._agent, agent_channel.Connecting())
+        if initialized:
+            self._recorder.update_groups(now)
         counters = self._recorder.counters() if initialized else []
-        activity = initializing, counters
+        activity = initializing, initialized, self._recorder.progress(counters)
         active = activity != self._activity
         if active:
             self._activity, self._active_at, self._pending = activity, now, None
-        stall = self._stall(now - self._active_at, initializing=initializing, initialized=initialized)
+        call = _torch_compat.distributed_call([frame for frame, _ in frames])
+        if active or call != self._call:
+            self._call = call
+            self._called_at = now
+        stall = self._stall(now, initializing=initializing, initialized=initialized)
         before, self._stack = self._stack, _format(frames)
         self._has_collectives = bool(counters)
         if counters:
             self._sampler.add_stack(now, self._stack, self._recorder.running(counters))
         # The lookup is too slow for a healthy job. The agent sends a message before a stop signal.
         is_still = not active and self._stack == before and agent_channel.has_message(self._agent)
-        blocked = is_still and (initializing or (self._recorder.may_be_pending(counters) and any(self._oldest())))
+        blocked = is_still and (initializing or self._is_in_collective(counters))
         if stall or blocked or self._reported.stall or now >= self._next_report_at:
             self._reported = agent_channel.Progress(
                 self._stack,
@@ -154,22 +165,65 @@ class ProgressReporter:
                 collective_count=self._recorder.count(counters),
                 metrics=metrics.recorder.latest(),
                 waits=self._sampler.waits if counters else None,
+                short_stall=self._short_stall(now, counters, initializing=initializing),
             )
             self._next_report_at = now - now % _QUIET_REPORT_SECONDS + _QUIET_REPORT_SECONDS
             agent_channel.send(self._agent, self._reported)
         self._check_started_up(now, active=active and initialized)
 
-    def _stall(self, seconds: float, *, initializing: bool, initialized: bool) -> Stall | None:
-        if seconds < self._stall_after:
+    def _stall(self, now: float, *, initializing: bool, initialized: bool) -> Stall | None:
+        seconds = now - self._active_at
+        # The agent must know about a wait before torch's timeout ends the process.
+        if seconds < min(self._stall_after, self._recorder.shortest_timeout / 2):
             return None
         if initializing:
             return Stall(seconds=seconds, collective="init_process_group", initializing=True)
-        collective, shapes = self._oldest() if initialized else ("", "")
-        return Stall(seconds=seconds, collective=collective, shapes=shapes)
+        if initialized and (pending := self._pending_collectives()):
+            return self._recorded_wait(seconds, pending)
+        # Without the counters, a series of calls is indistinguishable from one call that does not return.
+        if self._call is not None and self._recorder.sees_all_collectives:
+            return Stall(
+                seconds=now - self._called_at,
+                collective=self._call.name,
+                connecting=self._call.is_collective,
+                open_ended=not self._call.is_collective,
+            )
+        return Stall(seconds=seconds, starting=not self._is_connecting)
 
-    def _oldest(self) -> tuple[str, str]:
+    def _short_stall(self, now: float, counters: list[dict[str, Any]], *, initializing: bool) -> Stall | None:
+        """Describe a stall without the slow lookup, because another rank may have a shorter timeout than this one."""
+        seconds = now - self._active_at
+        if seconds < _SHORT_STALL_SECONDS or not self._recorder.sees_all_collectives:
+            return None
+        if initializing:
+            return Stall(seconds=seconds, collective="init_process_group", open_ended=True)
+        if self._call is not None or self._recorder.may_be_pending(counters):
+            return Stall(seconds=seconds, collective="a collective", open_ended=True)
+        return Stall(seconds=seconds)
+
+    def _recorded_wait(self, seconds: float, pending: list[_torch_compat.PendingCollective]) -> Stall:
+        oldest = pending[0]
+        # The entry of a point-to-point operation can be much older than the wait.
+        waited = seconds if oldest.is_p2p else self._wall_time() - oldest.created_at
+        return Stall(
+            seconds=seconds,
+            collective=oldest.description,
+            shapes=oldest.shapes,
+            group=oldest.group,
+            members=self._recorder.members(oldest.group),
+            sequence=oldest.sequence,
+            timed_out=waited + _TIMEOUT_MARGIN >= min(collective.timeout for collective in pending),
+            open_ended=oldest.is_p2p,
+        )
+
+    def _is_in_collective(self, counters: list[dict[str, Any]]) -> bool:
+        if self._call is not None and self._call.is_collective:
+            return self._recorder.sees_all_collectives
+        return self._recorder.may_be_pending(counters) and any(not c.is_p2p for c in self._pending_collectives())
+
+    def _pending_collectives(self) -> list[_torch_compat.PendingCollective]:
         if self._pending is None:  # The lookup is slow, so it is done once per stall.
-            self._pending = self._recorder.oldest_pending() or ("", "")
+            self._pending = self._recorder.pending()
         return self._pending
 
     def _check_started_up(self, now: float, *, active: bool) -> None:

@@ -28,7 +28,8 @@ def check_script_errors(view: View, now: float) -> Iterable[Finding]:
             return
         is_recovering = world.generation == status.restarted_in and now - status.began < RECOVERED_AFTER
         if not status.restarted_in or (is_recovering and failure.worker in world.removed):
-            yield Finding(AlertType.WORKER_FAILED, failure.worker, failure.error, details=failure.traceback)
+            subject = view.job if failure.unattributed else failure.worker
+            yield Finding(AlertType.WORKER_FAILED, subject, failure.error, details=failure.traceback)
         return
     for name, event in view.incidents.failed.items():
         where = f" in step {event.step}" if event.step >= 0 else ""

@@ -91,7 +91,8 @@ def hung_rank(view: View, now: float) -> Iterable[Finding]:
         return ()
     stalls = {(heartbeat.worker, heartbeat.incarnation): heartbeat.stall for heartbeat in view.recent_heartbeats(now)}
     members = status.world.members
-    hang = find_hang([stalls.get((m.worker, m.incarnation)) for m in members], status.spec.hang_alert_after)
+    nodes = [member.node for member in members]
+    hang = find_hang([stalls.get((m.worker, m.incarnation)) for m in members], nodes, status.spec.hang_alert_after)
     if hang is None:
         return ()
     if limit := status.spec.stuck_after:
@@ -99,7 +100,8 @@ def hung_rank(view: View, now: float) -> Iterable[Finding]:
     else:
         remedy = "to restart hung jobs automatically, set --stuck-after"
     suggestion = f"a long evaluation or save looks the same; {remedy}"
-    return [Finding(AlertType.RANK_HUNG, members[hang.rank].worker, hang.description, suggestion, details=hang.stack)]
+    subject = view.job if hang.rank is None else members[hang.rank].worker
+    return [Finding(AlertType.RANK_HUNG, subject, hang.description, suggestion, details=hang.stack)]
 
 
 def _suggestion(phase: str) -> str:

@@ -41,6 +41,13 @@ class Stall(Part, frozen=True):
         None  # While the rank is in `state.loop()`, the time since its last step or collective.
     )
     first_step: bool = False  # The rank has not completed a step in that loop yet.
+    group: str | None = None  # The name of the collective's process group, if it is known.
+    members: tuple[int, ...] | None = None  # The ranks of that group. None means that any rank may belong to it.
+    sequence: int | None = None  # The number of the collective within that group.
+    timed_out: bool = False  # The collective has reached the timeout of its process group.
+    connecting: bool = False  # The collective is not enqueued yet, because NCCL is creating its communicator.
+    open_ended: bool = False  # The rank waits in a call such as `recv`, which may take any time in a healthy job.
+    starting: bool = False  # The script has not called `init_process_group` yet.
 
 
 WAIT_WINDOW_SECONDS = 10.0

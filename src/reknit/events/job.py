@@ -193,4 +193,5 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     state_hash: str = ""  # Ring mode: hash of the workers' final state, or empty if it is unknown.
     root_worker: str = ""  # If the run failed, the worker on which the failure originated.
     missing_nodes: bool = False  # Whether the run failed because it had too few nodes for `join_timeout` seconds.
+    unattributed: bool = False  # The ranks have failed, but the evidence identifies no `root_worker`.
     successor: str = ""  # If the run was submitted to a broker that had lost the events of an active run, that run.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from .common import Event, RankError, Terms
+from .heartbeats import Stall
 
 
 class WorkerStarted(Event, frozen=True, tag="worker.started"):
@@ -73,6 +74,7 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     saving_after: float = 0.0  # The same after its last step.
     queued_steps: int = 0  # Restart mode: the steps after `last_step` that the host had launched on the accelerator.
     worked_seconds: float = 0.0  # Restart mode: the time for which the rank was training, without its setup.
+    stall: Stall | None = None  # Restart mode: where the rank was stalled when it failed or was stopped.
 
 
 class WorkerFailed(Event, frozen=True, tag="worker.failed"):
@@ -91,6 +93,8 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
     fatal: bool = False  # Restart mode: the failure ends the run.
     error_type: str = ""  # Ring mode: the name of the exception's class, or empty if there was no exception.
     usage_error: bool = False  # Ring mode: reknit rejected the script with a `UsageError`.
+    unattributed: bool = False
+    """Restart mode: the evidence identifies no node, and `worker` and `rank` are only one of the affected ranks."""
 
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):

@@ -125,7 +125,7 @@ def _last_step(timeline: Timeline, attempt: Attempt, event: WorkerExited, at: fl
 
 
 def _failed(timeline: Timeline, event: WorkerFailed, attempt: Attempt, at: float) -> Timeline:
-    node = attempt.nodes[event.rank]
+    node = "" if event.unattributed else attempt.nodes[event.rank]
     if event.signature.startswith("hang "):
         return timeline.amend(kind="hang", cause=event.error, node=node)
     # The root cause of any other failure is published when no rank is left. A lost node reports no exits.

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import functools
 import importlib
@@ -18,6 +19,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -25,6 +27,24 @@ if TYPE_CHECKING:
 
 _DUMP_FUNCTION, _NCCL_DUMP_FUNCTION = "_dump_fr_trace_json", "_dump_nccl_trace_json"
 _BUFFER_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")  # The first takes precedence.
+_OBSERVABLE_BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "FakeProcessGroup")  # The last one never waits.
+_COLLECTIVE_MODULES = (
+    "torch.distributed.distributed_c10d",
+    "torch.distributed._functional_collectives",
+    "torch.distributed.utils",
+)
+_COLLECTIVE_PREFIXES = ("all_", "barrier", "broadcast", "gather", "reduce", "scatter")
+_DDP_COLLECTIVES = ("_verify_param_shape_across_processes", "_sync_params_and_buffers")
+_OPEN_ENDED_CALLS = (
+    "send",
+    "recv",
+    "isend",
+    "irecv",
+    "batch_isend_irecv",
+    "monitored_barrier",
+    "new_group",
+    "split_group",
+)
 _DDP_LOGGING_SAMPLE_RATE = 100  # The default, which DDP does not expose.
 
 DYNAMO_MODULE = "torch._dynamo"
@@ -346,7 +366,21 @@ def collective_counters() -> list[dict[str, Any]]:
 
     This call takes only microseconds.
     """
-    return [counters for dump in _dumps(entries=False) for counters in dump["pg_status"].values()]
+    dumps = _dumps(entries=False)
+    return [counters | {"is_nccl": dump["is_nccl"]} for dump in dumps for counters in dump["pg_status"].values()]
+
+
+def collective_progress(counters: Sequence[dict[str, Any]]) -> list[tuple[int, int]]:
+    """Return a value that changes with the counters, unless the host only queues work behind an NCCL collective."""
+    progress = []
+    for group in counters:
+        enqueued = int(group["last_enqueued_collective"])
+        completed = int(group["last_completed_collective"])
+        # With TORCH_NCCL_BLOCKING_WAIT, there is no watchdog that counts the completed collectives.
+        if group["is_nccl"] and completed >= 0:
+            enqueued = min(enqueued, completed + 1)
+        progress.append((enqueued, completed))
+    return progress
 
 
 def count_collectives(counters: Sequence[dict[str, Any]]) -> int:
@@ -374,25 +408,121 @@ def running_collectives(counters: Sequence[dict[str, Any]]) -> list[tuple[int, i
     return running
 
 
-def oldest_pending_collective() -> tuple[str, str] | None:
-    """Return the description and input shapes of the oldest incomplete collective, or None if there is none.
+@dataclasses.dataclass(frozen=True, slots=True)
+class PendingCollective:
+    """An incomplete operation in the flight recorder."""
+
+    description: str
+    shapes: str
+    group: str
+    sequence: int
+    is_p2p: bool
+    created_at: float  # As in `time.time()`.
+    timeout: float
+
+
+def pending_collectives() -> list[PendingCollective]:
+    """Return the incomplete collectives, oldest first, followed by NCCL's incomplete point-to-point operations.
 
     This call reads all entries of PyTorch's flight recorder, which is too slow to do in every step.
     """
-    # All entries are parsed, so that a change of their format is noticed before there is a hang.
-    entries = [
-        (entry["retired"] or entry["is_p2p"], entry["time_created_ns"], _describe(entry))
-        for dump in _dumps(entries=True)
-        for entry in dump.get("entries", ())
-    ]
-    pending = [(created, description) for ignored, created, description in entries if not ignored]
-    return min(pending)[1] if pending else None
+    pending = []
+    for dump in _dumps(entries=True):
+        busy_groups = {name for name, group in dump["pg_status"].items() if may_have_pending_collective([group])}
+        for entry in dump.get("entries", ()):
+            # All entries are parsed, so that a change of their format is noticed before there is a hang.
+            collective = _parse_entry(entry)
+            is_finished = entry["retired"] or entry["state"] == "completed"
+            # The point-to-point operations of a batch are never retired.
+            is_reliable = not collective.is_p2p or (dump["is_nccl"] and str(entry["pg_id"]) in busy_groups)
+            if is_reliable and not is_finished:
+                pending.append(collective)
+    return sorted(pending, key=lambda collective: (collective.is_p2p, collective.created_at))
 
 
-def _describe(entry: dict[str, Any]) -> tuple[str, str]:
-    operation = entry["profiling_name"].partition(":")[2]
-    description = f"{operation} #{entry['collective_seq_id']} in process group {entry['process_group'][0]}"
-    return description, f"with shapes {entry['input_sizes']}" if entry["input_sizes"] else ""
+def _parse_entry(entry: dict[str, Any]) -> PendingCollective:
+    group = entry["process_group"][0]
+    sequence = entry["collective_seq_id"]
+    operation = "send or recv" if entry["is_p2p"] else f"{entry['profiling_name'].partition(':')[2]} #{sequence}"
+    return PendingCollective(
+        description=f"{operation} in process group {group}",
+        shapes=f"with shapes {entry['input_sizes']}" if entry["input_sizes"] else "",
+        group=group,
+        sequence=sequence,
+        is_p2p=entry["is_p2p"],
+        created_at=entry["time_created_ns"] / 1e9,
+        timeout=entry["timeout_ms"] / 1e3,
+    )
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DistributedCall:
+    """A function of ``torch.distributed`` that waits for other ranks."""
+
+    name: str
+    is_collective: bool
+
+
+def distributed_call(frames: Sequence[FrameType]) -> DistributedCall | None:
+    """Return the function in which a thread waits for other ranks, if any, given its frames from the innermost one."""
+    for frame in frames:
+        module = str(frame.f_globals.get("__name__"))
+        if not module.startswith("torch."):
+            break
+        if module not in _COLLECTIVE_MODULES:
+            continue
+        name = frame.f_code.co_name
+        if name in _DDP_COLLECTIVES:
+            return DistributedCall("the constructor of DistributedDataParallel", is_collective=True)
+        if name in _OPEN_ENDED_CALLS or name.startswith(_COLLECTIVE_PREFIXES):
+            return DistributedCall(name, is_collective=name not in _OPEN_ENDED_CALLS)
+    return None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class GroupSettings:
+    """The settings of a process group to which this rank belongs."""
+
+    name: str
+    is_default: bool
+    ranks: tuple[int, ...]
+    timeouts: tuple[float, ...]  # Seconds, for each backend that exposes its timeout.
+    unobservable_backends: tuple[str, ...]  # The backends that do not write to the flight recorder.
+
+
+def process_group_ids() -> list[int]:
+    """Return a value that changes when the script creates or destroys a process group."""
+    return [id(group) for group in _ranks_by_group()]
+
+
+def process_group_settings() -> list[GroupSettings]:
+    """Return the settings of the process groups to which this rank belongs."""
+    dist = sys.modules["torch.distributed"]
+    settings = []
+    for group, ranks in _ranks_by_group().items():
+        if not isinstance(group, dist.ProcessGroup) or not group._device_types:
+            continue
+        wrappers = [group._get_backend(device) for device in group._device_types]
+        backends = [getattr(wrapper, "wrapped_pg", wrapper) for wrapper in wrappers]  # TORCH_DISTRIBUTED_DEBUG=DETAIL
+        observable = [backend for backend in backends if type(backend).__name__ in _OBSERVABLE_BACKENDS]
+        timeouts = [getattr(getattr(backend, "options", None), "_timeout", None) for backend in observable]
+        settings.append(
+            GroupSettings(
+                name=group.group_name,
+                is_default=group is dist.group.WORLD,
+                ranks=tuple(ranks),
+                timeouts=tuple(timeout.total_seconds() for timeout in timeouts if timeout),
+                unobservable_backends=tuple(
+                    type(backend).__name__ for backend in backends if backend not in observable
+                ),
+            )
+        )
+    return settings
+
+
+def _ranks_by_group() -> dict[Any, dict[int, int]]:
+    # The script's threads may change the original.
+    return dict(sys.modules["torch.distributed"].distributed_c10d._world.pg_group_ranks)
 
 
 def default_group_timeout() -> datetime.timedelta | None:
@@ -493,4 +623,8 @@ def missing_nccl_apis() -> list[str]:
 def _dumps(*, entries: bool) -> list[dict[str, Any]]:
     c10d = sys.modules["torch"]._C._distributed_c10d
     names = (_DUMP_FUNCTION, _NCCL_DUMP_FUNCTION)
-    return [json.loads(getattr(c10d, name)(entries, False)) for name in names if hasattr(c10d, name)]
+    return [
+        json.loads(getattr(c10d, name)(entries, False)) | {"is_nccl": name == _NCCL_DUMP_FUNCTION}
+        for name in names
+        if hasattr(c10d, name)
+    ]

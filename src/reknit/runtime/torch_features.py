@@ -150,15 +150,16 @@ def _probe_hang_detection() -> None:
         _expect("the flight recorder's counters during a collective", is_pending, True)
         running = _torch_compat.running_collectives(_torch_compat.collective_counters())
         _expect("the flight recorder's running collectives", bool(running), True)
-        description, shapes = _torch_compat.oldest_pending_collective() or ("", "")
-        _expect("the flight recorder", (description.partition(" ")[0], shapes), ("all_reduce", "with shapes [[1]]"))
+        pending = [(c.description.partition(" ")[0], c.shapes) for c in _torch_compat.pending_collectives()]
+        _expect("the flight recorder", pending, [("all_reduce", "with shapes [[1]]")])
     finally:
         late.allreduce([torch.ones(1)]).wait()
         work.wait()
     deadline = time.monotonic() + _TIMEOUT.total_seconds()
-    while _torch_compat.oldest_pending_collective() and time.monotonic() < deadline:
+    while _torch_compat.pending_collectives() and time.monotonic() < deadline:
         time.sleep(0.01)  # gloo updates the entry after it has completed the work.
-    _expect("the flight recorder after a collective", _torch_compat.oldest_pending_collective(), None)
+    _expect("the flight recorder after a collective", _torch_compat.pending_collectives(), [])
+    _torch_compat.process_group_settings()
 
 
 def _probe_unreduced_gradients() -> None:

@@ -53,7 +53,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "outcome": end.outcome if end else "",
         "reason": _reason(status),
         "root_worker": end.root_worker if end else "",
-        "failure": _fields(status.failure, "worker rank error traceback") if status.failure else None,
+        "failure": _failure(status),
         "resume": _resume(status),
         "state_hash": end.state_hash if end else "",
         "progress": _progress(status, now),
@@ -147,6 +147,13 @@ def _in_memory(status: Status) -> dict[str, Any]:
         "nodes": sorted(p.node for p in heartbeats),
         "bytes": max((p.copied_bytes for p in heartbeats), default=0),
     }
+
+
+def _failure(status: Status) -> dict[str, Any] | None:
+    if status.failure is None:
+        return None
+    fields = _fields(status.failure, "worker rank error traceback")
+    return fields | {"worker": None, "rank": None} if status.failure.unattributed else fields
 
 
 def _fields(of: object, names: str) -> dict[str, Any]:

@@ -112,6 +112,8 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
     match event:
         case NodeReady() | WorldChanged(mode="restart"):
             return _apply_restart_mode_event(status, event, now, wall) if event.run == status.run else status
+        case WorkerFailed(unattributed=True):
+            return change(status, failure=event, restarted_in=0)
         case WorkerFailed() if event.rank >= 0:
             return change(_apply_worker_event(status, event, now), failure=event, restarted_in=0)
         case ResumeChecked() if event.run == status.run:

@@ -72,3 +72,32 @@ def test_explicit_flag_is_an_error_for_a_program_that_cannot_be_observed(sandbox
     node = sandbox.call("run", "--stuck-after", "30", "--no-python", "touch", "started", code=1)
     assert "need hang detection" in node.shown
     assert not (sandbox.directory / "started").exists()
+
+
+CHAIN = """
+import datetime, threading
+import torch.distributed as dist
+
+def load_batch():
+    threading.Event().wait()
+
+dist.init_process_group("gloo")
+dist.barrier()
+first = dist.new_group([1, 2], timeout=datetime.timedelta(seconds=8))
+second = dist.new_group([2, 3])
+dist.barrier()
+if dist.get_rank() == 1:
+    dist.barrier(first)
+elif dist.get_rank() == 2:
+    dist.barrier(second)
+load_batch()
+"""
+
+
+def test_gloo_timeout_is_traced_through_subgroups_with_default_settings(sandbox: Sandbox) -> None:
+    """Rank 1 times out while it waits for rank 2, which waits for rank 3. No rank waits for rank 0."""
+    script = str(sandbox.script("train.py", CHAIN))
+    node = sandbox.call("run", "--job", JOB, "--nproc-per-node", "4", "--max-restarts", "0", script, code=1)
+    failure = RestartJob(sandbox).status()["failure"]
+    assert failure["rank"] == 3, node.shown
+    assert "in load_batch" in failure["traceback"]

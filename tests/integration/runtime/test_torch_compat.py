@@ -126,7 +126,10 @@ def test_process_group_functions() -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         assert _torch_compat.default_group_timeout() is not None
-        assert _torch_compat.oldest_pending_collective() is None
+        assert _torch_compat.pending_collectives() == []
+        (group,) = _torch_compat.process_group_settings()
+        assert (group.is_default, group.ranks, group.unobservable_backends) == (True, (0,), ())
+        assert set(group.timeouts) == {dist.default_pg_timeout.total_seconds()}
     finally:
         dist.destroy_process_group()
 

@@ -195,3 +195,12 @@ def test_status_shows_the_next_attempt() -> None:
     found = report(job.state.status)
     assert found["world"]["retry_at"] == 1e9
     assert "the next attempt starts at 01:46:40 UTC" in dict(status_lines.summary_lines(found))["state"]
+
+
+def test_unattributed_failure_names_no_worker() -> None:
+    job = Job()
+    job.publish(WorkerFailed("a-0", job.incarnation, "a collective timed out", "", rank=0, unattributed=True))
+    job.tick(1.0)
+    assert [alert.subject for alert in job.raised("worker-failed")] == [job.state.job]
+    failure = report(job.state.status)["failure"]
+    assert (failure["worker"], failure["rank"]) == (None, None)

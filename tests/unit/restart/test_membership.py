@@ -123,6 +123,7 @@ class Cluster:
         m = self.attempts[-1].members[rank]
         details = {"expected": expected, "error": error, "last_step": self.steps.get(rank, -1), "stderr_tail": "output"}
         details["queued_steps"] = self.queued_steps
+        details["stall"] = self.stalls.get(rank)
         self.desk.publish(WorkerExited(m.worker, m.incarnation, m.node, 2, code, worked_seconds=self.worked, **details))
         self.wait(0.25)
 
@@ -520,12 +521,12 @@ def waits(collective: str, shapes: str = "") -> Stall:
     ],
 )
 def test_find_hang_names_the_rank_that_the_others_wait_for(stalls: list[Stall | None], rank: int | None) -> None:
-    hang = find_hang(stalls, 30)
+    hang = find_hang(stalls, "abc"[: len(stalls)], 30)
     assert (hang.rank if hang else None) == rank
 
 
 def test_find_hang_names_both_ranks_when_there_is_no_majority() -> None:
-    description = find_hang([waits("all_reduce"), waits("barrier")], 30).description
+    description = find_hang([waits("all_reduce"), waits("barrier")], "ab", 30).description
     assert "rank 0 waits in all_reduce, rank 1 waits in barrier" in description
 
 
@@ -825,3 +826,55 @@ def test_stuck_after_fires_when_all_ranks_are_idle_in_their_loop(
     }
     cluster.wait(1)
     assert bool(cluster.failures) == hangs
+
+
+TIMED_OUT = Stall(seconds=8, collective="all_reduce #3", timed_out=True)
+GLOO_TIMEOUT = RankError(summary="RuntimeError: Timed out waiting", traceback="", origin="gloo", communication=True)
+
+
+@pytest.mark.parametrize(("code", "error"), [(-6, None), (1, GLOO_TIMEOUT), (1, VALUE_ERROR), (3, None)])
+def test_repeated_timeout_quarantines_the_node_of_the_absent_rank(code: int, error: RankError | None) -> None:
+    cluster = Cluster("ab")
+    cluster.join("c")
+    cluster.stalls = {0: TIMED_OUT, 1: TIMED_OUT, 2: TIMED_OUT, 3: Stall(seconds=8, stack="load")}
+    for _ in range(2):
+        cluster.fail(0, code, error)
+    assert [(failure.rank, failure.traceback) for failure in cluster.failures] == [(3, "load")] * 2
+    assert cluster.layout == "aacc"
+
+
+@pytest.mark.parametrize("stalls", [dict.fromkeys(range(4), TIMED_OUT), {0: TIMED_OUT}, {}])
+def test_timeout_without_a_suspect_checks_all_nodes_and_quarantines_none(stalls: dict[int, Stall]) -> None:
+    cluster = Cluster("ab", max_restarts=5, stop_on_repeat=False)
+    cluster.join("c")
+    cluster.stalls = stalls
+    for _ in range(6):
+        cluster.fail(0, 1, GLOO_TIMEOUT)
+    assert all(failure.unattributed for failure in cluster.failures)
+    assert cluster.desk.state.log_state.attempts.blamed.keys() == {"a", "b"}
+    assert (cluster.desk.events(NodeQuarantined), cluster.layout) == ([], "aabb")
+    assert (cluster.end.root_worker, cluster.end.unattributed) == ("", True)
+
+
+def test_rank_that_aborts_before_its_timeout_is_the_root_cause() -> None:
+    cluster = Cluster("ab")
+    cluster.stalls = dict.fromkeys((1, 2, 3), waits("barrier"))
+    cluster.exit(1, 1, PEER_LOST)
+    cluster.exit(2, -6)
+    cluster.stop_others(1, 2)
+    assert [(failure.rank, failure.unattributed) for failure in cluster.failures] == [(2, False)]
+
+
+def test_exception_is_the_root_cause_of_the_timeouts_that_follow_it() -> None:
+    cluster = Cluster("a")
+    cluster.stalls = {0: TIMED_OUT, 1: waits("barrier")}
+    cluster.exit(0, -6)
+    cluster.exit(1, -9, VALUE_ERROR, expected=True)
+    assert (cluster.failures[0].rank, cluster.failures[0].signature) == (1, VALUE_ERROR.origin)
+
+
+def test_communication_errors_on_several_nodes_identify_no_node() -> None:
+    cluster = Cluster("ab")
+    for rank in range(4):
+        cluster.exit(rank, 1, PEER_LOST)
+    assert cluster.failures[0].unattributed

@@ -19,15 +19,21 @@ RETRY_SECONDS = 60.0
 
 
 def note_event(state: State, event: Event) -> State:
-    """Track the attempts of the job, and require a check if this node is the root cause of a failure."""
+    """Track the attempts of the job, and require a check if this node may be the root cause of a failure."""
     health = state.health
     if health is None:
         return state
     if isinstance(event, WorldChanged) and event.run == state.run and event.status == "running":
         health = replace(health, latest_attempt=max(health.latest_attempt, event.generation))
-    elif isinstance(event, WorkerFailed) and event.rank >= 0 and state.record(event.worker) is not None:
+    elif isinstance(event, WorkerFailed) and event.rank >= 0 and _is_suspected(state, event):
         health = replace(health, required=health.latest_attempt)
     return replace(state, health=health)
+
+
+def _is_suspected(state: State, failure: WorkerFailed) -> bool:
+    if failure.unattributed:
+        return not state.saving.is_spare
+    return state.record(failure.worker) is not None
 
 
 def reconcile(state: State, now: float) -> Decision:

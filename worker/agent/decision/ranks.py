@@ -66,7 +66,7 @@ def on_connecting(state: State, connecting: Connecting) -> Decision:
 def on_failure(state: State, failure: WorkerFailed, now: float) -> Decision:
     """Kill a rank that the membership service has reported as hung, since it is unlikely to react to SIGTERM."""
     record = state.record(failure.worker)
-    if record is None or record.incarnation != failure.incarnation or not record.living:
+    if failure.unattributed or record is None or record.incarnation != failure.incarnation or not record.living:
         return Decision(state)
     return shutdown.kill(state, record, now, "it hangs")
 
@@ -122,6 +122,7 @@ def on_exit(state: State, exited: Exited) -> Decision:
         saving_before=exited.saving_before,
         saving_after=exited.saving_after,
         worked_seconds=exited.worked_seconds,
+        stall=exited.stall,
     )
     post = Post(event, f"exited/{record.worker}/{record.incarnation}")
     vacant = WorkerRecord(record.worker, "empty", record.wanted, attempt=record.attempt, incarnation=record.incarnation)

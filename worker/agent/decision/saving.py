@@ -28,7 +28,7 @@ def note_event(state: State, event: Event) -> State:
             saving = replace(saving, is_spare=all(member.node != state.node for member in event.members))
         case JobFinished(run=state.run, outcome="completed") if state.training_mode == "ring" or saving.is_spare:
             return discard(state)
-        case JobFinished(run=state.run, outcome="failed") if event.root_worker:
+        case JobFinished(run=state.run, outcome="failed") if event.root_worker or event.unattributed:
             if saving.resume_differed:
                 return discard(state)
             saving = replace(saving, after_failure=True)

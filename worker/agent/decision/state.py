@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from reknit import events
-from reknit.events import Event, RankError, WorldChanged
+from reknit.events import Event, RankError, Stall, WorldChanged
 
 from .frozen_process import ProcessSample, StallState
 
@@ -294,11 +294,12 @@ class Exited:
     log: str = ""  # Path of the worker's log file.
     error: RankError | None = None  # The exception that a rank reported.
     stack: str = ""  # The latest Python stack that a rank reported.
-    idle_seconds: float | None = None  # This field and the next three are those of `WorkerExited`.
+    idle_seconds: float | None = None  # This field and the next four are those of `WorkerExited`.
     saving_before: float = 0.0
     saving_after: float = 0.0
     queued_steps: int = 0
     worked_seconds: float = 0.0
+    stall: Stall | None = None
     unsaved_result: str | None = None  # Why the final checkpoint of `reknit.State` is not durable.
 
 

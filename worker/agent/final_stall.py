@@ -1,0 +1,57 @@
+"""Remembers where a rank was stalled when it failed or was stopped. See docs/design/hangs.md."""
+
+from __future__ import annotations
+
+import msgspec
+
+from reknit.events import Stall
+from reknit.worker.process.agent_channel import Progress
+
+_CONTINUED_AFTER = 3.0  # A rank that still starts collectives this many seconds after a stall has overcome it.
+_WAIT_EXPIRES_AFTER = 15.0  # Seconds. A rank that hangs while it holds the GIL cannot report that its wait has ended.
+
+
+class FinalStall:
+    """Keeps a rank's latest stall beyond its end, because a collective that fails looks like one that completes."""
+
+    def __init__(self) -> None:
+        self._stall: Stall | None = None
+        self._reported_at = 0.0
+        self._collective_count: int | None = None
+        self._is_frozen = False
+
+    def observe(self, now: float, progress: Progress) -> None:
+        """Record a report of the rank, which was received at a monotonic time."""
+        if self._is_frozen:
+            return
+        has_new_collectives = progress.collective_count not in (None, self._collective_count)
+        self._collective_count = progress.collective_count
+        if has_new_collectives and now - self._reported_at > _CONTINUED_AFTER:
+            self._stall = None
+        stall = progress.stall
+        was_in_collective = self.waited_seconds(now) is not None
+        if stall is None and not was_in_collective:
+            stall = progress.short_stall
+        if stall is None or (self._has_timed_out and not stall.timed_out):
+            return
+        # Nearly all ranks of a hung job wait, and their stacks would only enlarge the event log.
+        self._stall = stall if stall.collective else msgspec.structs.replace(stall, stack=progress.stack)
+        self._reported_at = now
+
+    def freeze(self, now: float) -> Stall | None:
+        """Return the stall, and ignore all later reports, which only show how the rank shuts down."""
+        is_expired = not self._has_timed_out and now - self._reported_at > _WAIT_EXPIRES_AFTER
+        if is_expired and not self._is_frozen:
+            self._stall = None
+        self._is_frozen = True
+        return self._stall
+
+    def waited_seconds(self, now: float) -> float | None:
+        """Return the time since the rank entered the collective in which it was stalled, if there is one."""
+        if self._stall is None or not self._stall.collective or self._stall.open_ended:
+            return None
+        return self._stall.seconds + max(0.0, now - self._reported_at)
+
+    @property
+    def _has_timed_out(self) -> bool:
+        return self._stall is not None and self._stall.timed_out
