@@ -55,7 +55,8 @@ class DeviceQueue:
         count = 0
         while count < len(self._events) and self._events[count][1].query():
             count += 1
-        self._complete(count)
+        if count:
+            self._complete(count)
 
     def wait(self, *, remaining: int = 0) -> float:
         """Wait until at most ``remaining`` steps are incomplete, and return the duration of the wait in seconds."""
@@ -76,8 +77,7 @@ class DeviceQueue:
             self._complete(len(self._events))
 
     def _complete(self, count: int) -> None:
-        if count:
-            check_process_groups(self.device)
+        check_process_groups(self.device)
         for _ in range(count):
             step, _event = self._events.popleft()
             self._on_completed(step)
