@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import array
 import random
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import msgspec
 import numpy as np
 import torch
+import xxhash
 
 
 class RandomState(msgspec.Struct, frozen=True, array_like=True):
@@ -55,6 +56,24 @@ def preserved(device: torch.device | None) -> Iterator[None]:
     finally:
         if capture(device) != before:
             restore(before, device)
+
+
+def digests(*states: RandomState) -> dict[str, int]:
+    """Return a digest of each generator's sequence of states, by the name of its field."""
+    return {
+        name: xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([getattr(state, name) for state in states]))
+        for name in RandomState.__struct_fields__
+    }
+
+
+def shared_generators(by_rank: Sequence[Mapping[str, int]]) -> set[str]:
+    """Return the names of the generators whose :func:`digests` are equal on all ranks."""
+    return {name for name, digest in by_rank[0].items() if all(other[name] == digest for other in by_rank)}
+
+
+def merge(own: RandomState, saved: RandomState, names: Collection[str]) -> RandomState:
+    """Return ``own`` with the named generators of ``saved``."""
+    return msgspec.structs.replace(own, **{name: getattr(saved, name) for name in names})
 
 
 def to_bytes(state: torch.Tensor) -> bytes:

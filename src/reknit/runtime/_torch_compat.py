@@ -46,6 +46,7 @@ _OPEN_ENDED_CALLS = (
     "split_group",
 )
 _DDP_LOGGING_SAMPLE_RATE = 100  # The default, which DDP does not expose.
+_DTENSOR_RANDOM_MODULE = "torch.distributed.tensor._random"
 
 DYNAMO_MODULE = "torch._dynamo"
 """The module that torch imports when a script creates its first optimizer."""
@@ -534,6 +535,28 @@ def default_group_timeout() -> datetime.timedelta | None:
         return None
     timeouts = [getattr(getattr(backend, "options", None), "_timeout", None) for backend in backends]
     return max(filter(None, timeouts), default=None)
+
+
+# ------------------------------------------------------------------------------------------------------------- DTensor
+
+
+def has_rng_tracker() -> bool:
+    """Return whether DTensor has created its RNG tracker, which the first random operator on an accelerator does."""
+    return getattr(sys.modules.get(_DTENSOR_RANDOM_MODULE), "_rng_tracker", None) is not None
+
+
+def create_rng_tracker(mesh: Any) -> None:
+    """Create DTensor's RNG tracker if it is missing, without the usual broadcast of the generator of rank 0."""
+    module: Any = importlib.import_module(_DTENSOR_RANDOM_MODULE)
+    if module._rng_tracker is None:
+        module._rng_tracker = module.OffsetBasedRNGTracker(mesh, run_state_sync=False)
+
+
+def can_create_rng_tracker() -> bool:
+    """Return whether the names that :func:`create_rng_tracker` uses exist. Calling it would need an accelerator."""
+    module = importlib.import_module(_DTENSOR_RANDOM_MODULE)
+    parameters = inspect.signature(module.OffsetBasedRNGTracker).parameters
+    return hasattr(module, "_rng_tracker") and "run_state_sync" in parameters
 
 
 # -------------------------------------------------------------------------------------------------------- NUMA binding

@@ -92,6 +92,10 @@ def _probe_loader_iterator() -> None:
     _expect("the iterator of persistent workers", _torch_compat.can_set_persistent_iterator(), True)
 
 
+def _probe_rng_tracker() -> None:
+    _expect("the RNG tracker of DTensor", _torch_compat.can_create_rng_tracker(), True)
+
+
 def _probe_nccl_transport() -> None:
     import torch.distributed as dist
 
@@ -245,6 +249,11 @@ LOADER_ITERATOR = Feature(
     "a resume loads the consumed batches again, and is exact only in the first epoch",
     _probe_loader_iterator,
 )
+RNG_TRACKER = Feature(
+    "restoring the RNG tracker of DTensor",
+    "after a resume, the first random operator on a DTensor gives all ranks the generator of rank 0",
+    _probe_rng_tracker,
+)
 RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
 NCCL_TRANSPORT = Feature("the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport)
 FEATURES = (
@@ -253,6 +262,7 @@ FEATURES = (
     COLLECTIVE_ERRORS,
     BUCKET_ORDER,
     LOADER_ITERATOR,
+    RNG_TRACKER,
     RING_MODE,
     NCCL_TRANSPORT,
     Feature("removing wrapper prefixes from weight names", "exported names may keep a prefix", _probe_wrapper_names),

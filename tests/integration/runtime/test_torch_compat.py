@@ -56,6 +56,10 @@ def test_join_names_a_missing_api(monkeypatch: pytest.MonkeyPatch) -> None:
         reknit.join()
 
 
+def test_rng_tracker_of_dtensor_can_be_created() -> None:
+    torch_features.RNG_TRACKER.require()
+
+
 def test_dynamo_module_exists() -> None:
     assert importlib.util.find_spec(_torch_compat.DYNAMO_MODULE) is not None
 

@@ -1,5 +1,8 @@
-"""Trains one DeepSpeed engine for each configuration in the same loop, and writes a digest of each to result-RANK."""
-import hashlib, json, os
+"""Trains one DeepSpeed engine for each configuration in the same loop, and writes a digest of each to result-RANK.
+
+The arguments select configurations. The default is all of them.
+"""
+import hashlib, json, os, sys
 from pathlib import Path
 import deepspeed
 import torch
@@ -15,12 +18,14 @@ from reknit.runtime import _deepspeed_compat  # reknit
 BF16 = {"bf16": {"enabled": True}}
 # The scale overflows at the start, and again whenever it has grown.
 FP16 = {"fp16": {"enabled": True, "initial_scale_power": 19, "loss_scale_window": 3, "hysteresis": 2}}
-OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
+ON_GPU = os.environ["DS_ACCELERATOR"] == "cuda"
+HOST = {"device": "cpu", "pin_memory": ON_GPU}
+OFFLOAD = {"offload_optimizer": HOST}
 CONFIGURATIONS = {
     **{f"stage{stage}_{name}": ({"stage": stage}, more) for stage in (1, 2, 3) for name, more in (("fp32", {}), ("bf16", BF16), ("fp16", FP16))},
     "stage1_fp32_gradients": ({"stage": 1}, BF16 | {"data_types": {"grad_accum_dtype": "fp32"}}),
     "stage2_offload": ({"stage": 2} | OFFLOAD, BF16),
-    "stage3_offload": ({"stage": 3, "offload_param": {"device": "cpu"}} | OFFLOAD, BF16),
+    "stage3_offload": ({"stage": 3, "offload_param": HOST} | OFFLOAD, BF16),
 }
 
 class Center(nn.Module):
@@ -51,10 +56,10 @@ def summary(engine):
     trained = [p for p in engine.parameters() if p.requires_grad]
     tensors = [*map(safe_get_full_fp32_param, trained), *engine.buffers()]
     with torch.no_grad():
-        tensors.append(engine.module.eval()(inputs.to(trained[0].dtype)))
+        tensors.append(engine.module.eval()(inputs.to(engine.device, trained[0].dtype)))
     assert all(tensor.isfinite().all() for tensor in tensors)
     return {
-        "tensors": hashlib.sha256(b"".join(tensor.detach().float().numpy().tobytes() for tensor in tensors)).hexdigest(),
+        "tensors": hashlib.sha256(b"".join(tensor.detach().float().cpu().numpy().tobytes() for tensor in tensors)).hexdigest(),
         "counters": [engine.global_steps, engine.global_samples, engine.micro_steps],
         "skipped_steps": engine.skipped_steps,
         "loss_scale": getattr(engine.optimizer, "loss_scale", None),
@@ -65,12 +70,12 @@ out = Path(os.environ["OUT"])
 out.mkdir(exist_ok=True)
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # This optional extension takes minutes to compile.
 deepspeed.get_accelerator().is_fp16_supported = lambda: True  # torch emulates fp16 on CPUs that lack it.
-deepspeed.init_distributed(dist_backend="gloo")
+deepspeed.init_distributed(dist_backend="nccl" if ON_GPU else "gloo")
 torch.manual_seed(0)
-inputs = torch.randn(8 * 2 * 4 * 3, 16)
+inputs = torch.randn(64 if ON_GPU else 192, 16)
 dataset = TensorDataset(inputs, inputs[:, :4].argmax(1))
 sampler = DistributedSampler(dataset, shuffle=True)
-engines = {name: build(*settings) for name, settings in CONFIGURATIONS.items()}
+engines = {name: build(*CONFIGURATIONS[name]) for name in sys.argv[1:] or CONFIGURATIONS}
 torch.manual_seed(dist.get_rank())
 
 epochs, batches = range(2), DataLoader(dataset, batch_size=4, sampler=sampler)
@@ -82,7 +87,7 @@ for epoch in epochs:
     sampler.set_epoch(epoch)
     for features, labels in batches:
         for name, engine in engines.items():
-            engine.backward(F.cross_entropy(engine(features.to(engine.module[0].weight.dtype)).float(), labels))
+            engine.backward(F.cross_entropy(engine(features.to(engine.device, engine.module[0].weight.dtype)).float(), labels.to(engine.device)))
             engine.step()
             assert _deepspeed_compat.has_gradients(engine) == bool(engine.micro_steps % 2), name  # reknit
         kill_once_at(engine.micro_steps)

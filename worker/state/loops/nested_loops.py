@@ -12,9 +12,10 @@ from typing import Any
 import msgspec
 from torch.utils.data import DataLoader
 
-from reknit.runtime import msgpack_codec
+from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
-from reknit.worker.state import random_state
+from reknit.runtime.torch_features import RNG_TRACKER
+from reknit.worker.state import dtensors, random_state
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.description import LOOPS
 from reknit.worker.state.items import Items
@@ -65,6 +66,7 @@ class Position(msgspec.Struct, frozen=True):
 
     frames: list[Frame]
     random: RandomState
+    has_rng_tracker: bool = False  # Whether DTensor has already synchronized the generators of the ranks.
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -130,11 +132,16 @@ class Loops:
         self._saved = coordinator.find_saved()  # `None` once the saved position is reached.
         self._target = Position([], random_state.capture(self._device))
         self._values: dict[str, Any] = {}
+        self._shared_generators: set[str] = set()
         if self._saved is not None:
             description = self._saved.description
             items.check_saved(description.items)
             self._target = msgpack_codec.decode(description.position, Position)
             self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
+            self._find_shared_generators()
+            # After a resize, DTensor must synchronize the generators of the new mesh, as it does in a new run.
+            if self._target.has_rng_tracker and not self._saved.resized:
+                self._restore_rng_tracker()
         is_resized = self._saved is not None and self._saved.resized
         self._loaders = WorkerLoaders({} if is_resized else self._values.get("idle_loaders", {}), self._warn)
 
@@ -285,6 +292,7 @@ class Loops:
         generators = skipping.generators(iterable)
         if self._saved is not None:
             target = self._target.frames[depth]
+            self._find_shared_generators()  # The enclosing iteration may have seeded the generators again.
             self._restore_random(target.at_start)
             # A sampler may create its generator when it is first iterated, as Accelerate's seedable sampler does.
             for generator, state in zip(generators, target.generators, strict=False):
@@ -492,13 +500,36 @@ class Loops:
         assert self._saved is not None
         Restorer(self._items, self._saved).restore(self._saved.description.items.keys() - {LOOPS}, ignore_errors=True)
 
+    def _restore_rng_tracker(self) -> None:
+        """Keep DTensor's first random operator from overwriting the restored generator with that of rank 0."""
+        sharded: list[Any] = list(filter(dtensors.is_dtensor, self._items.parameters()))
+        meshes = [tensor.device_mesh for tensor in sharded if tensor.device_mesh.device_type != "cpu"]
+        if not meshes:
+            return
+        if problem := RNG_TRACKER.problem():
+            self.report(f"warning: {RNG_TRACKER.name} failed ({problem}), so {RNG_TRACKER.without_it}")
+        else:
+            _torch_compat.create_rng_tracker(meshes[0])
+
+    def _find_shared_generators(self) -> None:
+        """If the job has grown, find the generators that the script keeps equal on all ranks. This is collective."""
+        assert self._saved is not None
+        group = self._coordinator.group
+        if group.size > self._saved.world_size:
+            digests = random_state.digests(random_state.capture(self._device), self._target.random)
+            self._shared_generators = random_state.shared_generators(group.all_gather(digests, dict[str, int]))
+
     def _restore_random(self, state: RandomState) -> None:
-        # A new rank keeps its own generators. Otherwise it would draw the same numbers as an existing rank.
-        if self._saved is not None and not self._saved.rank_is_new:
-            random_state.restore(state, self._device)
+        if self._saved is None:
+            return
+        if self._saved.rank_is_new:
+            # A new rank must draw the same numbers as an existing rank only where all ranks do so.
+            state = random_state.merge(random_state.capture(self._device), state, self._shared_generators)
+        random_state.restore(state, self._device)
 
     def _locate(self) -> tuple[bytes, Any]:
-        position = Position([loop.frame for loop in self._open], random_state.capture(self._device))
+        frames = [loop.frame for loop in self._open]
+        position = Position(frames, random_state.capture(self._device), _torch_compat.has_rng_tracker())
         innermost = self._open[-1].iterable
         active = [None if loop.frame.ended else loop.batches for loop in self._open]
         values = {

@@ -30,6 +30,11 @@ _BATCH_CAUSES = (
     "a data position that is not restored, as with a missing sampler.set_epoch(); or a random generator inside the "
     "dataset, which needs state.loop(loader, replay=True) if the loader has worker processes"
 )
+_TORCH_GENERATOR_CAUSES = (
+    f"{_UNDECLARED}; or, on a GPU, torch.compile with dropout inside activation checkpointing "
+    '(see "Limits" in docs/how-to/resume-with-state.md)'
+)
+_CAUSES = {"batch": _BATCH_CAUSES, "torch_generators": _TORCH_GENERATOR_CAUSES}
 _NONDETERMINISM = (
     "nondeterministic kernels (see torch.use_deterministic_algorithms), or random numbers from a source that is "
     "neither seeded nor declared"
@@ -82,7 +87,7 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool) -
     explained = unstable if deterministic_kernels else unstable | {"weights"}
     if first := _first_difference(comparisons, [field for field in _DESCRIPTIONS if field not in explained]):
         field, where = first
-        causes = _BATCH_CAUSES if field == "batch" else _UNDECLARED
+        causes = _CAUSES.get(field, _UNDECLARED)
         return Verdict("differs", f"{where} is not the same as before the restart. Likely cause: {causes}.")
     if first := _first_difference(comparisons, _DESCRIPTIONS):
         evidence = "two replays also differ" if unstable else "batches, learning rates and generators are identical"

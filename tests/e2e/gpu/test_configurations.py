@@ -1,0 +1,94 @@
+"""Parallelism and frameworks on GPUs. After a kill, the result is that of the script without reknit under torchrun."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from support.framework_jobs import preloading, require, run_source, without_reknit
+from support.gpu_jobs import JOB, GpuJobs, reports, results
+from support.job_events import JobEvents
+from support.launcher_comparison import SCRIPTS, reknit_run, torchrun
+from support.launchers import Command
+
+STOP_ON_MISMATCH = "--on-resume-mismatch=stop"
+
+
+def assert_resumed_once(job: Command) -> None:
+    assert job.shown.count("from memory, repeating") == 1, job.shown
+    assert "after the restore" not in job.shown, job.shown
+    assert "may not resume exactly" not in job.shown, job.shown
+
+
+def assert_exact_resume(gpu_jobs: GpuJobs, script: str, *, ranks: int, kill: int, preload: str) -> None:
+    expected = gpu_jobs.reference(script=script, ranks=ranks)
+    assert len(results(expected)) == ranks
+
+    job = gpu_jobs.run(f"kill={kill}", script=script, ranks=ranks, flags=STOP_ON_MISMATCH, **preloading(preload))
+
+    assert_resumed_once(job)
+    assert reports("RESULT", job) == reports("RESULT", expected), job.shown
+
+
+@pytest.mark.gpu(4)
+def test_hsdp_and_tensor_parallelism_resume_exactly(gpu_jobs: GpuJobs) -> None:
+    assert_exact_resume(gpu_jobs, "gpu_meshes", ranks=4, kill=8, preload="torch.distributed.fsdp")
+
+
+@pytest.mark.gpu(3)
+def test_accelerate_with_a_compiled_model_resumes_exactly(gpu_jobs: GpuJobs) -> None:
+    """From three ranks on, the layout of DDP's buckets affects the result."""
+    assert_exact_resume(gpu_jobs, "gpu_accelerate", ranks=3, kill=15, preload="accelerate")
+
+
+@pytest.mark.gpu
+def test_transformers_resumes_exactly(gpu_jobs: GpuJobs) -> None:
+    assert_exact_resume(gpu_jobs, "gpu_transformers", ranks=2, kill=7, preload="transformers.trainer")
+
+
+@pytest.mark.gpu
+def test_lightning_resumes_exactly(gpu_jobs: GpuJobs) -> None:
+    assert_exact_resume(gpu_jobs, "gpu_lightning", ranks=2, kill=10, preload="lightning")
+
+
+@pytest.mark.gpu
+def test_deepspeed_resumes_exactly(gpu_jobs: GpuJobs) -> None:
+    require("deepspeed")
+    sandbox = gpu_jobs.sandbox
+    source = (SCRIPTS / "deepspeed_engines.py").read_text()
+    engines = "stage1_bf16", "stage2_fp16", "stage3_offload"
+    run_source(sandbox, torchrun(2), without_reknit(source), "expected", *engines, DS_ACCELERATOR="cuda")
+
+    variables = {"DS_ACCELERATOR": "cuda", "KILL_AT": "13", **preloading("deepspeed")}
+    job = run_source(sandbox, reknit_run(2, STOP_ON_MISMATCH), source, "actual", *engines, **variables)
+
+    assert_resumed_once(job)
+    for name in ("result-0", "result-1"):
+        assert (sandbox.directory / "actual" / name).read_text() == (sandbox.directory / "expected" / name).read_text()
+    sandbox.assert_no_processes()
+
+
+@pytest.mark.gpu
+def test_reduction_servers_give_the_result_of_nccl(gpu_jobs: GpuJobs) -> None:
+    """With two ranks, the order of a sum does not matter. The slow kernels would expose a copy that does not wait."""
+    job = gpu_jobs.run("kill=15 every=2 gpu=0.2", flags=f"--reduction-servers=1 {STOP_ON_MISMATCH}")
+
+    assert_resumed_once(job)
+    assert any(event["shares"] for event in JobEvents(gpu_jobs.sandbox, JOB).of("reduction.selected")), job.shown
+    assert results(job) == results(gpu_jobs.reference()), job.shown
+
+
+@pytest.mark.gpu(3)
+def test_job_that_grows_and_shrinks_differs_only_by_rounding(gpu_jobs: GpuJobs) -> None:
+    def run(ranks: int, *, code: int) -> Command:
+        return gpu_jobs.run("kill=3,9", script="gpu_resize", ranks=ranks, flags="--max-restarts=0", code=code)
+
+    expected = results(gpu_jobs.reference(script="gpu_resize", ranks=1))[0]
+
+    run(2, code=1)
+    grown = run(3, code=1)
+    shrunk = run(2, code=0)
+
+    assert "the world size changed from 2 to 3" in grown.shown
+    assert "the world size changed from 3 to 2" in shrunk.shown
+    torch.testing.assert_close(results(shrunk), {0: expected, 1: expected}, rtol=0, atol=1e-9)
