@@ -79,7 +79,7 @@ engines = {name: build(*CONFIGURATIONS[name]) for name in sys.argv[1:] or CONFIG
 torch.manual_seed(dist.get_rank())
 
 epochs, batches = range(2), DataLoader(dataset, batch_size=4, sampler=sampler)
-last = engines["stage3_fp32"]  # The parts of an engine may be declared in addition to it.  # reknit
+last = engines["stage3_offload"]  # The parts of an engine may be declared in addition to it.  # reknit
 parts = dict(model=last.module, optimizer=last.optimizer, adam=last.basic_optimizer, scheduler=last.lr_scheduler)  # reknit
 state = reknit.State(**engines, **parts, snapshot_every=3)  # reknit
 epochs, batches = state.loop(epochs), state.loop(batches)  # reknit

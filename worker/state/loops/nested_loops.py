@@ -139,9 +139,7 @@ class Loops:
             self._target = msgpack_codec.decode(description.position, Position)
             self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
             self._find_shared_generators()
-            # After a resize, DTensor must synchronize the generators of the new mesh, as it does in a new run.
-            if self._target.has_rng_tracker and not self._saved.resized:
-                self._restore_rng_tracker()
+            self._restore_rng_tracker()
         is_resized = self._saved is not None and self._saved.resized
         self._loaders = WorkerLoaders({} if is_resized else self._values.get("idle_loaders", {}), self._warn)
 
@@ -502,6 +500,10 @@ class Loops:
 
     def _restore_rng_tracker(self) -> None:
         """Keep DTensor's first random operator from overwriting the restored generator with that of rank 0."""
+        assert self._saved is not None
+        # After a resize, DTensor must synchronize the generators of the new mesh, as it does in a new run.
+        if self._saved.resized or not self._target.has_rng_tracker:
+            return
         sharded: list[Any] = list(filter(dtensors.is_dtensor, self._items.parameters()))
         meshes = [tensor.device_mesh for tensor in sharded if tensor.device_mesh.device_type != "cpu"]
         if not meshes:
