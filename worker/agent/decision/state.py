@@ -294,7 +294,7 @@ class Exited:
     log: str = ""  # Path of the worker's log file.
     error: RankError | None = None  # The exception that a rank reported.
     stack: str = ""  # The latest Python stack that a rank reported.
-    idle_seconds: float | None = None  # This field and the next four are those of `WorkerExited`.
+    idle_seconds: float | None = None  # This field and the next five are those of `WorkerExited`.
     saving_before: float = 0.0
     saving_after: float = 0.0
     queued_steps: int = 0
