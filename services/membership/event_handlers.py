@@ -47,6 +47,7 @@ from reknit.events import (
 )
 from reknit.run import lifecycle
 from reknit.runtime.errors import EXTERNAL_EXIT_CODES
+from reknit.runtime.formatting import exception_line
 from reknit.sampling.sample_order import known_schedule
 
 from . import admission, compatibility, quarantine, remediation, ring_retries
@@ -499,19 +500,13 @@ def _is_quarantined_non_member(log_state: LogState, node: str, process: WorkerIn
 
 
 def _describe_exit(event: WorkerExited) -> str:
-    """Describe a process exit: the signal, or the exit code and the last line of stderr."""
+    """Describe a process exit: the signal, or the exit code and the error in stderr."""
     if event.code < 0 or event.signal:
         text = f"signal {-event.code}" if event.code < 0 else f"signal {event.signal}"
         return text + (", out of memory" if event.out_of_memory else "")
     text = f"exit code {event.code}"
-    last = _error_lines(event.stderr_tail)
-    return f"{text}: {last[-1]}" if event.code and last else text
-
-
-def _error_lines(text: str) -> list[str]:
-    """Return the non-empty lines of a traceback or of stderr, without `hint:` lines."""
-    lines = [line.strip() for line in text.splitlines()]
-    return [line for line in lines if line and not line.startswith("hint:")]
+    cause = exception_line(event.stderr_tail)
+    return f"{text}: {cause}" if event.code and cause else text
 
 
 def _failed(log_state: LogState, event: WorkerFailed) -> LogState:
@@ -533,8 +528,7 @@ def _failed(log_state: LogState, event: WorkerFailed) -> LogState:
 
 
 def _summary(event: WorkerFailed) -> str:
-    lines = _error_lines(event.traceback)
-    return lines[-1] if lines else event.error
+    return exception_line(event.traceback) or event.error
 
 
 def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:

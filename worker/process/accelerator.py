@@ -12,8 +12,6 @@ import torch
 import xxhash
 
 HOST = torch.device("cpu")
-_ROW_WORDS = 256
-_ROW_BYTES = 4 * _ROW_WORDS
 
 
 def common_device(tensors: Iterable[torch.Tensor]) -> torch.device:
@@ -38,28 +36,6 @@ def side_streams(tensors: Iterable[torch.Tensor]) -> list[torch.Stream]:
 @functools.cache  # The allocator caches memory per stream.
 def _side_stream(device: torch.device) -> torch.Stream:
     return torch.Stream(device)
-
-
-def checksum(data: torch.Tensor) -> torch.Tensor:
-    """Return a checksum of about 0.4% of the size of the data, which is computed on the data's device.
-
-    The data is read as a matrix of 32-bit integers. The checksum consists of the sums of its rows and of its columns,
-    modulo 2**32, followed by the bytes that do not fill a row. Integer addition is associative, so all devices compute
-    the same checksum. It changes whenever one, two or three integers change.
-
-    Args:
-        data: A contiguous one-dimensional ``uint8`` tensor.
-
-    Returns:
-        A one-dimensional ``uint8`` tensor on the same device.
-    """
-    end = len(data) - len(data) % _ROW_BYTES
-    if end <= _ROW_BYTES:
-        return data.clone()
-    aligned = data.clone() if data.storage_offset() % 4 else data
-    matrix = aligned[:end].view(torch.int32).view(-1, _ROW_WORDS)
-    sums = [matrix.sum(dimension, dtype=torch.int32).view(torch.uint8) for dimension in (1, 0)]
-    return torch.cat([*sums, data[end:]])
 
 
 class Downloads:
@@ -112,7 +88,7 @@ class Downloads:
 
 
 def hash_bytes(parts: Iterable[torch.Tensor]) -> int:
-    """Return a nonzero hash of contiguous ``uint8`` tensors. Those on accelerators share one synchronization."""
+    """Return a nonzero hash of contiguous integer tensors. Those on accelerators share one synchronization."""
     downloads, hasher = Downloads(), xxhash.xxh3_64()
 
     def update(part: torch.Tensor) -> None:

@@ -67,7 +67,9 @@ def failure(
 
 
 def one_line(error: BaseException) -> str:
-    """Return the last line of an exception's message, excluding its notes."""
+    """Return the type and the message of an exception, excluding its notes."""
     notes = getattr(error, "__notes__", ())  # Notes hold the hints that follow the message.
     lines = [line.strip() for line in traceback.format_exception_only(error)]
+    if isinstance(error, getattr(sys.modules.get("torch"), "AcceleratorError", ())):
+        return lines[0].partition("\n")[0]  # The other lines are general advice and a link.
     return next((line for line in reversed(lines) if line and line not in notes), type(error).__name__)

@@ -137,6 +137,7 @@ class State:
         _check_name(name)
         self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
         if isinstance(value, nn.Module):
+            self._runner.items.reject_fsdp1()
             self._runner.hooks.register(ddp_models(self._runner.items))
 
 
@@ -167,6 +168,7 @@ class _Runner:
         on_resize: Callable[[int, int], object] | None,
         unchecked: Collection[str],
     ) -> None:
+        items.reject_fsdp1()
         self.items, self.unchecked = items, set(unchecked)
         self.open_loops = 0
         self._snapshot_every, self._on_resize = snapshot_every, on_resize
@@ -196,6 +198,8 @@ class _Runner:
         return [name for name, value in is_set.items() if value]
 
     def run(self, iterable: Iterable[T], *, replay: bool) -> Iterator[T]:
+        if not self.open_loops:
+            self.items.reject_fsdp1()  # The script may have wrapped layers since it declared their model.
         return self._counting(
             self._run_unchanged(iterable)
             if self._agent is None

@@ -16,7 +16,7 @@ from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, dt
 from reknit.runtime import _torchdata_compat
 from reknit.runtime.errors import StateError
 
-from . import deepspeed_items, module_extras, optimizers, random_state
+from . import deepspeed_items, devices, module_extras, optimizers, random_state
 from .description import Description, StoredTensor
 from .dtensors import is_dtensor, local, shard_offset
 from .items import Items, accessors, is_generator, needs_object
@@ -46,7 +46,7 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
         StateError: If a value cannot be serialized, or if reading it changes an optimizer. The message names it.
     """
     encoder = _ItemEncoder(items, values, gradients=gradients)
-    with random_state.preserved(items.accelerator()):  # A `state_dict()` may draw random numbers.
+    with random_state.preserved(encoder.accelerator):  # A `state_dict()` may draw random numbers.
         # Modules come first. After an evaluation, FSDP2 shows unsharded parameters until `state_dict()` is called, and
         # `get_optimizer_state_dict` would not recognize them.
         for name, item in sorted(values.items(), key=lambda entry: not isinstance(entry[1], nn.Module)):
@@ -83,12 +83,13 @@ class _ItemEncoder:
 
     def __init__(self, items: Items, values: Mapping[str, Any], *, gradients: bool) -> None:
         self._items, self._gradients = items, gradients
-        self._declared_indices = {id(tensor): index for index, tensor in enumerate(items.contained_tensors(values))}
+        self._contained = items.contained_tensors(values)  # This keeps the IDs below valid.
+        self._declared_indices = {id(tensor): index for index, tensor in self._contained.items()}
+        self.accelerator = items.accelerator()
         self._templates: dict[Any, str] = {}
         self._coded: dict[str, Any] = {}
         self._tensors: list[torch.Tensor] = []
         self._stored: list[StoredTensor] = []
-        self._encode = Encoder(self._take).encode
         self._indices: dict[Any, int] = {}
         self._optimizer_indices: list[int] = []
         self._in_plain_container = False
@@ -136,6 +137,10 @@ class _ItemEncoder:
         )
         return CapturedState(description, self._tensors, self._optimizer_indices, self._indices)
 
+    def _encode(self, value: Any, path: str) -> Any:
+        # Storing the encoder would form a reference cycle, which would keep the gradients allocated after `zero_grad`.
+        return Encoder(self._take).encode(value, path)
+
     def _take(self, tensor: Any, path: str) -> int:
         if self._in_plain_container and tensor.requires_grad and tensor.is_leaf:
             raise StateError(f"{path} is a parameter in a plain container, where its gradient would not be saved")
@@ -153,6 +158,7 @@ class _ItemEncoder:
                     shard.device.type,
                     shard.nbytes,
                     declared_index=self._declared_indices.get(id(tensor), -1),
+                    device_offset=devices.offset(shard.device, self.accelerator),
                     **(self._sharding(tensor, path) if is_dtensor(tensor) else {}),
                 )
             )

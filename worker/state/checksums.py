@@ -3,41 +3,44 @@
 Snapshots omit a tensor if its checksum shows that it is a duplicate or unchanged, so the checksums must also detect
 regular changes, such as a negation or a permutation. CPU tensors are hashed with XXH3. On an accelerator, each row of
 32-bit words is multiplied by fixed random 64-bit keys and summed, which is the multilinear hash of Lemire and Kaser,
-"Strongly universal string hashing is fast" (2014). The row sums are then mixed with their positions and added up. Only
-integer arithmetic is used, so every device computes the same value, and only eight bytes per tensor reach the host.
+"Strongly universal string hashing is fast" (2014). Only these row sums, which have 0.05% of the size of the data, reach
+the host. Ring mode hashes them into its digests, and restart mode combines them into one value for each tensor.
+
+Only integer arithmetic is used, so every device computes the same sums. The CPU therefore verifies saved tensors, and
+takes over if an accelerator has no free memory.
 """
 
 from __future__ import annotations
 
 import collections
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 import torch
 import xxhash
 
+from reknit.worker.process.accelerator import HOST, Downloads
+
 from . import tensor_bytes
 
 _ROW_WORDS = 4096
 _ROW_BYTES = 4 * _ROW_WORDS
-_BLOCK_BYTES = 16 * 1024 * 1024  # Bytes per kernel launch. The temporary tensors take three times as much memory.
-_MULTIPLIERS = (0x9E3779B97F4A7C15 - 2**64, 0xBF58476D1CE4E5B9 - 2**64, 0x94D049BB133111EB - 2**64)  # Of SplitMix64.
+# Each kernel reads one block, and needs three times its size in temporary memory. Large states have larger blocks,
+# because the kernel launches would otherwise take longer than the kernels.
+_MIN_BLOCK_ROWS = 64
+_MAX_BLOCK_ROWS = 1024
+_PREFERRED_BLOCKS = 128
+_MULTIPLIERS = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)  # Of SplitMix64.
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """Return the checksum of each tensor's bytes. Each accelerator is synchronized once."""
-    results = [0] * len(tensors)
-    by_device = collections.defaultdict(list)
-    for index, tensor in enumerate(tensors):
-        if uses_device_checksum(tensor):
-            by_device[tensor.device].append(index)
-        else:
-            results[index] = xxhash.xxh3_64_intdigest(tensor_bytes.raw(tensor).data)
-    for indices in by_device.values():
-        for index, value in zip(indices, device_checksums([tensors[index] for index in indices]), strict=True):
-            results[index] = value
-    return results
+    on_devices = iter(device_checksums([tensor for tensor in tensors if uses_device_checksum(tensor)]))
+    return [
+        next(on_devices) if uses_device_checksum(tensor) else xxhash.xxh3_64_intdigest(tensor_bytes.raw(tensor).data)
+        for tensor in tensors
+    ]
 
 
 def uses_device_checksum(tensor: torch.Tensor) -> bool:
@@ -46,34 +49,81 @@ def uses_device_checksum(tensor: torch.Tensor) -> bool:
 
 
 def device_checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """Apply the algorithm for accelerators to nonempty tensors that are on one device, which may be the CPU."""
-    device = tensors[0].device
-    keys = _keys(device)
-    rows = torch.cat([(block.view(torch.int32).view(-1, _ROW_WORDS) * keys).sum(1) for block in _blocks(tensors)])
-    counts = np.array([-(-tensor.nbytes // _ROW_BYTES) for tensor in tensors])
-    ends = np.cumsum(counts)
-    positions = np.arange(1, ends[-1] + 1) - np.repeat(ends - counts, counts)
-    mixed = rows + torch.from_numpy(positions).to(device) * _MULTIPLIERS[0]
-    for multiplier in _MULTIPLIERS[1:]:
-        mixed = (mixed ^ ((mixed >> 32) & 0xFFFFFFFF)) * multiplier
-    totals = mixed.cumsum(0).index_select(0, torch.from_numpy(ends - 1).to(device)).cpu().numpy().view(np.uint64)
-    sums: list[int] = np.diff(totals, prepend=np.uint64(0)).tolist()
-    return sums
+    """Apply the algorithm for accelerators to tensors on any devices, including the CPU."""
+    downloads = Downloads()
+    sums = download_row_sums(tensors, downloads)
+    downloads.wait()
+    return [_combine(one) for one in sums]
 
 
-def _blocks(tensors: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """Yield the concatenated bytes of the tensors in blocks of whole rows. Each tensor starts a new row."""
-    padding = torch.zeros(_ROW_BYTES, dtype=torch.uint8, device=tensors[0].device)
-    pieces, size = [], 0
+def download_row_sums(tensors: Sequence[torch.Tensor], downloads: Downloads) -> list[torch.Tensor]:
+    """Return the :func:`row_sums` of each tensor on the host. They are valid after ``downloads.wait()``."""
+    by_device = collections.defaultdict(list)
     for tensor in tensors:
-        for piece in tensor_bytes.on_device(tensor).split(_BLOCK_BYTES):
-            pieces += [piece, padding[: -len(piece) % _ROW_BYTES]]
-            size += len(piece) + len(pieces[-1])
-            if size >= _BLOCK_BYTES:
-                yield torch.cat(pieces)
-                pieces, size = [], 0
+        by_device[tensor.device].append(tensor)
+    sums = {
+        device: iter(downloads.start(row_sums(*group)).split([_count_rows(tensor) for tensor in group]))
+        for device, group in by_device.items()
+    }
+    return [next(sums[tensor.device]) for tensor in tensors]
+
+
+def row_sums(*tensors: torch.Tensor) -> torch.Tensor:
+    """Return an ``int64`` hash of each 16 KiB of some tensors that are on one device. Each tensor starts a new row.
+
+    The result is on that device and needs no synchronization, unless the device is out of memory.
+    """
+    rows = sum(map(_count_rows, tensors))
+    try:
+        return _sum_rows(tensors, rows, tensors[0].device)
+    except torch.OutOfMemoryError:
+        return _sum_rows(map(tensor_bytes.to_host, tensors), rows, HOST)
+
+
+def _count_rows(tensor: torch.Tensor) -> int:
+    return -(-tensor.nbytes // _ROW_BYTES)
+
+
+def _sum_rows(tensors: Iterable[torch.Tensor], rows: int, device: torch.device) -> torch.Tensor:
+    block_rows = _MIN_BLOCK_ROWS  # This fits into the cache of a CPU.
+    if device != HOST:
+        block_rows = min(max(rows // _PREFERRED_BLOCKS, _MIN_BLOCK_ROWS), _MAX_BLOCK_ROWS)
+    keys = _keys(device)
+    sums = [
+        torch.cat(pieces).view(torch.int32).view(-1, _ROW_WORDS).mul(keys).sum(1)
+        for pieces in _blocks(tensors, block_rows * _ROW_BYTES, device)
+    ]
+    return torch.cat(sums) if sums else keys.new_empty(0)
+
+
+def _blocks(tensors: Iterable[torch.Tensor], size: int, device: torch.device) -> Iterator[list[torch.Tensor]]:
+    """Pad each tensor to whole rows, and yield the pieces of each ``size`` bytes of their concatenation."""
+    padding = torch.zeros(_ROW_BYTES, dtype=torch.uint8, device=device)
+    pieces = []
+    free = size
+    for tensor in tensors:
+        start = 0
+        while start < tensor.nbytes:
+            length = min(free, tensor.nbytes - start)
+            pieces.append(tensor_bytes.on_device(tensor, start, start + length))
+            if missing := -length % _ROW_BYTES:
+                pieces.append(padding[:missing])
+            start += length
+            free -= length + missing
+            if not free:
+                yield pieces
+                pieces = []
+                free = size
     if pieces:
-        yield torch.cat(pieces)
+        yield pieces
+
+
+def _combine(sums: torch.Tensor) -> int:
+    """Mix the row sums of a tensor with their positions, and add them up."""
+    mixed = sums.numpy().view(np.uint64) + np.arange(1, len(sums) + 1, dtype=np.uint64) * _MULTIPLIERS[0]
+    for multiplier in _MULTIPLIERS[1:]:
+        mixed = (mixed ^ (mixed >> 32)) * multiplier
+    return int(mixed.sum())
 
 
 @functools.cache

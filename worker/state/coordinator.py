@@ -281,7 +281,7 @@ class Coordinator:
 
     def _read(self, source: Source) -> SavedState:
         try:
-            saved = SavedState(source, self.group.rank, self.group.size, self._items.accelerator())
+            saved = SavedState(source, self.group.rank, self.group.size)
             saved.fetch(lambda: dict(self._items.sharded_tensors()))
         except CheckpointError:
             source.close()

@@ -28,6 +28,7 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     declared_index: int = -1  # Among the tensors that were in a declared container from the start.
     sharded_like: str = ""  # For a DTensor: a module tensor with the same mesh and placements.
     device_checksum: bool = False  # Whether the checksum has the algorithm for accelerators; see `checksums.py`.
+    device_offset: int = 0  # The index of the device, relative to that of `Items.accelerator()`.
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True):

@@ -36,36 +36,43 @@ def shard_offset(tensor: Any) -> tuple[int, ...]:
     return tuple(chunk.offsets)
 
 
-def assemble(
-    entry: StoredTensor, template: Any, shards: Iterable[StoredTensor], read: Callable[[StoredTensor], torch.Tensor]
-) -> torch.Tensor:
-    """Assemble this rank's shard of a DTensor from the saved shards that overlap it.
-
-    The result has the mesh and the placements of ``template``.
-    """
-    tensor = _empty_like(entry, template)
+def fill(
+    tensor: torch.Tensor, path: str, shards: Iterable[StoredTensor], read: Callable[[StoredTensor], torch.Tensor]
+) -> None:
+    """Fill this rank's shard of a DTensor from the saved shards that overlap it."""
     target = local(tensor)
     filled = sum(target[ours].copy_(read(shard)[theirs]).numel() for shard, ours, theirs in _overlaps(tensor, shards))
     if filled != target.numel():
-        raise StateError(f"the saved shards of {entry.path} do not cover this rank's shard")
-    return tensor
+        raise StateError(f"the saved shards of {path} do not cover this rank's shard")
 
 
 def needed_shards(entry: StoredTensor, template: Any, shards: Iterable[StoredTensor]) -> list[StoredTensor]:
-    """Return the saved shards that :func:`assemble` would read."""
-    return [shard for shard, _, _ in _overlaps(_empty_like(entry, template), shards)]
+    """Return the saved shards that :func:`fill` would read."""
+    return [shard for shard, _, _ in _overlaps(placeholder(entry, template), shards)]
 
 
-def _empty_like(entry: StoredTensor, template: Any) -> torch.Tensor:
+def placeholder(entry: StoredTensor, template: Any) -> torch.Tensor:
+    """Return a saved DTensor on the meta device, with the mesh and the placements of ``template``.
+
+    The factory functions of DTensor would allocate on the mesh's device, even for a tensor that belongs on the CPU.
+    """
     if template is None:
         raise StateError(f"{entry.sharded_like} was sharded in the saved state, but is not sharded now")
-    tensor: torch.Tensor = torch.distributed.tensor.empty(
-        entry.global_shape,
-        dtype=parse_dtype(entry.dtype),
-        device_mesh=template.device_mesh,
-        placements=template.placements,
-    )
+    whole = torch.empty(entry.global_shape, dtype=parse_dtype(entry.dtype), device="meta")
+
+    def wrap(shard: torch.Tensor) -> Any:
+        return torch.distributed.tensor.DTensor.from_local(
+            shard, template.device_mesh, template.placements, shape=whole.shape, stride=whole.stride()
+        )
+
+    (chunk,) = wrap(whole).__create_chunk_list__()  # It depends only on the global shape and on the placements.
+    tensor: torch.Tensor = wrap(whole.new_empty(chunk.sizes))
     return tensor
+
+
+def sharding(tensor: Any) -> tuple[Any, Any] | None:
+    """Return the mesh and the placements of a DTensor, or None for any other value."""
+    return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
 
 
 def _overlaps(tensor: torch.Tensor, shards: Iterable[StoredTensor]) -> Iterator[tuple[StoredTensor, _Region, _Region]]:

@@ -6,6 +6,7 @@ import collections
 import functools
 import random
 import sys
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -17,7 +18,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import StateError, UsageError
 
-from . import accelerate_items, deepspeed_items
+from . import accelerate_items, deepspeed_items, optimizers
 from .dtensors import is_dtensor
 from .group import report
 
@@ -57,7 +58,7 @@ def accessors(item: Any) -> Accessors:
         return Accessors(lambda: bits.state, lambda state: setattr(bits, "state", state))
     if is_generator(item):
         return Accessors(item.get_state, item.set_state)
-    if isinstance(item, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())):
+    if optimizers.is_zero_redundancy(item):
         return _zero_redundancy_accessors(item)
     if accelerate_items.is_accelerator(item):
         return Accessors(functools.partial(accelerate_items.read, item), functools.partial(accelerate_items.load, item))
@@ -84,9 +85,16 @@ class Items:
 
     def __init__(self, values: dict[str, Any]) -> None:
         self.values = values
-        self.declared = dict(values)
-        """The objects that were passed to the constructor, even if the script has replaced them since."""
-        self._contained = {name: list(_contained_tensors(item, 0)) for name, item in values.items()}
+        self.declared_names = tuple(values)
+        """The names that were passed to the constructor."""
+        self._declared = dict(values)
+        # Weak references let the script free the device memory of an object by replacing it.
+        self._replaced: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        self._contained = {
+            name: [weakref.ref(tensor) for tensor in _contained_tensors(item, 0)] for name, item in values.items()
+        }
+        self.declared: Mapping[str, Any] = collections.ChainMap(self._declared, self._replaced)
+        """The objects that were passed to the constructor, even if the script has replaced them, while they exist."""
         self._can_inspect_fsdp = True
         self.has_fixed_objects = False
         """Whether only plain values may be assigned, because ring mode has started to train."""
@@ -111,14 +119,32 @@ class Items:
                 hint=f"create the object before the loop, as in State({name}={type(value).__name__}(...)), and start "
                 "to use it at the intended step, as in `if state.step > 15:`",
             )
+        self.replace(name, value)
+
+    def replace(self, name: str, value: Any) -> None:
+        """Set an item without the checks of :meth:`assign`."""
+        original = self._declared.get(name)
+        if original is not value and isinstance(original, torch.Tensor | nn.Module | torch.optim.Optimizer):
+            self._replaced[name] = self._declared.pop(name)
         self.values[name] = value
 
-    def contained_tensors(self, names: Iterable[str]) -> list[torch.Tensor]:
-        """Return the tensors that the named containers held when they were declared.
+    def contained_tensors(self, names: Iterable[str]) -> dict[int, torch.Tensor]:
+        """Return the tensors that the named containers held when they were declared and that still exist, by position.
 
         The script may refer to these tensors directly, so they are restored in place.
         """
-        return [tensor for name in names for tensor in self._contained.get(name, ())]
+        tensors = (reference() for name in names for reference in self._contained.get(name, ()))
+        return {index: tensor for index, tensor in enumerate(tensors) if tensor is not None}
+
+    def reject_fsdp1(self) -> None:
+        """Raise ``UsageError`` if an item uses FSDP1, whose ``state_dict()`` gathers the whole model on every rank."""
+        for name, item in self.values.items():
+            if _uses_fsdp1(item):
+                raise UsageError(
+                    f"State does not support FSDP1 (FullyShardedDataParallel), which {name} uses",
+                    hint="shard the model with FSDP2 (torch.distributed.fsdp.fully_shard, or fsdp_version=2 in "
+                    "Accelerate); to keep FSDP1, remove State and let the script load its own checkpoints",
+                )
 
     def stand_in(self, item: Any) -> Any:
         """Return the object whose state is saved for an item. It differs from the item only with DeepSpeed."""
@@ -201,7 +227,7 @@ class Items:
 
     def check_saved(self, names: Collection[str], required: Collection[str] = ()) -> None:
         """Raise ``StateError`` if a ``required`` item, or one that was passed to ``State``, is not among ``names``."""
-        if missing := [name for name in (*self.declared, *required) if name not in names]:
+        if missing := [name for name in (*self.declared_names, *required) if name not in names]:
             raise StateError(
                 f"the saved state has no {', '.join(missing)}",
                 hint="declare the same items as in the run that saved it, or start a new run",
@@ -216,6 +242,19 @@ class Items:
 def needs_object(item: object) -> bool:
     """Return whether the state of an item can only be loaded into an existing object."""
     return has_state_dict(item) or is_generator(item) or accelerate_items.is_accelerator(item)
+
+
+def _uses_fsdp1(item: Any) -> bool:
+    if accelerate_items.is_accelerator(item):
+        return getattr(getattr(item.state, "fsdp_plugin", None), "fsdp_version", None) == 1
+    parts: list[object] = []
+    if isinstance(item, nn.Module):
+        parts = [*item.modules(), *item.parameters()]
+    elif isinstance(item, torch.optim.Optimizer):
+        parts = [parameter for group in getattr(item, "param_groups", ()) for parameter in group["params"]]
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    kinds = (getattr(fsdp, "FullyShardedDataParallel", ()), getattr(fsdp, "FlatParameter", ()))
+    return any(isinstance(part, kinds) for part in parts)
 
 
 def _contained_tensors(item: Any, depth: int) -> Iterator[torch.Tensor]:

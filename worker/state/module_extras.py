@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -51,13 +52,20 @@ def _read_gradients(parameters: dict[str, nn.Parameter]) -> dict[str, Any]:
     }
 
 
-def load_buffers(module: nn.Module, extras: dict[str, Any], *, transient: bool) -> None:
+def load_buffers(
+    module: nn.Module,
+    extras: dict[str, Any],
+    *,
+    transient: bool,
+    to_saved_device: Callable[[torch.Tensor], torch.Tensor] = lambda tensor: tensor,
+) -> None:
     """Restore the buffers that :func:`read` returned, in place if their shape and dtype are unchanged.
 
     Args:
         module: The module, which can load its state dict afterward.
         extras: The result of :func:`read`.
         transient: Whether to restore the non-persistent buffers too.
+        to_saved_device: Moves a tensor of ``extras`` for which the module has no buffer yet.
     """
     submodules, non_persistent = dict(module.named_modules()), set(extras.get("transient", ()))
     targets: dict[int, torch.Tensor] = {}  # By the ID of the saved tensor, so that tied buffers remain tied.
@@ -75,7 +83,7 @@ def load_buffers(module: nn.Module, extras: dict[str, Any], *, transient: bool) 
                 live.detach().copy_(saved)
                 targets[id(saved)] = live
             else:
-                targets[id(saved)] = saved if live is None or live.is_meta else saved.to(live.device)
+                targets[id(saved)] = to_saved_device(saved) if live is None or live.is_meta else saved.to(live.device)
         if attribute in buffers:
             buffers[attribute] = targets.get(id(saved))
         else:
@@ -102,13 +110,33 @@ def load_flags(module: nn.Module, extras: dict[str, Any]) -> None:
                 submodule.require_forward_param_sync = name not in extras["skips_buffer_broadcast"]
 
 
-def load_gradients(module: nn.Module, extras: dict[str, Any]) -> None:
-    """Restore the gradients that :func:`read` returned."""
+def clear_gradients(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
+    """Remove a module's gradients. Return those whose memory remains allocated in DDP's buckets, by parameter."""
+    views: dict[torch.Tensor, torch.Tensor] = {
+        parameter: parameter.grad
+        for submodule in module.modules()
+        if isinstance(submodule, DistributedDataParallel) and submodule.gradient_as_bucket_view
+        for parameter in submodule.parameters()
+        if parameter.grad is not None
+    }
+    for parameter in module.parameters():
+        parameter.grad = None
+    return views
+
+
+def load_gradients(module: nn.Module, extras: dict[str, Any], views: Mapping[torch.Tensor, torch.Tensor]) -> None:
+    """Restore the gradients that :func:`read` returned. ``views`` is the result of :func:`clear_gradients`."""
     for name, parameter in module.named_parameters():
         grad = extras["grad"].get(name)
+        parameter.grad = None  # Another item may have restored the gradient of a shared parameter.
         if name in extras["sparse_grad"]:
             indices, values = extras["sparse_grad"][name]
-            grad = torch.sparse_coo_tensor(indices, values, parameter.shape, check_invariants=True)
-        elif grad is not None and not is_dtensor(grad) and not parameter.is_contiguous():
-            grad = torch.empty_like(parameter, dtype=grad.dtype).copy_(grad)  # Autograd expects the same strides.
-        parameter.grad = grad
+            grad = torch.sparse_coo_tensor(indices, values, parameter.shape, device="cpu", check_invariants=True)
+        elif grad is None:
+            continue
+        elif parameter in views and _can_hold(views[parameter], grad):
+            grad = views[parameter].copy_(grad)
+        elif not is_dtensor(grad) and not parameter.is_contiguous():
+            # Autograd expects the same strides.
+            grad = torch.empty_like(parameter, dtype=grad.dtype, device="cpu").copy_(grad)
+        parameter.grad = grad.to(parameter.device)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -31,7 +32,20 @@ def kind_of(optimizer: torch.optim.Optimizer) -> str:
     return f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
 
 
-def replaces_state_on_load(item: object) -> bool:
+def free_state(item: Any) -> None:
+    """Free the state of an optimizer that is about to be loaded, so that it is not on the device twice."""
+    if is_zero_redundancy(item):
+        item = getattr(item, "optim", None)
+    if _replaces_state_on_load(item):
+        item.state.clear()
+
+
+def is_zero_redundancy(item: object) -> bool:
+    """Return whether an object is a ``ZeroRedundancyOptimizer``, without importing that class."""
+    return isinstance(item, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ()))
+
+
+def _replaces_state_on_load(item: object) -> bool:
     """Return whether an object is an optimizer whose ``load_state_dict()`` is known not to need its current state."""
     load = getattr(type(item), "load_state_dict", None)
     is_known = load is torch.optim.Optimizer.load_state_dict or getattr(load, "__module__", "").startswith(
@@ -46,22 +60,62 @@ def numbered_parameters(optimizer: torch.optim.Optimizer, state_dict: Mapping[st
     return zip(numbers, (tensor for group in optimizer.param_groups for tensor in group["params"]), strict=True)
 
 
-def restore_tensor_types(optimizer: torch.optim.Optimizer, state_dict: Any) -> None:
-    """Correct the dtypes and memory formats of an optimizer's tensors after it has loaded ``state_dict``.
+def load(
+    optimizer: torch.optim.Optimizer, load_state_dict: Callable[[Any], Any], state_dict: Any, *, keep_on_host: bool
+) -> None:
+    """Load an optimizer, and correct the dtypes, devices and memory formats of its tensors.
 
-    ``load_state_dict()`` casts floating-point state to the dtype of the parameter, which would round the fp32 moments
-    of a bf16 parameter. A fused optimizer also needs the parameter's memory format, because it pairs elements by their
-    position in memory.
+    ``load_state_dict()`` converts the state to the dtype and the device of the parameter. That would round the fp32
+    moments of a bf16 parameter, and move offloaded moments to the accelerator. A fused optimizer also needs the
+    parameter's memory format, because it pairs elements by their position in memory.
+
+    Args:
+        optimizer: The optimizer.
+        load_state_dict: The function that loads it.
+        state_dict: The saved state, which this function modifies.
+        keep_on_host: Whether the tensors on the CPU were there by choice, and not for lack of an accelerator.
     """
     if not isinstance(state_dict, Mapping) or not {"state", "param_groups"} <= state_dict.keys():
-        return  # The optimizer has a format of its own.
+        load_state_dict(state_dict)  # The optimizer has a format of its own.
+        return
+    withheld = _withhold_from_conversion(optimizer, state_dict, keep_on_host=keep_on_host)
+    load_state_dict(state_dict)
     for number, parameter in numbered_parameters(optimizer, state_dict):
         state = optimizer.state.get(parameter, {})
-        for key, value in state_dict["state"].get(number, {}).items():
-            now = state.get(key)
-            if not isinstance(value, torch.Tensor) or not isinstance(now, torch.Tensor):
-                continue
-            if now.dtype != value.dtype:
-                state[key] = now = value.to(now.device)
-            if now.shape == parameter.shape and not parameter.is_contiguous():
-                state[key] = torch.empty_like(parameter, dtype=now.dtype, device=now.device).copy_(now)
+        saved = state_dict["state"].get(number, {})
+        for key in saved:
+            if (number, key) in withheld:
+                state[key] = saved[key] = withheld.pop((number, key))
+            if isinstance(saved[key], torch.Tensor) and isinstance(state.get(key), torch.Tensor):
+                # Replacing the saved tensor frees it before the next one is converted.
+                state[key] = saved[key] = _corrected(state[key], saved[key], parameter, keep_on_host=keep_on_host)
+
+
+def _withhold_from_conversion(
+    optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any], *, keep_on_host: bool
+) -> dict[tuple[int, str], torch.Tensor]:
+    """Replace the tensors of which torch would make useless copies on an accelerator by empty ones, and return them."""
+    sizes = [len(group["params"]) for group in optimizer.param_groups]
+    is_standard = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
+    if not (keep_on_host and is_standard) or sizes != [len(group["params"]) for group in state_dict["param_groups"]]:
+        return {}
+    withheld = {}
+    for number, parameter in numbered_parameters(optimizer, state_dict):
+        saved = {} if parameter.is_cpu else state_dict["state"].get(number, {})
+        for key, value in saved.items():
+            is_array = isinstance(value, torch.Tensor) and value.numel() > 1
+            if is_array and (value.is_cpu or value.dtype != parameter.dtype):
+                withheld[number, key] = value
+                saved[key] = torch.empty(0, dtype=value.dtype, device="cpu")
+    return withheld
+
+
+def _corrected(
+    loaded: torch.Tensor, saved: torch.Tensor, parameter: torch.Tensor, *, keep_on_host: bool
+) -> torch.Tensor:
+    device = saved.device if keep_on_host and saved.is_cpu else loaded.device
+    if (loaded.dtype, loaded.device) != (saved.dtype, device):
+        loaded = saved.to(device)
+    if loaded.shape == parameter.shape and not parameter.is_contiguous():
+        return torch.empty_like(parameter, dtype=loaded.dtype, device=device).copy_(loaded)
+    return loaded

@@ -1,23 +1,46 @@
-"""Loads the items of a ``State`` from a snapshot or a checkpoint."""
+"""Loads the items of a ``State`` from a snapshot or a checkpoint.
+
+A job may fill its accelerator, so a restore avoids holding a tensor there twice. Tensors that are copied into existing
+ones stay on the host until then, and tensors that are replaced are freed first.
+"""
 
 from __future__ import annotations
 
 import collections
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+import functools
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Protocol
 
 import numpy as np
 import torch
 
 from reknit.checkpoint.formats import old_skeletons
-from reknit.checkpoint.formats.non_tensor_codec import decode, leaves, tensor_index
+from reknit.checkpoint.formats.non_tensor_codec import (
+    Encoder,
+    decode,
+    has_plain_data,
+    leaves,
+    parse_dtype,
+    tensor_index,
+)
 from reknit.runtime import _torchdata_compat
 from reknit.runtime.errors import StateError
 from reknit.runtime.formatting import format_names
+from reknit.worker.process.accelerator import HOST
 from reknit.worker.process.failure import is_communication_error
 
-from . import accelerate_items, deepspeed_items, dtensors, module_extras, optimizers
+from . import (
+    accelerate_items,
+    deepspeed_items,
+    devices,
+    dtensors,
+    module_extras,
+    optimizers,
+    random_state,
+    tensor_bytes,
+)
+from .capture import identity
 from .description import Description, StoredTensor
 from .items import Items, accessors
 
@@ -44,7 +67,17 @@ class Restorer:
     def __init__(self, items: Items, saved: Saved) -> None:
         self._items, self._saved = items, saved
         self._coded = saved.description.items
-        self._contained = items.contained_tensors(self._coded)
+        self._stored = saved.description.tensors
+        self._accelerator = items.accelerator()
+        contained = items.contained_tensors(self._coded)
+        self._contained = {
+            index: contained[entry.declared_index]
+            for index, entry in enumerate(self._stored)
+            if entry.declared_index in contained
+        }
+        self._templates: dict[str, Any] = {}
+        self._bucket_views: dict[torch.Tensor, torch.Tensor] = {}
+        self._overwritten: dict[Any, int] = {}  # The index of the saved tensor, by the `identity` of its target.
         self._ignore_errors = False
 
     def restore(self, names: Collection[str], *, ignore_errors: bool = False) -> None:
@@ -60,7 +93,10 @@ class Restorer:
         self._ignore_errors = ignore_errors
         modules = self._of_kind(names, "module")
         objects = self._of_kind(names, "object", "unstarted loader")
-        with_tensors = [name for name in objects if _has_tensors(self._coded[name][1])]
+        with_tensors = [name for name in objects if _tensor_indices(self._coded[name][1])]
+        for name in objects:
+            with self._loading(name):
+                optimizers.free_state(accelerate_items.unwrap_optimizer(self._object(name)))
         extras: dict[str, Any] = {}
         for name in modules:
             with self._loading(name):
@@ -70,7 +106,7 @@ class Restorer:
         for name, one in extras.items():
             with self._loading(name):
                 if "grad" in one:
-                    module_extras.load_gradients(self._items.values[name], one)
+                    module_extras.load_gradients(self._items.values[name], one, self._bucket_views)
         self._load_all([name for name in objects if name not in with_tensors])
         self.restore_generators(names)
 
@@ -80,7 +116,7 @@ class Restorer:
 
     def decode(self, coded: Any, *, on_device: bool = True) -> Any:
         """Deserialize a saved value. Tensors that were shared within that value remain shared."""
-        return decode(coded, self._tensor_factory(on_device=on_device))
+        return decode(coded, functools.cache(functools.partial(self._read, on_device=on_device)))
 
     def _of_kind(self, names: Collection[str], *kinds: str) -> list[str]:
         return sorted(name for name in names if self._coded[name][0] in kinds)
@@ -113,18 +149,38 @@ class Restorer:
     def _load_module(self, name: str) -> dict[str, Any]:
         """Load a module except for its gradients, and return the extras that contain them."""
         module, (_, coded_state, coded_extras) = self._object(name), self._coded[name]
-        extras: dict[str, Any] = self.decode(coded_extras)
-        # A non-persistent buffer may depend on the rank or on the world size.
-        module_extras.load_buffers(module, extras, transient=not self._saved.resized)
-        # A module copies its weights to the device itself, so they need not be there twice.
-        state = self.decode(coded_state, on_device=False)
+        saved_devices: dict[int, torch.device] = {}
+
+        @functools.cache
+        def read_on_host(index: int) -> torch.Tensor:
+            tensor = self._read(index, on_device=False)
+            saved_devices[id(tensor)] = self._device(index)
+            return tensor
+
+        extras: dict[str, Any] = decode(coded_extras, read_on_host)
+        if "grad" in extras:
+            self._bucket_views |= module_extras.clear_gradients(module)
+        module_extras.load_buffers(
+            module,
+            extras,
+            transient=not self._saved.resized,  # A non-persistent buffer may depend on the rank or on the world size.
+            to_saved_device=lambda tensor: tensor.to(saved_devices.get(id(tensor), tensor.device)),
+        )
+        state = self._decode_weights(coded_state)
         if old_skeletons.BY_LOCATION in extras:
             state = old_skeletons.prepare_module(module, state, extras)
         _load_weights(module, state)
-        for parameter in module.parameters() if "grad" in extras else ():
-            parameter.grad = None
         module_extras.load_flags(module, extras)
         return extras
+
+    def _decode_weights(self, coded: Any) -> Any:
+        """Deserialize the state of a module or an engine, which copies its weights to the device itself.
+
+        It may keep the tensors of ``set_extra_state()`` and of an engine's extras, so those are moved first.
+        """
+        paths = _tensor_indices(coded)
+        kept = {index for path, index in paths.items() if "._extra_state" in path or path.startswith(".extras.")}
+        return decode(coded, functools.cache(lambda index: self._read(index, on_device=index in kept)))
 
     def _load_all(self, names: Collection[str]) -> None:
         for name in names:
@@ -133,48 +189,117 @@ class Restorer:
 
     def _load(self, name: str) -> None:
         kind, value, *gradient = self._coded[name]
-        values = self._items.values
         if kind == "unstarted loader":
             _torchdata_compat.set_pending_state(self._object(name), self.decode(value))
         elif kind in ("object", "generator"):
-            item = accelerate_items.unwrap_optimizer(self._object(name))
-            # Freeing the state first keeps it from being on the device twice.
-            if optimizers.replaces_state_on_load(item):
-                item.state.clear()
-            # An engine copies its weights to the device itself, so they need not be there twice.
-            state = self.decode(value, on_device=not isinstance(item, deepspeed_items.EngineState))
-            accessors(item).load(state)
-            if isinstance(item, torch.optim.Optimizer):
-                optimizers.restore_tensor_types(item, state)
+            self._load_object(accelerate_items.unwrap_optimizer(self._object(name)), value)
         elif kind == "declared value" and name in self._items.declared:
-            values[name] = _update_in_place(self._items.declared[name], self.decode(value))
+            declared = self._items.declared[name]
+            if isinstance(declared, dict | list | collections.deque) and self._on_accelerator(value):
+                declared.clear()
+            saved = self.decode(value, on_device=not isinstance(declared, torch.Tensor))
+            self._items.replace(name, _update_in_place(declared, saved))
             if gradient:
-                values[name].grad = self.decode(gradient[0])
+                declared.grad = None
+                declared.grad = self.decode(gradient[0])
         else:
-            values[name] = self.decode(value)
+            if self._on_accelerator(value):
+                self._items.replace(name, None)
+            self._items.replace(name, self.decode(value))
 
-    def _tensor_factory(self, *, on_device: bool) -> Callable[[int], torch.Tensor]:
-        saved = self._saved
-        created: dict[int, torch.Tensor] = {}
-        templates: dict[str, Any] = {}
-        accelerator = self._items.accelerator()
+    def _load_object(self, item: Any, coded: Any) -> None:
+        state = self._decode_for(item, coded)
+        if isinstance(item, torch.optim.Optimizer):
+            # The states of ring mode do not list their parameters.
+            parameters = [self._stored[index] for index in self._saved.description.parameters] or self._stored
+            had_accelerator = any(entry.device != "cpu" for entry in parameters)
+            optimizers.load(item, accessors(item).load, state, keep_on_host=had_accelerator)
+        else:
+            accessors(item).load(state)
 
-        def create(entry: StoredTensor) -> torch.Tensor:
-            if entry.sharded_like:
-                templates.update({} if templates else self._items.sharded_tensors())
-                return dtensors.assemble(entry, templates.get(entry.sharded_like), saved.shards(entry), saved.read)
-            tensor = saved.read(entry)
-            return tensor.to(accelerator or entry.device) if on_device and entry.device != "cpu" else tensor
+    def _decode_for(self, item: Any, coded: Any) -> Any:
+        """Return the argument for an object's ``load_state_dict()``, which may either copy or keep the tensors.
 
-        def tensor(index: int) -> torch.Tensor:
-            if index not in created:
-                entry = saved.description.tensors[index]
-                created[index] = create(entry)
-                if 0 <= entry.declared_index < len(self._contained):
-                    created[index] = _update_in_place(self._contained[entry.declared_index], created[index])
-            return created[index]
+        New tensors are safest. If they do not fit, the object's current tensors are overwritten and passed back to it.
+        ``torch.distributed.checkpoint`` loads in that way, so it is the first choice for objects with DTensors.
+        """
+        if isinstance(item, deepspeed_items.EngineState):
+            return self._decode_weights(coded)
+        indices = self._on_accelerator(coded)
+        if not any(self._stored[index].sharded_like for index in indices.values()):
+            with suppress(torch.OutOfMemoryError):
+                return self.decode(coded)
+        targets = self._find_targets(item, indices)
+        return decode(coded, functools.cache(lambda index: self._read(index, target=targets.get(index))))
 
-        return tensor
+    def _find_targets(self, item: Any, indices: Mapping[str, int]) -> dict[int, torch.Tensor]:
+        """Return the current tensors of an object that the saved tensors with the same paths may overwrite."""
+        with random_state.preserved(self._accelerator):
+            current = _current_tensors(item)
+        shards = filter(has_plain_data, map(dtensors.local, self._items.parameters()))
+        parameters = {shard.untyped_storage() for shard in shards}
+        saved_parameters = set(self._saved.description.parameters)
+        targets = {}
+        for path, index in indices.items():
+            if path not in current or not self._can_hold(current[path], index):
+                continue
+            # Tensors that share memory at the start of a run, such as a weight and its average, may have separated.
+            shard = dtensors.local(current[path])
+            has_left_parameter = shard.untyped_storage() in parameters and index not in saved_parameters
+            if not has_left_parameter and self._overwritten.setdefault(identity(shard), index) == index:
+                targets[index] = current[path]
+        return targets
+
+    def _can_hold(self, tensor: torch.Tensor, index: int) -> bool:
+        entry = self._stored[index]
+        shard = dtensors.local(tensor)
+        if not has_plain_data(shard) or shard.is_inference() or not shard.is_contiguous():
+            return False
+        shape = entry.global_shape if entry.sharded_like else entry.shape
+        expected = shape, parse_dtype(entry.dtype), self._device(index), dtensors.sharding(self._template(entry))
+        return (tensor.shape, tensor.dtype, shard.device, dtensors.sharding(tensor)) == expected
+
+    def _on_accelerator(self, coded: Any) -> dict[str, int]:
+        """Return the indices of those tensors of a saved value that were on an accelerator, by path."""
+        return {path: index for path, index in _tensor_indices(coded).items() if self._stored[index].device != "cpu"}
+
+    def _device(self, index: int) -> torch.device:
+        return devices.resolve(self._stored[index], self._accelerator)
+
+    def _template(self, entry: StoredTensor) -> Any:
+        if entry.sharded_like and entry.sharded_like not in self._templates:
+            self._templates = dict(self._items.sharded_tensors())
+        return self._templates.get(entry.sharded_like)
+
+    def _read(self, index: int, *, on_device: bool = True, target: torch.Tensor | None = None) -> torch.Tensor:
+        """Return a saved tensor, either in an existing tensor or in a new one on its saved device or on the host."""
+        entry = self._stored[index]
+        target = self._contained.get(index, target)
+        device = self._device(index) if on_device and target is None else HOST
+        if entry.sharded_like:
+            tensor = torch.empty_like(dtensors.placeholder(entry, self._template(entry)), device=device)
+            dtensors.fill(tensor, entry.path, self._saved.shards(entry), self._saved.read)
+        else:
+            tensor = self._saved.read(entry).to(device)
+        if target is None:
+            return tensor
+        _update_in_place(target, tensor)
+        return target
+
+
+def _current_tensors(item: Any) -> dict[str, torch.Tensor]:
+    """Return the tensors in an object's state by path, or none if it cannot provide its state before the first step."""
+    tensors: list[torch.Tensor] = []
+
+    def take(tensor: torch.Tensor, _path: str) -> int:
+        tensors.append(tensor)
+        return len(tensors) - 1
+
+    try:
+        coded = Encoder(take).encode(accessors(item).read(), "")
+    except (AttributeError, LookupError, TypeError, AssertionError, StateError):
+        return {}
+    return {path: tensors[index] for path, index in _tensor_indices(coded).items()}
 
 
 def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:
@@ -193,16 +318,21 @@ def _quoted(keys: list[str]) -> str:
     return format_names([f'"{key}"' for key in keys], 5)
 
 
-def _has_tensors(coded: Any) -> bool:
-    return any(tensor_index(leaf) is not None for _, leaf in leaves(coded, ""))
+def _tensor_indices(coded: Any) -> dict[str, int]:
+    return {path: index for path, leaf in leaves(coded, "") if (index := tensor_index(leaf)) is not None}
 
 
 def _update_in_place(declared: Any, saved: Any) -> Any:
     """Copy a saved value into the original mutable object in place, because the script may hold a reference to it."""
     if isinstance(declared, torch.Tensor):
         with torch.no_grad():
-            return (declared if declared.shape == saved.shape else declared.resize_as_(saved)).copy_(saved)
-    if isinstance(declared, np.ndarray):
+            if declared.shape != saved.shape:
+                declared.resize_(saved.shape)
+            if dtensors.is_dtensor(declared):
+                declared.copy_(saved)
+            else:
+                tensor_bytes.upload(declared, saved)
+    elif isinstance(declared, np.ndarray):
         declared[...] = saved
     elif isinstance(declared, dict | set):
         declared.clear()

@@ -56,14 +56,14 @@ class SavedState:
         source: The snapshot or checkpoint.
         rank: This rank.
         world_size: The current world size.
-        accelerator: The device on which to verify the tensors that were on an accelerator.
 
     Raises:
         CheckpointError: If the metadata is damaged.
     """
 
-    def __init__(self, source: Source, rank: int, world_size: int, accelerator: torch.device | None = None) -> None:
-        self._source, self._accelerator, self._new_world_size = source, accelerator, world_size
+    def __init__(self, source: Source, rank: int, world_size: int) -> None:
+        self._source = source
+        self._new_world_size = world_size
         self._segments = locate(source.parts)
         self._verified: dict[tuple[int, int], Buffer] = {}
         self.step = source.parts[0].step
@@ -153,7 +153,7 @@ class SavedState:
                 self._source,
                 stored.path,
                 functools.partial(self._read_slices, stored),
-                lambda data: has_checksum(stored, data, self._accelerator),
+                functools.partial(has_checksum, stored),
             )
         return self._verified[location]
 
@@ -169,10 +169,10 @@ class SavedState:
         return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
 
 
-def has_checksum(stored: StoredTensor, data: Buffer, accelerator: torch.device | None) -> bool:
-    """Return whether the bytes of a saved tensor are intact. ``accelerator`` can speed up the check."""
+def has_checksum(stored: StoredTensor, data: Buffer) -> bool:
+    """Return whether the bytes of a saved tensor are intact. This function uses no accelerator."""
     if stored.device_checksum:
-        return device_checksums([torch.from_numpy(data).to(accelerator or "cpu")]) == [stored.checksum]
+        return device_checksums([torch.from_numpy(data)]) == [stored.checksum]
     return xxhash.xxh3_64_intdigest(data.data) == stored.checksum
 
 

@@ -99,7 +99,7 @@ def _read_intact(source: Source, part: Part) -> WrittenPart:
 
     def is_intact(data: Buffer) -> bool:
         return all(
-            has_checksum(stored, data[piece.offset : piece.offset + piece.size], None)
+            has_checksum(stored, data[piece.offset : piece.offset + piece.size])
             for piece in pieces_of(description.tensors, part.slices)
             if piece.size == (stored := description.tensors[piece.tensor]).size
         )

@@ -1,4 +1,4 @@
-"""Views of the bytes of a tensor, which leave the tensor as it is."""
+"""Views and copies of the bytes of a tensor that need little or no device memory."""
 
 from __future__ import annotations
 
@@ -8,9 +8,49 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+_UPLOAD_BYTES = 1024 * 1024
 
-def on_device(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the bytes of a nonempty tensor as a one-dimensional ``uint8`` tensor on the same device."""
+
+def on_device(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
+    """Return a nonempty range of a tensor's bytes as a one-dimensional ``uint8`` tensor on the same device.
+
+    The result is a view if possible. Otherwise, the memory that it needs is proportional to the size of the range.
+    """
+    if stop - start == tensor.nbytes:
+        return _flatten(tensor)
+    rows = tensor.detach().view(-1) if tensor.is_contiguous() else tensor.detach()
+    row_bytes = rows.nbytes // len(rows)
+    first = start // row_bytes
+    rows = rows[first : -(-stop // row_bytes)]
+    start -= first * row_bytes
+    stop -= first * row_bytes
+    if rows.dim() == 1 or row_bytes <= stop - start:
+        return _flatten(rows)[start:stop]
+    if len(rows) == 1:
+        return on_device(rows[0], start, stop)
+    return torch.cat([on_device(rows[0], start, row_bytes), on_device(rows[1], 0, stop - row_bytes)])
+
+
+def to_host(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor on the CPU. Unlike ``Tensor.cpu()``, this never makes a contiguous copy on the device first."""
+    plain = tensor.detach()
+    if plain.is_cpu or plain.is_contiguous():
+        return plain.cpu()
+    span = 1 + sum((size - 1) * stride for size, stride in zip(plain.shape, plain.stride(), strict=True))
+    return plain.as_strided((span,), (1,)).cpu().as_strided(plain.shape, plain.stride())
+
+
+def upload(target: torch.Tensor, source: torch.Tensor) -> None:
+    """Copy a CPU tensor. Unlike ``copy_()``, this needs no whole temporary copy if the target is not contiguous."""
+    if target.is_cpu or target.is_contiguous() or target.nbytes <= _UPLOAD_BYTES:
+        target.copy_(source)
+        return
+    longest = target.shape.index(max(target.shape))
+    for target_half, source_half in zip(target.chunk(2, longest), source.chunk(2, longest), strict=True):
+        upload(target_half, source_half)
+
+
+def _flatten(tensor: torch.Tensor) -> torch.Tensor:
     # A tensor with one element can have any stride, which a view with another dtype would reject.
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
     return (flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
@@ -18,7 +58,7 @@ def on_device(tensor: torch.Tensor) -> torch.Tensor:
 
 def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
     """Return the bytes of a tensor, in host memory."""
-    plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
+    plain = to_host(tensor).resolve_conj().resolve_neg().contiguous()
     if plain.numel() == 0:
         return np.empty(0, np.uint8)
     # `Tensor.numpy()` would mark the storage as not resizable for good, and FSDP frees memory by resizing it.

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.status.alerts import AlertType
-from reknit.status.exit_status import last_line
+from reknit.status.exit_status import failure_line
 
 from .rule import Rule
 
@@ -36,7 +36,7 @@ def check_script_errors(view: View, now: float) -> Iterable[Finding]:
         slot = f", slot {event.slot}" if event.slot >= 0 else ""
         exit_ = view.incidents.exited.get(name)
         hint = f"the full traceback is in {exit_.log}" if exit_ and exit_.log else "see `reknit events --area worker`"
-        yield Finding(AlertType.WORKER_FAILED, name, f"{name} failed{where}{slot}: {last_line(event)}", hint)
+        yield Finding(AlertType.WORKER_FAILED, name, f"{name} failed{where}{slot}: {failure_line(event)}", hint)
 
 
 def out_of_memory(view: View, _now: float) -> Iterable[Finding]:

@@ -592,7 +592,7 @@ def batch_send_recv(
         backend.send([tensor], destination, 0)
     for tensor in into:
         backend.recv([tensor], source, 0)
-    wait: Callable[[], None] = backend._end_coalescing().synchronize
+    wait: Callable[[], None] = backend._end_coalescing().wait
     return wait
 
 

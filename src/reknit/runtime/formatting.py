@@ -58,3 +58,16 @@ def format_time_of_day(unix_time: float) -> str:
     minutes, seconds = divmod(int(unix_time), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours % 24:02}:{minutes:02}:{seconds:02} UTC"
+
+
+def exception_line(traceback: str) -> str:
+    """Return the line of a traceback that describes its last exception, or else the last line that is not a hint.
+
+    The later lines of a message are often generic. For example, a CUDA error ends with advice and a link.
+    """
+    lines = [line.rstrip() for line in traceback.splitlines() if line.strip() and not line.lstrip().startswith("hint:")]
+    frames = [number for number, line in enumerate(lines) if line.startswith('  File "')]
+    message = [line for line in lines[frames[-1] :] if not line[0].isspace()] if frames else []
+    if message and not message[0].endswith(":"):  # Such a line only introduces the cause.
+        return message[0]
+    return lines[-1].strip() if lines else ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 
 from reknit.events import WorkerExited, WorkerFailed
+from reknit.runtime.formatting import exception_line
 
 
 def signal_name(code: int) -> str:
@@ -61,7 +62,6 @@ def exited_cleanly(event: WorkerExited) -> bool:
     return event.expected and (event.code <= 0 or bool(_signal_of(event.code)))
 
 
-def last_line(event: WorkerFailed) -> str:
-    """Return the last line of a failed worker's traceback, or its error message if there is no traceback."""
-    lines = [line.strip() for line in event.traceback.splitlines() if line.strip()]
-    return lines[-1] if lines else event.error
+def failure_line(event: WorkerFailed) -> str:
+    """Return the exception in a failed worker's traceback, or its error message if there is no traceback."""
+    return exception_line(event.traceback) or event.error

@@ -60,7 +60,7 @@ from reknit.run import lifecycle
 
 from . import progress
 from .alerts import alerts_of, with_alert, with_silence
-from .exit_status import describe_worker_exit, exited_cleanly, last_line
+from .exit_status import describe_worker_exit, exited_cleanly, failure_line
 from .nodes import count_exit, mark_node_found, record_last_seen, with_health, with_node
 from .status import (
     GONE,
@@ -370,7 +370,7 @@ def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR09
             state = "finished" if exited_cleanly(event) and worker.state != "lost" else "dead"
             return change(worker, node=event.node, state=state, note=describe_worker_exit(event), exit=event, stuck="")
         case WorkerFailed():
-            return change(worker, note=last_line(event))
+            return change(worker, note=failure_line(event))
         case WorkerLeaving():
             return change(worker, state="leaving", note=event.reason)
         case WorkerFinished():

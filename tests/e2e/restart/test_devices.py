@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from reknit.runtime import memfd
-from reknit.worker.state.snapshots.file import SnapshotFile
+from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
 from support.launcher_comparison import reknit_run, result_line, run, start, torchrun
 from support.launchers import Sandbox
 from support.restart_jobs import READY
@@ -39,7 +39,7 @@ def test_snapshot_memory_is_pinned_for_gpus_and_receives_asynchronous_copies(dev
     file = SnapshotFile(memfd.create("snapshot"))
     for size in (1 << 20, 1 << 24):
         source = torch.randint(256, (size,), dtype=torch.uint8, device=device)
-        target = torch.from_numpy(file.allocate(size, pin=source.is_cuda))
+        target = torch.from_numpy(file.allocate(size, pin_for=pinning_device([source])))
         target.copy_(source, non_blocking=True)
         if source.is_cuda:
             torch.cuda.synchronize()

@@ -136,4 +136,4 @@ def test_snapshot_moves_only_the_changed_part_of_the_share_from_the_device(sandb
         share = result["size"] / 3
         print([moved / share for moved in result["moved"]])
         assert 0.95 * share <= max(result["moved"]) <= 1.05 * share
-        assert min(result["moved"]) <= 0.001 * share
+        assert min(result["moved"]) <= 0.0011 * result["size"]  # The row sums of the snapshot and of the digests.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import random
+import weakref
 from collections.abc import Collection
 from typing import Any
 
@@ -12,12 +14,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.checkpoint import state_dict as dcp
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import reknit
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.state.capture import capture
+from reknit.worker.state.ddp import bucket_views
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items
 from reknit.worker.state.restore import Restorer
@@ -117,6 +120,68 @@ def test_tensors_in_containers_are_restored_in_any_order_of_the_keywords() -> No
     first, second = torch.zeros(1), torch.zeros(1)
     transfer({"a": [torch.tensor([1.0])], "b": [torch.tensor([2.0])]}, {"b": [second], "a": [first]})
     assert (first.item(), second.item()) == (1.0, 2.0)
+
+
+def test_gradients_remain_bucket_views_through_a_rebuild_and_a_restore() -> None:
+    def assert_in_one_bucket(model: nn.Module) -> None:
+        assert [parameter.grad.tolist() for parameter in model.parameters()] == [[[2.0, 3.0]], [1.0]]
+        assert len({parameter.grad.untyped_storage() for parameter in model.parameters()}) == 1
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        source, target = (
+            nn.parallel.DistributedDataParallel(nn.Linear(2, 1), gradient_as_bucket_view=True) for _ in range(2)
+        )
+        source(torch.tensor([2.0, 3.0])).backward()
+        for _ in range(2):  # DDP rebuilds its buckets only the first time.
+            bucket_views.rebuild(source)
+            assert_in_one_bucket(source)
+        assert bucket_views.set_order(target, "1 0")
+        transfer({"model": source}, {"model": target})
+        assert_in_one_bucket(target)
+    finally:
+        dist.destroy_process_group()
+
+
+def test_zero_grad_frees_saved_and_restored_gradients_without_garbage_collection() -> None:
+    source, target = flattened_items(1), flattened_items(1)
+    source["model"](torch.ones(3)).sum().backward()
+    source["optimizers"].inner.step()
+    gc.disable()
+    try:
+        transfer(source, target)
+        for items in (source, target):
+            storage = weakref.ref(items["model"].weight.grad.untyped_storage())
+            items["model"].zero_grad()
+            assert storage() is None
+    finally:
+        gc.enable()
+
+
+def test_state_does_not_keep_replaced_tensors_alive() -> None:
+    state = reknit.State(average=torch.zeros(2), queue=[torch.zeros(2)], teacher=nn.Linear(1, 1))
+    references = [weakref.ref(one) for one in (state.average, state.queue.pop(), state.teacher)]
+    state.average = state.average + 1
+    state.teacher = nn.Linear(1, 1)
+    assert [reference() for reference in references] == [None] * 3
+
+
+@pytest.mark.filterwarnings("ignore:FSDP is switching", "ignore::FutureWarning")
+def test_fsdp1_is_rejected_wherever_it_is_declared() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        outer = nn.Sequential(nn.Linear(2, 2))
+        declared_earlier = reknit.State(model=outer)
+        outer[0] = wrapped = FullyShardedDataParallel(outer[0], device_id=torch.device("cpu"))
+        for item in (wrapped, outer, wrapped.module, torch.optim.SGD(wrapped.parameters())):
+            with pytest.raises(UsageError, match="FSDP1"):
+                reknit.State(item=item)
+        with pytest.raises(UsageError, match="FSDP1"):
+            reknit.State().model = wrapped
+        with pytest.raises(UsageError, match="FSDP1"):
+            iter(declared_earlier.loop(range(1)))
+    finally:
+        dist.destroy_process_group()
 
 
 STATE = {"moment": torch.tensor([1.001, 2.0]), "count": 3}

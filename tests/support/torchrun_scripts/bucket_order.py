@@ -149,7 +149,7 @@ def restart(case, calls, models, orders, *, restore):
     for model, (weights, extras) in zip(models.values(), saved, strict=True):
         model.load_state_dict(weights)
         module_extras.load_flags(model, extras)
-        module_extras.load_gradients(model, extras)
+        module_extras.load_gradients(model, extras, module_extras.clear_gradients(model))
     return models, orders
 
 

@@ -32,7 +32,7 @@ from reknit.events import (
     WorkerStarted,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.status.exit_status import describe_worker_exit, last_line
+from reknit.status.exit_status import describe_worker_exit, failure_line
 from reknit.status.json_report import report
 from reknit.status.nodes import nodes
 from reknit.status.reducer import apply_event, apply_heartbeat
@@ -332,10 +332,23 @@ def test_job_is_degraded_while_a_worker_waits_for_the_object_store() -> None:
     assert after_heartbeat(waiting, "").state == "running"
 
 
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("AcceleratorError: CUDA error: ECC\nSearch for it in https://nvidia.com", "AcceleratorError: CUDA error: ECC"),
+        ('OSError: Caught in a worker.\nOriginal Traceback:\n  File "b.py"\nOSError: no data', "OSError: no data"),
+        ("RuntimeError: Errors in loading:\n\tMissing key", "Missing key"),
+    ],
+)
+def test_failure_line_names_the_cause_when_the_message_has_several_lines(message: str, expected: str) -> None:
+    trace = f'Traceback (most recent call last):\n  File "a.py", line 1\n    step()\n{message}\n'
+    assert failure_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback=trace)) == expected
+
+
 def test_last_line_of_a_failure() -> None:
     trace = "Traceback:\n  File x\nValueError: boom\n\n"
-    assert last_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback=trace)) == "ValueError: boom"
-    assert last_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback="")) == "E"
+    assert failure_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback=trace)) == "ValueError: boom"
+    assert failure_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback="")) == "E"
 
 
 def test_rejected_worker_shows_reason() -> None:

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from reknit.events import AgentLeft, JobFinished
 from reknit.runtime.errors import MISSING_NODES_EXIT_CODE
+from reknit.runtime.formatting import exception_line
 
 from . import saving
 from .state import Decision, End, Kill, Post, Report, RequestExit, State, Ticked, WorkerRecord
@@ -195,7 +196,7 @@ def _failure_summary(state: State, event: JobFinished) -> str:
         lines.append(f"first failure: {event.root_worker}" + (f", see {record.log}" if record and record.log else ""))
     if record and record.tail.strip():
         # The full traceback was already printed, and the launcher's summary repeats it.
-        lines.append(f"  {record.tail.rstrip().splitlines()[-1].strip()}")
+        lines.append(f"  {exception_line(record.tail)}")
     elif not event.root_worker and state.root:
         lines.append(state.root)
     return "\n".join(lines)

@@ -37,6 +37,7 @@ from reknit.worker.process import accelerator
 from reknit.worker.process.collective_errors import check_backend
 from reknit.worker.reduction.flat_layout import Chunk, Shape
 from reknit.worker.reduction.link_monitor import LinkMonitor
+from reknit.worker.state.checksums import row_sums
 
 from .all_reduce import Reduction, Route
 from .recovery_collectives import all_gather
@@ -274,7 +275,7 @@ def _sum_of_words(bucket: torch.Tensor) -> torch.Tensor:
 
 def rolling_hash(chain: int, shape: Shape, buffer: Buffer) -> int:
     """Extend the hash of all earlier results with a result in host memory, as `GroupTransport` does on the device."""
-    digest = _start_hash(chain, accelerator.checksum(torch.from_numpy(buffer[: shape.gradient_bytes])))
+    digest = _start_hash(chain, row_sums(torch.from_numpy(buffer[: shape.gradient_bytes])))
     digest.update(buffer[shape.gradient_bytes :].data)
     return digest.intdigest()
 
@@ -349,18 +350,24 @@ class GroupTransport:
             assert group is not None
             self._wait_for(lambda: group.exchange(out, into))
 
+        checksums = []
+
+        def download() -> None:
+            # The first checksum on a device waits for the stream, and thus for the peers.
+            checksums.append(downloads.start(row_sums(reduction.total)))
+            downloads.wait()
+
         with reduction.protecting_buffers(self._stream), _current_stream(self._stream):
             self._await_training_stream()
             reduction.run(exchange, self._await_training_stream)
-            checksum = downloads.start(accelerator.checksum(reduction.total))
             sent, received = (
                 downloads.start(torch.stack(sums)) if sums else torch.empty(0, device=accelerator.HOST)
                 for sums in (reduction.sent, reduction.received)
             )
-            self._wait_for(downloads.wait)
+            self._wait_for(download)
         if group is not None:
             group.check()
-        return checksum, sent.numpy().tobytes(), received.numpy().tobytes()
+        return checksums[0], sent.numpy().tobytes(), received.numpy().tobytes()
 
     def _await_training_stream(self) -> None:
         if self._training_stream is not None:

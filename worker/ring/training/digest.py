@@ -12,8 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 import xxhash
 
-from reknit.worker.process.accelerator import HOST, Downloads, checksum, hash_bytes
+from reknit.worker.process.accelerator import HOST, Downloads, hash_bytes
 from reknit.worker.state.capture import capture
+from reknit.worker.state.checksums import download_row_sums, row_sums
 
 from .tracked import Tracked
 
@@ -61,8 +62,9 @@ class WeightsDigest:
 
     def start(self, downloads: Downloads) -> None:
         """Start to download the checksums of the tensors on accelerators, for the next call of `take`."""
-        tensors = (tensor for tensor in (*self.parameters, *self._buffers()) if not tensor.is_cpu)
-        self._checksums = {id(tensor): downloads.start(checksum(_flat(tensor))) for tensor in tensors}
+        tensors = [tensor for tensor in (*self.parameters, *self._buffers()) if not tensor.is_cpu]
+        sums = download_row_sums([_flat(tensor) for tensor in tensors], downloads)
+        self._checksums = {id(tensor): one.view(torch.uint8) for tensor, one in zip(tensors, sums, strict=True)}
 
     def take(self) -> int:
         """Return a nonzero hash of the parameters and buffers. No other thread may modify them during the call."""
@@ -88,12 +90,13 @@ class WeightsDigest:
         It distinguishes two causes of a mismatch between workers: a flipped bit changes at most one byte, while a
         different optimizer update changes nearly all of them. The result is never 0. Call this after `take`.
         """
-        trained = [raw for parameter, _, raw in self._known if parameter.requires_grad and len(raw)]
+        trained = [(parameter, raw) for parameter, _, raw in self._known if parameter.requires_grad and len(raw)]
         found = bytearray(SPOTS)
         for spot in range(SPOTS if trained else 0):
-            raw = trained[spot * len(trained) // SPOTS]
-            at = len(raw) // SPOTS * spot // _SPOT * _SPOT
-            found[spot] = xxhash.xxh3_64_intdigest(raw[at : at + _SPOT]) & 0xFF
+            parameter, raw = trained[spot * len(trained) // SPOTS]
+            size = _SPOT if parameter.is_cpu else torch.int64.itemsize  # One row sum covers many elements.
+            at = len(raw) // SPOTS * spot // size * size
+            found[spot] = xxhash.xxh3_64_intdigest(raw[at : at + size]) & 0xFF
         return int.from_bytes(found) or 1
 
     def reader(self) -> Callable[[Tensors], int]:
@@ -109,7 +112,7 @@ def _digest_of(named: Sequence[Named], tensors: Tensors) -> int:
     def summarize(tensor: torch.Tensor, live: torch.Tensor) -> torch.Tensor:
         order = _order(live)
         data = _flat((tensor if order is None else tensor.permute(order)).contiguous())
-        return data if live.is_cpu else checksum(data)
+        return data if live.is_cpu else row_sums(data)
 
     return hash_bytes(summarize(tensors[name].detach(), live) for name, live in named)
 
@@ -142,7 +145,7 @@ class OptimizerDigest:
     def of(self, tensors: Tensors) -> int:
         """Return the hash of the optimizer tensors of a state, as `take` would after loading that state."""
         parts = (_flat(tensor.contiguous()) for path, tensor in tensors.items() if path.startswith(self._prefixes))
-        return hash_bytes(checksum(part) if self._uses_checksums else part for part in parts)
+        return hash_bytes(row_sums(part) if self._uses_checksums else part for part in parts)
 
 
 def _raw(tensor: torch.Tensor) -> memoryview:

@@ -37,6 +37,7 @@ from reknit.worker.process import accelerator
 from reknit.worker.process.accelerator import HOST, Downloads
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Section, Shape, TensorSpec
+from reknit.worker.state.checksums import row_sums
 
 from .accumulation import GradientSum
 from .module_buffers import BufferValues, Cell, ModuleBuffers, as_real
@@ -309,7 +310,7 @@ class FlatLayout:
         """Return a nonzero digest of the gradients. It waits for the device, which only sends their checksums."""
         missing = torch.tensor([p.grad is None for p in self._parameters], dtype=torch.uint8, device=HOST)
         parts = (grad.contiguous().view(-1).view(torch.uint8) for grad in self.scaled_gradients(scale))
-        summaries = (part if part.device == HOST else accelerator.checksum(part) for part in parts)
+        summaries = (part if part.device == HOST else row_sums(part) for part in parts)
         return accelerator.hash_bytes(itertools.chain([missing], summaries))
 
     def check_finite(self, sums: torch.Tensor, downloads: Downloads) -> Callable[[], bool]:

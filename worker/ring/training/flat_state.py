@@ -11,8 +11,8 @@ from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
 from reknit.runtime.errors import StateError
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.process.accelerator import checksum
 from reknit.worker.state import tensor_bytes
+from reknit.worker.state.checksums import row_sums
 from reknit.worker.state.snapshots import staging
 from reknit.worker.state.snapshots.staging import Piece
 
@@ -60,8 +60,8 @@ def as_copied(captured: Capture, memory: Memory, part: range) -> dict[str, torch
         if piece.size == entry.size:
             tensors[entry.path] = _as_tensor(copy, entry)
             continue
-        original = tensor_bytes.on_device(captured.tensors[piece.tensor])[piece.start : piece.start + piece.size]
-        if not torch.equal(checksum(copy), checksum(original).cpu()):
+        original = tensor_bytes.on_device(captured.tensors[piece.tensor], piece.start, piece.start + piece.size)
+        if not torch.equal(row_sums(copy), row_sums(original).cpu()):
             raise StateError(f"{entry.path} changed while it was being copied, or the memory is faulty")
     return tensors
 

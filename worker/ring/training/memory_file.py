@@ -32,8 +32,9 @@ _PIECE = 4 * 1024 * 1024  # Bytes that are hashed per call.
 class MemoryFile(SnapshotMemory):
     """A shared memory file that holds a snapshot of the training state. Each node alternates between two of them."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, pin_for: torch.device | None) -> None:
         super().__init__()
+        self._pin_for = pin_for
         self._file = SnapshotFile(os.open(path, os.O_RDWR | os.O_CLOEXEC))
         self._fd = self._file.descriptor
 
@@ -115,13 +116,13 @@ class MemoryFile(SnapshotMemory):
         if more > 0 and more > (free := free_memory()) // 2:  # The node has two files.
             raise StateError(f"the snapshot needs {more >> 20} MiB, but only {free >> 20} MiB are free")
         self.size = size
-        return self._file.allocate(size, pin=torch.cuda.is_initialized())
+        return self._file.allocate(size, pin_for=self._pin_for)
 
 
-def open_files(paths: Sequence[str]) -> tuple[MemoryFile, ...]:
+def open_files(paths: Sequence[str], pin_for: torch.device | None = None) -> tuple[MemoryFile, ...]:
     """Open the snapshot files. Return an empty tuple if the agent provides none or they are inaccessible."""
     try:
-        return tuple(MemoryFile(path) for path in paths)
+        return tuple(MemoryFile(path, pin_for) for path in paths)
     except OSError:
         return ()
 

@@ -23,6 +23,7 @@ from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.process.memory import largest_resident_state, total_memory
 from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.state.snapshots.buffers import Snapshot
+from reknit.worker.state.snapshots.file import pinning_device
 from reknit.worker.state.snapshots.header import RingHeader
 
 from . import memory_file, serialization
@@ -56,7 +57,7 @@ class MemorySnapshots:
     ) -> None:
         self._run, self._tracked = context.run, tracked
         self._export_ledger, self._export_script = export_ledger, export_script
-        self._files = memory_file.open_files(context.memory)
+        self._files = memory_file.open_files(context.memory, pinning_device(tracked.items.parameters()))
         self._max_size = largest_resident_state(total_memory(), context.snapshot_memory)
         self._snapshotter = Snapshotter(tracked, memory=self._select_file)
         self._preparing: threading.Thread | None = None

@@ -40,6 +40,7 @@ def build_layout(descriptions: Sequence[Description], segment_starts: Mapping[in
             tuple((numbers[id(shard)], shard.global_offset) for shard in own.values()),
             stored.device,
             stored.declared_index,
+            stored.device_offset,
         )
         for stored, own in zip(first.tensors, shards, strict=True)
     ]
@@ -81,7 +82,7 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
         if stored.sharded_like:
             raise StateError(f"{stored.path} is a DTensor, which only restart mode can save")
         entries.append(Entry(names.get(index, stored.path), stored.dtype, stored.shape, total, stored.size))
-        tensors.append(SavedTensor((), ((index, ()),), stored.device, stored.declared_index))
+        tensors.append(SavedTensor((), ((index, ()),), stored.device, stored.declared_index, stored.device_offset))
         total = aligned(total + stored.size)
     return Layout(entries=tuple(entries), skeleton=_skeleton(description, tensors), total=total)
 
@@ -116,6 +117,7 @@ class FlatState:
                 entry.size,
                 offset=entry.offset,
                 declared_index=saved.declared_index,
+                device_offset=saved.device_offset,
             )
             for saved, entry in zip(skeleton.tensors, entries, strict=True)
         )

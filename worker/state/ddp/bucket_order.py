@@ -19,6 +19,8 @@ from reknit.runtime import _torch_compat
 from reknit.runtime.torch_features import BUCKET_ORDER
 from reknit.worker.state.items import Items
 
+from . import bucket_views
+
 _INITIAL, _HALFWAY = "", "halfway"
 """The orders of a model that has not rebuilt its buckets. A static graph is halfway after the first of the two
 backward passes that it needs, and a new instance cannot be brought to that point."""
@@ -64,15 +66,23 @@ class BucketOrders:
             path: (_torch_compat.bucket_configuration(model), order) for path, (model, order) in self._orders().items()
         }
 
-    def restore(self, saved: Mapping[str, tuple[str, str]]) -> None:
-        """Give each model the buckets that :meth:`read` returned, unless the script now configures it differently."""
+    def restore(self, saved: Mapping[str, tuple[str, str]], *, early: bool = False) -> None:
+        """Give each model the buckets that :meth:`read` returned, unless the script now configures it differently.
+
+        Args:
+            saved: The result of :meth:`read`.
+            early: Whether another call follows. This one then handles only the models that keep their gradients in
+                their buckets, so that the saved gradients need no memory of their own.
+        """
         for path, (model, order) in self._orders(rebuild=False).items():
+            if early and not model.gradient_as_bucket_view:
+                continue
             configuration, wanted = saved.get(path, (None, _INITIAL))
             if wanted in (_INITIAL, order) or configuration != _torch_compat.bucket_configuration(model):
                 continue
-            if wanted != _HALFWAY and _torch_compat.set_bucket_order(model, wanted):
+            if wanted != _HALFWAY and bucket_views.set_order(model, wanted):
                 self._final[model] = wanted
-            else:
+            elif not early:
                 self._report(f"warning: the gradient buckets of {path} cannot be restored, so rounding may differ")
 
     def _orders(self, *, rebuild: bool = True) -> dict[str, tuple[DistributedDataParallel, str]]:
@@ -89,7 +99,7 @@ class BucketOrders:
         if model not in self._final:
             if rebuild:
                 # DDP does not reveal the order before it has used it. Its next forward pass would do the same.
-                _torch_compat.rebuild_buckets(model)
+                bucket_views.rebuild(model)
             if not (order := _torch_compat.bucket_order(model)):
                 return _HALFWAY if _torch_compat.has_traced_static_graph(model) else _INITIAL
             self._final[model] = order

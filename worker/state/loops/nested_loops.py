@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
+import torch
 from torch.utils.data import DataLoader
 
 from reknit.runtime import _torch_compat, msgpack_codec
@@ -232,7 +234,9 @@ class Loops:
         """Close a loop, and the loops inside it."""
         if loop in self._open:
             depth = self._open.index(loop)
-            self._siblings(depth)[loop.frame.ordinal] = self._moment()
+            # If a device error is ending the loop, reading the device's generator raises that error again.
+            with suppress(torch.AcceleratorError):
+                self._siblings(depth)[loop.frame.ordinal] = self._moment()
             del self._open[depth:]
             if not depth:
                 self._coordinator.set_looping(looping=False)
@@ -496,6 +500,7 @@ class Loops:
         Errors are ignored, because the script may still add objects or parameter groups on its way there.
         """
         assert self._saved is not None
+        self._coordinator.bucket_orders.restore(self._values.get("buckets", {}), early=True)
         Restorer(self._items, self._saved).restore(self._saved.description.items.keys() - {LOOPS}, ignore_errors=True)
 
     def _restore_rng_tracker(self) -> None:

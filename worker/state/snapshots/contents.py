@@ -18,6 +18,7 @@ from reknit.worker.state.description import Description
 from reknit.worker.state.group import Group
 
 from . import sharing, staging
+from .file import pinning_device
 from .parts import Part
 
 Stored = frozenset[tuple[int, int, int, int, int]]
@@ -86,9 +87,9 @@ class PartContents:
         )
 
     @property
-    def is_on_cuda(self) -> bool:
-        """Whether any tensor is on a CUDA device, so that the buffer should be pinned."""
-        return torch.cuda.is_initialized() and any(tensor.is_cuda for tensor in self._tensors)
+    def pinning_device(self) -> torch.device | None:
+        """The CUDA device for which the buffer should be pinned, if any."""
+        return pinning_device(self._tensors)
 
     def write(self, buffer: Buffer, present: Collection[tuple[int, ...]] = ()) -> tuple[WrittenPart, Stored]:
         """Copy the part into a buffer of ``part.size`` bytes, and return it with the identity of the buffer's bytes.

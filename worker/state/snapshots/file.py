@@ -11,7 +11,9 @@ import mmap
 import os
 import struct
 import weakref
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import msgspec
 import numpy as np
@@ -46,14 +48,15 @@ class SnapshotFile:
         weakref.finalize(self, os.close, descriptor).atexit = False
         self._map = self._grow(DATA)
         self._data: Buffer = np.empty(0, np.uint8)
+        self._is_pinned = False
         self._records = 0
 
-    def allocate(self, size: int, *, pin: bool = False) -> Buffer:
+    def allocate(self, size: int, *, pin_for: torch.device | None = None) -> Buffer:
         """Return the first ``size`` bytes of the data without changing them, and fault in their pages if necessary.
 
         Args:
             size: The number of bytes.
-            pin: Whether to page-lock the memory, which makes copies from a CUDA device asynchronous and faster.
+            pin_for: The result of :func:`pinning_device`. Copies into page-locked memory are asynchronous and faster.
         """
         if len(self._data) < size:
             capacity = size + size // 64 + mmap.PAGESIZE  # The metadata of a state can grow.
@@ -62,8 +65,10 @@ class SnapshotFile:
             self._data = np.frombuffer(self._map, np.uint8, capacity, DATA)
             first_bytes = self._data[:: mmap.PAGESIZE]
             np.add(first_bytes, 0, out=first_bytes)  # NumPy releases the GIL for this, but `mmap.madvise` does not.
-            if pin:
-                _pin(self._data)
+            self._is_pinned = False
+        if pin_for is not None and size and not self._is_pinned:
+            _pin(self._data, pin_for)
+            self._is_pinned = True
         return self._data[:size]
 
     def invalidate(self) -> None:
@@ -105,11 +110,19 @@ def read_journal(descriptor: int) -> tuple[int, dict[int, StepDigests]]:
     return last_step, {step: StepDigests(*values) for step, *values in records}
 
 
-def _pin(data: Buffer) -> None:
-    """Page-lock an array until it is deleted. Without that, copies are merely slower."""
+def pinning_device(tensors: Iterable[torch.Tensor]) -> torch.device | None:
+    """Return a CUDA device that holds one of the tensors, and thus already has a context, or None."""
+    return next((tensor.device for tensor in tensors if tensor.is_cuda), None)
+
+
+def _pin(data: Buffer, device: torch.device) -> None:
+    """Page-lock an array until it is deleted. Without that, copies are merely slower.
+
+    Both CUDA calls would create a context on the current device, which is GPU 0 in a thread that has not selected one.
+    """
     runtime, address, owner = torch.cuda.cudart(), data.ctypes.data, os.getpid()
     # CUDA keeps the last error for each thread. On the training thread, the next kernel launch would raise it.
-    with ThreadPoolExecutor(1, initializer=torch.cuda.set_device, initargs=(torch.cuda.current_device(),)) as thread:
+    with ThreadPoolExecutor(1, initializer=torch.cuda.set_device, initargs=(device,)) as thread:
         error = thread.submit(runtime.cudaHostRegister, address, data.nbytes, _PORTABLE).result()
     if int(error):
         _log.warning("failed to pin the memory for snapshots", reason=runtime.cudaGetErrorString(error))
@@ -117,6 +130,7 @@ def _pin(data: Buffer) -> None:
 
     def unpin() -> None:
         if os.getpid() == owner:  # A forked loader must not call CUDA.
-            runtime.cudaHostUnregister(address)
+            with suppress(torch.AcceleratorError), torch.cuda.device(device):
+                runtime.cudaHostUnregister(address)
 
     weakref.finalize(data, unpin).atexit = False

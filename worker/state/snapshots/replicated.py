@@ -158,7 +158,7 @@ class MemorySnapshots:
         start_time = time.monotonic()
         target = self._next_file(in_use)
         target.file.invalidate()
-        buffer = target.file.allocate(contents.part.size, pin=contents.is_on_cuda)
+        buffer = target.file.allocate(contents.part.size, pin_for=contents.pinning_device)
         self.allocation_seconds = time.monotonic() - start_time
         written, target.stored = contents.write(buffer, target.stored)
         target.file.seal(written.part, written.part.step)

@@ -21,6 +21,7 @@ from reknit.worker.state.description import StoredTensor
 from .parts import Slice
 
 _BYTES_PER_CALL = 64 * 1024 * 1024  # CPU tensors are copied in batches, so that the GIL is released only once for each.
+_TEMPORARY_BYTES = 4 * 1024 * 1024  # The part of a tensor that an accelerator makes contiguous at a time.
 
 
 class Piece(NamedTuple):
@@ -55,13 +56,16 @@ def copy(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffe
     targets, sources, size = [], [], 0
     for piece in pieces:
         source, target = tensors[piece.tensor].detach(), flat[piece.offset : piece.offset + piece.size]
+        if not source.is_cpu:
+            try:
+                _download(source, piece.start, target, downloads)
+            except torch.OutOfMemoryError:
+                target.copy_(torch.from_numpy(tensor_bytes.raw(source)[piece.start : piece.start + piece.size]))
+            continue
         if piece.size == source.nbytes:
             target = target.view(source.dtype).view(source.shape)
         else:
-            source = tensor_bytes.on_device(source)[piece.start : piece.start + piece.size]
-        if not source.is_cpu:
-            downloads.start_into(target, source)
-            continue
+            source = tensor_bytes.on_device(source, piece.start, piece.start + piece.size)
         targets.append(target)
         sources.append(source)
         size += piece.size
@@ -71,6 +75,13 @@ def copy(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffe
     if targets:
         _torch_compat.copy_all(targets, sources)
     downloads.wait()
+
+
+def _download(source: torch.Tensor, start: int, target: torch.Tensor, downloads: Downloads) -> None:
+    """Start to fill ``target`` with the bytes of a tensor from the offset ``start``."""
+    for part in [target] if source.is_contiguous() else target.split(_TEMPORARY_BYTES):
+        downloads.start_into(part, tensor_bytes.on_device(source, start, start + len(part)))
+        start += len(part)
 
 
 def is_finite(buffer: Buffer, piece: Piece, dtype_name: str, *, allow_inf: bool = False) -> bool:

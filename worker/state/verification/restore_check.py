@@ -12,7 +12,7 @@ from reknit.checkpoint.formats.non_tensor_codec import leaves, tensor_index
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError
 from reknit.worker.state.capture import CapturedState, capture
-from reknit.worker.state.checksums import checksums
+from reknit.worker.state.checksums import checksums, device_checksums, uses_device_checksum
 from reknit.worker.state.description import StoredTensor
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items, is_data_source
@@ -99,5 +99,6 @@ def _compare_tensors(
     if saved.resized or (actual.dtype == expected.dtype and actual.checksum == expected.checksum):
         return
     # A checksum also depends on the dtype and on the kind of device.
-    if checksums([saved.read(expected).to(tensor.device, tensor.dtype)]) != [actual.checksum]:
+    algorithm = device_checksums if uses_device_checksum(tensor) else checksums
+    if algorithm([saved.read(expected).to(tensor.dtype)]) != [actual.checksum]:
         yield Difference(name, f"{path} does not have the saved values", is_error=True)

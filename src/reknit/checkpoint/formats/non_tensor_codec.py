@@ -197,7 +197,7 @@ def decode(encoded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
         return encoded
     try:
         return _DECODERS[encoded[0]](encoded[1:], tensor)
-    except (StateError, WireError):
+    except (StateError, WireError, torch.OutOfMemoryError, torch.AcceleratorError):
         raise
     except Exception as error:  # Malformed input can make any of the constructors raise.
         raise WireError(f"malformed serialized state ({type(error).__name__}: {error})") from error

@@ -27,6 +27,7 @@ class SavedTensor(msgspec.Struct, frozen=True, array_like=True):
     shards: tuple[tuple[int, tuple[int, ...]], ...]  # The number of each shard's entry, and its offset in the tensor.
     device: str = "cpu"  # The device type.
     declared_index: int = -1  # Among the tensors that were in a declared container from the start.
+    device_offset: int = 0  # The index of the device, relative to that of the worker's first parameter.
 
 
 class SavedOptimizer(msgspec.Struct, frozen=True):

@@ -1,0 +1,79 @@
+"""Rebuilds DDP's buckets without giving up the device memory that ``gradient_as_bucket_view`` saves."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from reknit.runtime import _torch_compat
+from reknit.worker.state.dtensors import is_dtensor
+
+
+def set_order(model: DistributedDataParallel, order: str) -> bool:
+    """Call ``set_bucket_order``, and leave views of the new buckets into which the gradients can be restored."""
+    with _requesting_views(one for one in _parameters_with_views(model) if one.grad is None):
+        return _torch_compat.set_bucket_order(model, order)
+
+
+def rebuild(model: DistributedDataParallel) -> None:
+    """Rebuild the buckets if that is due. This function is collective.
+
+    DDP does so in a forward pass, usually after ``zero_grad()``. At the end of a step, the gradients would keep the old
+    buckets allocated beside the new ones, so they are moved to the host meanwhile.
+    """
+    offloaded = {
+        parameter: _OffloadedView(parameter.grad)
+        for parameter in _parameters_with_views(model)
+        if parameter.grad is not None and _is_part_of_buffer(parameter.grad)
+    }
+    with _requesting_views(offloaded):
+        _torch_compat.rebuild_buckets(model)
+    for parameter, view in offloaded.items():
+        view.restore(parameter)
+
+
+class _OffloadedView:
+    """The values and the location of a gradient, without a reference that would keep its bucket allocated."""
+
+    def __init__(self, grad: torch.Tensor) -> None:
+        self._values = grad.detach().to("cpu", copy=True)
+        self._storage = weakref.ref(grad.untyped_storage())
+        self._location = grad.storage_offset(), grad.shape, grad.stride()
+
+    def restore(self, parameter: torch.Tensor) -> None:
+        if parameter.grad is not None:
+            parameter.grad.copy_(self._values)
+        elif (storage := self._storage()) is not None:  # DDP has kept its buckets.
+            parameter.grad = parameter.new_empty(0, dtype=self._values.dtype).set_(storage, *self._location)
+        else:
+            parameter.grad = self._values.to(parameter.device)
+
+
+def _parameters_with_views(model: DistributedDataParallel) -> list[torch.Tensor]:
+    rebuilds = model.static_graph or not model.find_unused_parameters
+    if not (rebuilds and model.gradient_as_bucket_view):
+        return []
+    return [parameter for parameter in model.parameters() if parameter.requires_grad and not is_dtensor(parameter)]
+
+
+def _is_part_of_buffer(grad: torch.Tensor) -> bool:
+    return type(grad) is torch.Tensor and not grad.is_sparse and grad.untyped_storage().nbytes() > grad.nbytes
+
+
+@contextmanager
+def _requesting_views(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
+    """Discard the gradients of the parameters, and let the enclosed rebuild replace them with views of its buckets."""
+    # DDP replaces only existing gradients. An expanded scalar serves as one, and needs almost no memory.
+    placeholders = {parameter: parameter.new_zeros(()).expand(parameter.shape) for parameter in parameters}
+    for parameter, placeholder in placeholders.items():
+        parameter.grad = placeholder
+    try:
+        yield
+    finally:
+        for parameter, placeholder in placeholders.items():
+            if parameter.grad is placeholder:
+                parameter.grad = None
