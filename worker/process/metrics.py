@@ -14,6 +14,7 @@ from reknit.events import MAX_METRICS, LoggedValue
 from reknit.runtime.errors import UsageError
 
 from .script_misuse import warn_once
+from .streams import current_stream
 
 if TYPE_CHECKING:
     import torch
@@ -119,7 +120,7 @@ class Recorder:
             self._next_copy_at[name] = now + _COPY_INTERVAL
             if WORKER in os.environ:
                 copy = value.detach().to("cpu", non_blocking=True)
-                stream = sys.modules["torch"].accelerator.current_stream(value.device)
+                stream = current_stream(value.device)
                 self._copies[name] = copy, stream.record_event(), self.step
 
     def poll(self) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import torch
 
 from reknit.worker.process.collective_errors import check_process_groups
+from reknit.worker.process.streams import current_stream
 
 
 class DeviceQueue:
@@ -42,7 +43,7 @@ class DeviceQueue:
         if self.device is None:
             self._on_completed(step)
             return
-        stream = torch.accelerator.current_stream(self.device)
+        stream = current_stream(self.device)
         is_idle = stream.query()  # Even an idle stream takes a moment to complete an event.
         self._events.append((step, stream.record_event()))
         if is_idle:

@@ -60,8 +60,8 @@ def test_tensors_return_to_their_devices_from_the_checkpoint_of_a_saver(gpu_jobs
     assert results(job) == results(expected), job.shown
     assert results(job, kind="MEMORY")[0]["peak"] <= results(expected, kind="MEMORY")[0]["peak"] + SCRATCH
     assert results(job, kind="CONTEXTS") == results(expected, kind="CONTEXTS") == {0: [1, 2]}
-    if events := log.read_text():  # Only the emulator records the contexts of all processes.
-        assert re.findall(r"context device=(\d)", events) == ["1", "2"], events
+    if events := log.read_text():  # Only the emulator records which processes use CUDA.
+        assert len(set(re.findall(r"pid=(\d+)", events))) == 1, events
 
 
 @pytest.mark.gpu
