@@ -208,7 +208,8 @@ class Forkserver:
             # The forkserver was killed, and the kernel killed its workers with it.
             self.lost = True
             code = -signal.SIGKILL
-        handle.process.join(0)
+        # The forkserver closes the pipe after it has written the status. Until then, the handle cannot be closed.
+        handle.process.join(timeout=1.0)
         return code
 
     def recover(self) -> None:
