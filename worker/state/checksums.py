@@ -15,8 +15,10 @@ from __future__ import annotations
 import collections
 import functools
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 
 import numpy as np
+import numpy.typing as npt
 import torch
 import xxhash
 
@@ -68,26 +70,34 @@ def download_row_sums(tensors: Sequence[torch.Tensor], downloads: Downloads) -> 
     return [next(sums[tensor.device]) for tensor in tensors]
 
 
-def row_sums(*tensors: torch.Tensor) -> torch.Tensor:
+def row_sums(*tensors: torch.Tensor, total_bytes: int | None = None) -> torch.Tensor:
     """Return an ``int64`` hash of each 16 KiB of some tensors that are on one device. Each tensor starts a new row.
 
-    The result is on that device and needs no synchronization, unless the device is out of memory.
+    The result is on that device and needs no synchronization, unless the device is out of memory. A caller that hashes
+    a state in several calls passes its size as ``total_bytes``, which affects only the size of the blocks.
     """
-    rows = sum(map(_count_rows, tensors))
-    try:
-        return _sum_rows(tensors, rows, tensors[0].device)
-    except torch.OutOfMemoryError:
-        return _sum_rows(map(tensor_bytes.to_host, tensors), rows, HOST)
+    if not tensors[0].is_cpu:
+        with suppress(torch.OutOfMemoryError):
+            return _sum_on_device(tensors, total_bytes or sum(tensor.nbytes for tensor in tensors))
+    return torch.from_numpy(np.concatenate([_sum_on_host(tensor) for tensor in tensors]))
 
 
 def _count_rows(tensor: torch.Tensor) -> int:
     return -(-tensor.nbytes // _ROW_BYTES)
 
 
-def _sum_rows(tensors: Iterable[torch.Tensor], rows: int, device: torch.device) -> torch.Tensor:
-    block_rows = _MIN_BLOCK_ROWS  # This fits into the cache of a CPU.
-    if device != HOST:
-        block_rows = min(max(rows // _PREFERRED_BLOCKS, _MIN_BLOCK_ROWS), _MAX_BLOCK_ROWS)
+def _sum_on_host(tensor: torch.Tensor) -> npt.NDArray[np.int64]:
+    """Compute the row sums with ``einsum``, which reads the data once, stores no products and releases the GIL."""
+    data = tensor_bytes.raw(tensor)
+    whole, rest = np.split(data, [len(data) - len(data) % _ROW_BYTES])
+    parts = whole, np.concatenate([rest, np.zeros(-len(rest) % _ROW_BYTES, np.uint8)])
+    keys = _keys(HOST).numpy()
+    return np.concatenate([np.einsum("ij,j->i", part.view(np.int32).reshape(-1, _ROW_WORDS), keys) for part in parts])
+
+
+def _sum_on_device(tensors: Sequence[torch.Tensor], total_bytes: int) -> torch.Tensor:
+    device = tensors[0].device
+    block_rows = min(max(total_bytes // _ROW_BYTES // _PREFERRED_BLOCKS, _MIN_BLOCK_ROWS), _MAX_BLOCK_ROWS)
     keys = _keys(device)
     sums = [
         torch.cat(pieces).view(torch.int32).view(-1, _ROW_WORDS).mul(keys).sum(1)

@@ -218,6 +218,12 @@ class Items:
                 found += (parameter for group in item.param_groups for parameter in group["params"])
         return list({id(parameter): parameter for parameter in found}.values())
 
+    def tensors(self) -> Iterator[torch.Tensor]:
+        """Yield the parameters, the buffers, and the tensors in plain values."""
+        yield from self.parameters()
+        for item in (*self.values.values(), *self.declared.values()):
+            yield from item.buffers() if isinstance(item, nn.Module) else _contained_tensors([item], 0)
+
     def accelerator(self) -> torch.device | None:
         """Return the accelerator that holds the parameters, else the current CUDA device if in use, else None."""
         for parameter in self.parameters():

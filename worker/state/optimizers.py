@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -54,6 +54,11 @@ def _replaces_state_on_load(item: object) -> bool:
     return is_known and isinstance(item, torch.optim.Optimizer)
 
 
+def state_prefixes(paths: Iterable[str]) -> tuple[str, ...]:
+    """Return where optimizer state begins among the paths of a state dict, in torch's nested or flattened format."""
+    return tuple({path.partition(".param_groups")[0] + ".state." for path in paths if ".param_groups" in path})
+
+
 def numbered_parameters(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]) -> Iterator[tuple[int, Any]]:
     """Return each parameter of an optimizer with its key in a state dict."""
     numbers = (number for group in state_dict["param_groups"] for number in group["params"])
@@ -61,7 +66,11 @@ def numbered_parameters(optimizer: torch.optim.Optimizer, state_dict: Mapping[st
 
 
 def load(
-    optimizer: torch.optim.Optimizer, load_state_dict: Callable[[Any], Any], state_dict: Any, *, keep_on_host: bool
+    optimizer: torch.optim.Optimizer,
+    load_state_dict: Callable[[Any], Any],
+    state_dict: Any,
+    *,
+    moved: set[torch.Tensor],
 ) -> None:
     """Load an optimizer, and correct the dtypes, devices and memory formats of its tensors.
 
@@ -73,16 +82,17 @@ def load(
         optimizer: The optimizer.
         load_state_dict: The function that loads it.
         state_dict: The saved state, which this function modifies.
-        keep_on_host: Whether the tensors on the CPU were there by choice, and not for lack of an accelerator.
+        moved: The parameters that the script has moved from the CPU to an accelerator. Their state follows them.
     """
     if not isinstance(state_dict, Mapping) or not {"state", "param_groups"} <= state_dict.keys():
         load_state_dict(state_dict)  # The optimizer has a format of its own.
         return
-    withheld = _withhold_from_conversion(optimizer, state_dict, keep_on_host=keep_on_host)
+    withheld = _withhold_from_conversion(optimizer, state_dict, moved)
     load_state_dict(state_dict)
     for number, parameter in numbered_parameters(optimizer, state_dict):
         state = optimizer.state.get(parameter, {})
         saved = state_dict["state"].get(number, {})
+        keep_on_host = parameter not in moved
         for key in saved:
             if (number, key) in withheld:
                 state[key] = saved[key] = withheld.pop((number, key))
@@ -92,16 +102,16 @@ def load(
 
 
 def _withhold_from_conversion(
-    optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any], *, keep_on_host: bool
+    optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any], moved: set[torch.Tensor]
 ) -> dict[tuple[int, str], torch.Tensor]:
     """Replace the tensors of which torch would make useless copies on an accelerator by empty ones, and return them."""
     sizes = [len(group["params"]) for group in optimizer.param_groups]
     is_standard = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
-    if not (keep_on_host and is_standard) or sizes != [len(group["params"]) for group in state_dict["param_groups"]]:
+    if not is_standard or sizes != [len(group["params"]) for group in state_dict["param_groups"]]:
         return {}
     withheld = {}
     for number, parameter in numbered_parameters(optimizer, state_dict):
-        saved = {} if parameter.is_cpu else state_dict["state"].get(number, {})
+        saved = {} if parameter.is_cpu or parameter in moved else state_dict["state"].get(number, {})
         for key, value in saved.items():
             is_array = isinstance(value, torch.Tensor) and value.numel() > 1
             if is_array and (value.is_cpu or value.dtype != parameter.dtype):

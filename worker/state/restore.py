@@ -1,14 +1,14 @@
 """Loads the items of a ``State`` from a snapshot or a checkpoint.
 
-A job may fill its accelerator, so a restore avoids holding a tensor there twice. Tensors that are copied into existing
-ones stay on the host until then, and tensors that are replaced are freed first.
+A job may fill its accelerator, so a restore avoids holding a tensor there twice where that is safe. Tensors that are
+copied into existing ones stay on the host until then, and tensors that are replaced are freed first.
 """
 
 from __future__ import annotations
 
 import collections
 import functools
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Protocol
 
@@ -42,6 +42,7 @@ from . import (
 )
 from .capture import identity
 from .description import Description, StoredTensor
+from .group import report
 from .items import Items, accessors
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError, AssertionError)
@@ -131,8 +132,8 @@ class Restorer:
         except _LOAD_ERRORS as error:
             if self._ignore_errors:
                 return
-            if is_communication_error(error) or isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError):
-                raise  # A restart may help.
+            if _is_transient(error):
+                raise
             raise StateError(
                 f"failed to restore {name}: {type(error).__name__}: {error}",
                 hint="create the object as in the run that saved it, or start a new run with --resume never",
@@ -192,7 +193,7 @@ class Restorer:
         if kind == "unstarted loader":
             _torchdata_compat.set_pending_state(self._object(name), self.decode(value))
         elif kind in ("object", "generator"):
-            self._load_object(accelerate_items.unwrap_optimizer(self._object(name)), value)
+            self._load_object(name, value)
         elif kind == "declared value" and name in self._items.declared:
             declared = self._items.declared[name]
             if isinstance(declared, dict | list | collections.deque) and self._on_accelerator(value):
@@ -207,48 +208,102 @@ class Restorer:
                 self._items.replace(name, None)
             self._items.replace(name, self.decode(value))
 
-    def _load_object(self, item: Any, coded: Any) -> None:
-        state = self._decode_for(item, coded)
+    def _load_object(self, name: str, coded: Any) -> None:
+        item = accelerate_items.unwrap_optimizer(self._object(name))
+        state = self._decode_for(name, item, coded)
         if isinstance(item, torch.optim.Optimizer):
-            # The states of ring mode do not list their parameters.
-            parameters = [self._stored[index] for index in self._saved.description.parameters] or self._stored
-            had_accelerator = any(entry.device != "cpu" for entry in parameters)
-            optimizers.load(item, accessors(item).load, state, keep_on_host=had_accelerator)
+            optimizers.load(item, accessors(item).load, state, moved=self._moved_parameters(item))
         else:
             accessors(item).load(state)
 
-    def _decode_for(self, item: Any, coded: Any) -> Any:
+    def _moved_parameters(self, optimizer: torch.optim.Optimizer) -> set[torch.Tensor]:
+        """Return the parameters of an optimizer that were saved on the CPU and are now on an accelerator."""
+        groups = getattr(optimizer, "param_groups", ())
+        candidates = {parameter for group in groups for parameter in group["params"] if not parameter.is_cpu}
+        # The states of ring mode do not list their parameters.
+        saved = self._saved.description.parameters or range(len(self._stored))
+        on_host = {index for index in saved if self._stored[index].device == "cpu"}
+        if not candidates or len(on_host) == len(saved):
+            return candidates
+        indices = self._weight_indices() if on_host else {}
+        return {parameter for parameter in candidates if indices.get(_shard_identity(parameter)) in on_host}
+
+    def _weight_indices(self) -> dict[Any, int]:
+        """Return the saved index of each tensor of the declared modules and parameters, by its current identity."""
+        readers: dict[str, Callable[[], Any]] = {name: one.state_dict for name, one in self._items.modules().items()}
+        readers |= {name: one.detach for name, one in self._items.values.items() if isinstance(one, torch.nn.Parameter)}
+        indices = {}
+        for name in sorted(readers.keys() & self._coded.keys()):
+            saved = _tensor_indices(self._coded[name][1])
+            for path, tensor in self._current_tensors(readers[name]).items():
+                if path in saved and (key := _shard_identity(tensor)) is not None:
+                    indices[key] = saved[path]
+        return indices
+
+    def _decode_for(self, name: str, item: Any, coded: Any) -> Any:
         """Return the argument for an object's ``load_state_dict()``, which may either copy or keep the tensors.
 
-        New tensors are safest. If they do not fit, the object's current tensors are overwritten and passed back to it.
-        ``torch.distributed.checkpoint`` loads in that way, so it is the first choice for objects with DTensors.
+        The object receives new tensors, because its current ones may share memory with anything in the script. Sharded
+        parameters and optimizer state have known owners, so they are overwritten and passed back, as
+        ``set_state_dict`` expects. For all other tensors, that is the last resort on a full device.
         """
         if isinstance(item, deepspeed_items.EngineState):
             return self._decode_weights(coded)
         indices = self._on_accelerator(coded)
-        if not any(self._stored[index].sharded_like for index in indices.values()):
-            with suppress(torch.OutOfMemoryError):
-                return self.decode(coded)
-        targets = self._find_targets(item, indices)
+        parameters = set(self._saved.description.parameters)
+        prefixes = optimizers.state_prefixes(path for path, _ in leaves(coded, ""))
+        owned = {path: index for path, index in indices.items() if index in parameters or path.startswith(prefixes)}
+        is_sharded = any(self._stored[index].sharded_like for index in owned.values())
+        targets = self._find_targets(item, owned) if is_sharded else {}
+        with suppress(torch.OutOfMemoryError):
+            return self._decode_into(coded, targets)
+        report(
+            f"warning: the device has no memory for a second copy of {name}, so State overwrites its current tensors; "
+            "if they share memory with another object, create them with clone()"
+        )
+        return self._decode_into(coded, self._find_targets(item, indices))
+
+    def _decode_into(self, coded: Any, targets: Mapping[int, torch.Tensor]) -> Any:
         return decode(coded, functools.cache(lambda index: self._read(index, target=targets.get(index))))
 
     def _find_targets(self, item: Any, indices: Mapping[str, int]) -> dict[int, torch.Tensor]:
         """Return the current tensors of an object that the saved tensors with the same paths may overwrite."""
-        with random_state.preserved(self._accelerator):
-            current = _current_tensors(item)
-        shards = filter(has_plain_data, map(dtensors.local, self._items.parameters()))
-        parameters = {shard.untyped_storage() for shard in shards}
-        saved_parameters = set(self._saved.description.parameters)
+        current = self._current_tensors(accessors(item).read)
+        if not current:
+            return {}
+        weights = self._weight_indices()
+        weight_indices = set(weights.values())
+        shards = filter(has_plain_data, map(dtensors.local, self._items.tensors()))
+        declared = {shard.untyped_storage() for shard in shards}
         targets = {}
         for path, index in indices.items():
             if path not in current or not self._can_hold(current[path], index):
                 continue
             # Tensors that share memory at the start of a run, such as a weight and its average, may have separated.
             shard = dtensors.local(current[path])
-            has_left_parameter = shard.untyped_storage() in parameters and index not in saved_parameters
-            if not has_left_parameter and self._overwritten.setdefault(identity(shard), index) == index:
+            key = identity(shard)
+            is_shared = shard.untyped_storage() in declared or key in weights or index in weight_indices
+            owner = weights.get(key) if is_shared else self._overwritten.setdefault(key, index)
+            if owner == index:
                 targets[index] = current[path]
         return targets
+
+    def _current_tensors(self, read: Callable[[], Any]) -> dict[str, torch.Tensor]:
+        """Return the tensors in an object's state by path, or none if it cannot provide its state yet."""
+        tensors: list[torch.Tensor] = []
+
+        def take(tensor: torch.Tensor, _path: str) -> int:
+            tensors.append(tensor)
+            return len(tensors) - 1
+
+        try:
+            with random_state.preserved(self._accelerator):
+                coded = Encoder(take).encode(read(), "")
+        except Exception as error:
+            if _is_transient(error):
+                raise
+            return {}  # An object may raise any error before its first update.
+        return {path: tensors[index] for path, index in _tensor_indices(coded).items()}
 
     def _can_hold(self, tensor: torch.Tensor, index: int) -> bool:
         entry = self._stored[index]
@@ -287,19 +342,13 @@ class Restorer:
         return target
 
 
-def _current_tensors(item: Any) -> dict[str, torch.Tensor]:
-    """Return the tensors in an object's state by path, or none if it cannot provide its state before the first step."""
-    tensors: list[torch.Tensor] = []
+def _is_transient(error: Exception) -> bool:
+    return is_communication_error(error) or isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError)
 
-    def take(tensor: torch.Tensor, _path: str) -> int:
-        tensors.append(tensor)
-        return len(tensors) - 1
 
-    try:
-        coded = Encoder(take).encode(accessors(item).read(), "")
-    except (AttributeError, LookupError, TypeError, AssertionError, StateError):
-        return {}
-    return {path: tensors[index] for path, index in _tensor_indices(coded).items()}
+def _shard_identity(tensor: torch.Tensor) -> tuple[Any, ...] | None:
+    shard = dtensors.local(tensor)
+    return identity(shard) if has_plain_data(shard) else None
 
 
 def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:

@@ -9,7 +9,7 @@ from support.framework_jobs import preloading, require, run_source, without_rekn
 from support.gpu_jobs import JOB, GpuJobs, reports, results
 from support.job_events import JobEvents
 from support.launcher_comparison import SCRIPTS, reknit_run, torchrun
-from support.launchers import Command
+from support.launchers import Command, until_or_exit
 
 STOP_ON_MISMATCH = "--on-resume-mismatch=stop"
 
@@ -71,10 +71,15 @@ def test_deepspeed_resumes_exactly(gpu_jobs: GpuJobs) -> None:
 @pytest.mark.gpu
 def test_reduction_servers_give_the_result_of_nccl(gpu_jobs: GpuJobs) -> None:
     """With two ranks, the order of a sum does not matter. The slow kernels would expose a copy that does not wait."""
-    job = gpu_jobs.run("kill=15 every=2 gpu=0.2", flags=f"--reduction-servers=1 {STOP_ON_MISMATCH}")
+    options = "kill=15 every=2 gpu=0.2 slow_until=selected"  # The ranks select servers only between two steps.
+    job = gpu_jobs.start(options, flags=f"--reduction-servers=1 {STOP_ON_MISMATCH}")
+    until_or_exit([job], lambda: reports("START", job), "the start of the ranks")
+    events = JobEvents(gpu_jobs.sandbox, JOB, follow=True)
+    until_or_exit([job], lambda: any(one["shares"] for one in events.of("reduction.selected")), "a selected server")
+    (gpu_jobs.sandbox.directory / "selected").touch()
+    gpu_jobs.finish(job)
 
     assert_resumed_once(job)
-    assert any(event["shares"] for event in JobEvents(gpu_jobs.sandbox, JOB).of("reduction.selected")), job.shown
     assert results(job) == results(gpu_jobs.reference()), job.shown
 
 

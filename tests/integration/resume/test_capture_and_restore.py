@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import gc
 import random
+import subprocess
+import sys
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -19,6 +22,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import reknit
 from reknit.runtime.errors import StateError, UsageError
+from reknit.worker.state import restore
 from reknit.worker.state.capture import capture
 from reknit.worker.state.ddp import bucket_views
 from reknit.worker.state.group import Group
@@ -182,6 +186,104 @@ def test_fsdp1_is_rejected_wherever_it_is_declared() -> None:
             iter(declared_earlier.loop(range(1)))
     finally:
         dist.destroy_process_group()
+
+
+@pytest.fixture
+def as_on_accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Provide a process group, and restore CPU tensors in the same way as those of an accelerator."""
+    monkeypatch.setattr(Restorer, "_on_accelerator", lambda _, coded: restore._tensor_indices(coded))
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield
+    dist.destroy_process_group()
+
+
+@pytest.fixture
+def full_device(as_on_accelerator: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail the first attempt to deserialize an object."""
+
+    def fail_once(*_: object) -> None:
+        monkeypatch.setattr(Restorer, "_decode_into", original)
+        raise torch.OutOfMemoryError
+
+    original = Restorer._decode_into
+    monkeypatch.setattr(Restorer, "_decode_into", fail_once)
+
+
+@pytest.mark.usefixtures("as_on_accelerator")
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_sharded_average_does_not_overwrite_the_model_that_it_started_from(is_declared: bool) -> None:
+    source, target, reference = (fully_shard(nn.BatchNorm1d(2)) for _ in range(3))
+    origin = target if is_declared else reference
+    average = Holder({key: value + 5 for key, value in source.state_dict().items()})
+    transfer({"model": source, "ema": average}, {"model": target, "ema": Holder(dict(origin.state_dict()))})
+    assert origin.weight.to_local().tolist() == origin.running_var.tolist() == [1, 1]
+
+
+@pytest.mark.usefixtures("as_on_accelerator")
+def test_sharded_weights_and_moments_in_wrappers_need_no_second_copy() -> None:
+    def build() -> dict[str, Any]:
+        model = fully_shard(nn.Linear(2, 2))
+        optimizer = Flattened(model)
+        optimizer.state_dict()  # This creates the moments.
+        nested = {"model": model.state_dict(), "optimizer": optimizer.inner.state_dict()}
+        return {"model": model, "flat": optimizer, "nested": Holder(nested)}
+
+    def storages() -> list[torch.UntypedStorage]:
+        nested = target["nested"].state
+        flat = target["flat"].state_dict()
+        tensors = nested["model"]["bias"], nested["optimizer"]["state"][0]["exp_avg"], flat["state.bias.exp_avg"]
+        return [tensor.to_local().untyped_storage() for tensor in tensors]
+
+    target = build()
+    before = storages()
+    transfer(build(), target)
+    assert storages() == before
+
+
+@pytest.mark.usefixtures("full_device")
+def test_object_on_a_full_device_overwrites_no_declared_tensor() -> None:
+    model = nn.BatchNorm1d(2)
+    tensors = {**model.state_dict(), "plain": torch.ones(2), "own": torch.ones(2)}
+    average = Holder({key: value + 5 for key, value in tensors.items()})
+    source = {"model": nn.BatchNorm1d(2), "plain": torch.ones(2), "ema": average}
+    transfer(source, {"model": model, "plain": tensors["plain"], "ema": Holder(tensors)})
+    assert [key for key, value in tensors.items() if value.max() > 1] == ["own"]
+
+
+@pytest.mark.usefixtures("full_device")
+@pytest.mark.parametrize("error", [RuntimeError, ValueError, ZeroDivisionError])
+def test_object_may_raise_any_error_before_its_first_update(error: type[Exception]) -> None:
+    class Lazy(Holder):
+        def state_dict(self) -> dict:
+            if self.state is None:
+                raise error
+            return self.state
+
+    transfer({"ema": Lazy({"mean": torch.ones(2)})}, {"ema": Lazy()})
+
+
+MOVED_MODEL = """
+import fake_device
+from test_capture_and_restore import InMemory, Items, Restorer, SavedState, nn, torch
+
+def build(device):
+    models = {"moved": nn.Linear(2, 2, device=device), "offloaded": nn.Linear(2, 2, device="fake")}
+    return {**models, "optimizer": torch.optim.SGD([model.weight for model in models.values()])}
+
+source, target = build("cpu"), build("fake")
+for name in ("moved", "offloaded"):
+    source["optimizer"].state[source[name].weight]["momentum_buffer"] = torch.ones(2, 2)
+Restorer(Items(target), SavedState(InMemory(source), 0, 1)).restore(source.keys())
+assert [state["momentum_buffer"].device.type for state in target["optimizer"].state.values()] == ["fake", "cpu"]
+"""
+
+
+@pytest.mark.slow
+def test_moments_follow_only_the_model_that_has_moved_to_an_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fake device needs a process of its own."""
+    directory = Path(__file__).parent
+    monkeypatch.setenv("PYTHONPATH", str(directory.parents[2] / "bench" / "workloads"), prepend=":")
+    subprocess.run([sys.executable, "-c", MOVED_MODEL], cwd=directory, check=True)
 
 
 STATE = {"moment": torch.tensor([1.001, 2.0]), "count": 3}

@@ -14,6 +14,7 @@
     zero_last                End each step with `zero_grad`.
     gpu=S                    Add device time to each step.
     slow_cpu=S, slow_gpu=S   Add host time or device time to each step of the victim.
+    slow_until=FILE          Pause for longer in each step until this file exists, so that a test has steps left.
     trace                    Report STEP, with the step and the cost so far, after each step of rank 0.
 
 A fault occurs before the backward pass. With the step `setup`, it occurs before the first collective.
@@ -22,6 +23,7 @@ A fault occurs before the backward pass. With the step `setup`, it occurs before
 import datetime
 import time
 import types
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -61,6 +63,9 @@ def parallelize(model):
 
 
 def add_delays():
+    pause_end = time.monotonic() + state.step / 2
+    while option("slow_until") and not Path(option("slow_until")).exists() and time.monotonic() < pause_end:
+        time.sleep(0.05)
     if IS_VICTIM and option("slow_cpu"):
         time.sleep(float(option("slow_cpu")))
     if IS_VICTIM and option("slow_gpu"):

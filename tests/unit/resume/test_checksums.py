@@ -57,3 +57,18 @@ def test_checksum_depends_only_on_the_bytes_of_its_tensor(block_rows: int, monke
     alone = [device_checksums([tensor.contiguous().reshape(-1).view(torch.uint8).clone()])[0] for tensor in tensors]
     monkeypatch.setattr(module, "_MIN_BLOCK_ROWS", block_rows)
     assert device_checksums(tensors) == alone
+    tensors.append(torch.empty(0))
+    assert torch.equal(module._sum_on_device(tensors, 1), row_sums(*tensors))
+
+
+def test_tensor_of_a_large_state_is_hashed_in_large_blocks() -> None:
+    calls = []
+
+    class Recorder(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            calls.append(function)
+            return function(*args, **kwargs or {})
+
+    with Recorder():
+        row_sums(torch.empty(32 << 20, dtype=torch.uint8, device="meta"), total_bytes=8 << 30)
+    assert calls.count(torch.Tensor.sum) == 2

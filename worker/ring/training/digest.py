@@ -109,10 +109,12 @@ class WeightsDigest:
 
 
 def _digest_of(named: Sequence[Named], tensors: Tensors) -> int:
+    total_bytes = sum(live.nbytes for _, live in named if not live.is_cpu)
+
     def summarize(tensor: torch.Tensor, live: torch.Tensor) -> torch.Tensor:
         order = _order(live)
         data = _flat((tensor if order is None else tensor.permute(order)).contiguous())
-        return data if live.is_cpu else row_sums(data)
+        return data if live.is_cpu else row_sums(data, total_bytes=total_bytes)
 
     return hash_bytes(summarize(tensors[name].detach(), live) for name, live in named)
 
@@ -144,8 +146,10 @@ class OptimizerDigest:
 
     def of(self, tensors: Tensors) -> int:
         """Return the hash of the optimizer tensors of a state, as `take` would after loading that state."""
-        parts = (_flat(tensor.contiguous()) for path, tensor in tensors.items() if path.startswith(self._prefixes))
-        return hash_bytes(row_sums(part) if self._uses_checksums else part for part in parts)
+        selected = [tensor for path, tensor in tensors.items() if path.startswith(self._prefixes)]
+        total_bytes = sum(tensor.nbytes for tensor in selected)
+        parts = (_flat(tensor.contiguous()) for tensor in selected)
+        return hash_bytes(row_sums(part, total_bytes=total_bytes) if self._uses_checksums else part for part in parts)
 
 
 def _raw(tensor: torch.Tensor) -> memoryview:

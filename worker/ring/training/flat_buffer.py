@@ -310,7 +310,8 @@ class FlatLayout:
         """Return a nonzero digest of the gradients. It waits for the device, which only sends their checksums."""
         missing = torch.tensor([p.grad is None for p in self._parameters], dtype=torch.uint8, device=HOST)
         parts = (grad.contiguous().view(-1).view(torch.uint8) for grad in self.scaled_gradients(scale))
-        summaries = (part if part.device == HOST else row_sums(part) for part in parts)
+        total_bytes = sum(_DTYPES[kind].itemsize * count for kind, count in self._cells)
+        summaries = (part if part.device == HOST else row_sums(part, total_bytes=total_bytes) for part in parts)
         return accelerator.hash_bytes(itertools.chain([missing], summaries))
 
     def check_finite(self, sums: torch.Tensor, downloads: Downloads) -> Callable[[], bool]:
