@@ -136,6 +136,5 @@ class FakeDeviceGroup(GlooGroup):
 
 
 torch.accelerator.current_stream = lambda _device=None: _CountingStream(DEVICE)  # type: ignore[assignment]
-torch.accelerator.synchronize = lambda _device=None: _CountingStream(DEVICE).synchronize()  # type: ignore[assignment]
 transport.TRANSPORTS["gloo"] = transport.process_group_transport("gloo", "fake", FakeDeviceGroup)
 torch.autograd.set_multithreading_enabled(False)

@@ -11,6 +11,8 @@ import torch
 import reknit
 from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
+from reknit.worker.state.coordinator import publish_step
+from reknit.worker.state.device_queue import DeviceQueue
 
 STEPS, ROUNDS = map(int, sys.argv[1:])
 loss, norm = torch.ones((), requires_grad=True) * 2, torch.ones(())
@@ -19,12 +21,10 @@ loss, norm = torch.ones((), requires_grad=True) * 2, torch.ones(())
 def published(steps: int) -> Iterator[int]:
     """Count steps with only the part of `state.loop()` that reports them."""
     counter = StepCounter()
+    queue = DeviceQueue(counter.store)
     for step in range(steps):
         yield step
-        counter.store_launched(step + 1)
-        counter.store(step + 1)
-        recorder.step = step + 1
-        recorder.poll()
+        publish_step(counter, queue, step + 1)
 
 
 def microseconds_per_step(steps: Iterable[int]) -> list[float]:

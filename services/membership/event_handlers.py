@@ -49,6 +49,7 @@ from reknit.run import lifecycle
 from reknit.runtime.errors import EXTERNAL_EXIT_CODES
 from reknit.runtime.formatting import exception_line
 from reknit.sampling.sample_order import known_schedule
+from reknit.status.exit_status import failure_line
 
 from . import admission, compatibility, quarantine, remediation, ring_retries
 from .compatibility import (
@@ -519,16 +520,12 @@ def _failed(log_state: LogState, event: WorkerFailed) -> LogState:
         return log_state
     worker = live_worker(log_state, *process)
     log_state = _record_failure(log_state, process, event, registered=worker is not None)
-    evidence = make_evidence("exit", event.worker, event.worker, f"script raised {_summary(event)}")
+    evidence = make_evidence("exit", event.worker, event.worker, f"script raised {failure_line(event)}")
     if before is not None:  # The exit was reported first, and this event supplies the cause.
         return end_incarnation(log_state, process, dataclasses.replace(before, evidence=evidence))
     if worker is None:
         return log_state  # The exit event that follows ends the incarnation.
     return end_incarnation(log_state, process, Termination("died", evidence, worker.node))
-
-
-def _summary(event: WorkerFailed) -> str:
-    return exception_line(event.traceback) or event.error
 
 
 def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
@@ -556,7 +553,7 @@ def _record_failure(
     )
     if isinstance(event, WorkerFailed):
         failure = new_failure(
-            text=_summary(event), cause="exception", error_type=event.error_type, usage_error=event.usage_error
+            text=failure_line(event), cause="exception", error_type=event.error_type, usage_error=event.usage_error
         )
     else:
         failure = new_failure(text=_describe_exit(event), cause=_cause_of_exit(event), log=event.log)

@@ -115,10 +115,11 @@ def _secondary_failure(attempt: Attempt, failed: Sequence[WorkerExited]) -> Work
     if finished and not aborts:
         early = attempt.rank_of(finished[0].worker, finished[0].incarnation)
         text = f"rank {early} exited with code 0 while other ranks still needed it, and {failure.error}"
-        return msgspec.structs.replace(failure, error=text)
-    if own_aborts or len({exit_.node for exit_ in candidates}) == 1:
+        failure = msgspec.structs.replace(failure, error=text)
+    if own_aborts or len({member.node for member in attempt.members}) == 1:
         return failure
-    text = f"communication failed on several nodes, and {NO_NODE}; {failure.error}"
+    # The rank that notices a communication error first is often healthy.
+    text = f"communication failed, and {NO_NODE}; {failure.error}"
     return msgspec.structs.replace(failure, error=text, unattributed=True)
 
 

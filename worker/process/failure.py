@@ -7,6 +7,7 @@ import traceback
 
 from reknit.events import WorkerFailed
 from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob, StaleGeneration, UsageError
+from reknit.runtime.formatting import without_cuda_advice
 
 
 class Left(SystemExit):
@@ -69,7 +70,5 @@ def failure(
 def one_line(error: BaseException) -> str:
     """Return the type and the message of an exception, excluding its notes."""
     notes = getattr(error, "__notes__", ())  # Notes hold the hints that follow the message.
-    lines = [line.strip() for line in traceback.format_exception_only(error)]
-    if isinstance(error, getattr(sys.modules.get("torch"), "AcceleratorError", ())):
-        return lines[0].partition("\n")[0]  # The other lines are general advice and a link.
+    lines = [without_cuda_advice(line).strip() for line in traceback.format_exception_only(error)]
     return next((line for line in reversed(lines) if line and line not in notes), type(error).__name__)

@@ -85,12 +85,16 @@ class FlightRecorder:
             return
         self._group_ids = ids
         self._groups_read_at = now
+        reported = {backend for group in self._groups for backend in group.unobservable_backends}
         self._groups = _torch_compat.process_group_settings()
         for group in self._groups:
             for backend in group.unobservable_backends:
                 reason = f"torch's flight recorder does not record the backend {backend}"
                 if group.is_default:
                     raise RuntimeError(reason)
+                if backend in reported:
+                    continue
+                reported.add(backend)
                 warning = f"{HANG_DETECTION.name} does not cover all process groups ({reason})"
                 agent_channel.send(self._agent, agent_channel.FeatureDisabled(warning))
 

@@ -49,6 +49,14 @@ Locate = Callable[[], tuple[bytes, Any]]
 _log = log.get("state")
 
 
+def publish_step(counter: StepCounter, queue: DeviceQueue, step: int) -> None:
+    """Report a step that the host has launched to the agent and to ``reknit.log``, and track its completion."""
+    counter.store_launched(step)
+    recorder.step = step
+    recorder.poll()
+    queue.add(step)
+
+
 class Coordinator:
     """Schedules the snapshots and checkpoints of a ``reknit.State`` across ranks, and selects one to resume from.
 
@@ -98,6 +106,8 @@ class Coordinator:
         self._snapshot_seconds = 0.0
         self._snapshot_durations: collections.deque[float] = collections.deque(maxlen=2)
         self._digest_interval = 1
+        self._idle_since: float | None = None
+        self._idle_seconds = 0.0  # For how long the accelerator is idle between a recorded step and the next step.
         self.keep_best = KeepBest(self._context.keep_best, self.group)
         self._check = ResumeCheck(items, self.group, agent, attached, self._context.run)
         self.sigterm = DeferredSigterm(self._is_terminating)
@@ -177,13 +187,16 @@ class Coordinator:
         if looping:
             self.sigterm.start()
         else:
-            with suppress(RuntimeError):  # An error of the device may be the reason why the script has left the loop.
+            # After `break` or an exception, Python closes the loop's generator, which cannot raise into the script.
+            with suppress(RuntimeError):
                 self._queue.poll()
         self._announce(looping=looping, sigterm_pending=not looping and self.sigterm.stop())
 
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield, which is the batch if that loop is the innermost one."""
-        self._check.end_loading()
+        if self._idle_since is not None and self._step != self._snapshot_step:  # A snapshot has its own budget.
+            self._idle_seconds = time.monotonic() - self._idle_since
+        self._idle_since = None
         if not self._stopped and self._is_recorded(self._step + 1):
             self._queue.wait()  # Earlier steps must not count as the cost of reading a batch from the device.
             self._check.record_batch(item)
@@ -200,14 +213,15 @@ class Coordinator:
             return
         self._step += 1
         self._lacks_final_save = True
-        self._step_counter.store_launched(self._step)
-        recorder.step = self._step
-        recorder.poll()
         if first:
             self._queue.use(self._items.accelerator())
-        self._queue.add(self._step)
+        publish_step(self._step_counter, self._queue, self._step)
         is_recorded = self._is_recorded(self._step)
-        waited = self._queue.wait() if first or is_recorded else 0.0
+        if first or is_recorded:
+            self._queue.wait()
+        if is_recorded and self._queue.device is not None:
+            self._idle_since = time.monotonic()
+            _log.debug("step recorded", step=self._step, rank=self.group.rank)
         digests = self._check.record_step(self._step) if is_recorded else None
         if digests is not None and not self._has_accelerator:
             self._memory.record(self._step, digests)
@@ -225,8 +239,6 @@ class Coordinator:
             if confirms_digests:
                 self._memory.record(self._step, digests)
             self._meet(locate, measured)
-        if is_recorded:
-            self._check.start_loading(lost_lead=waited)
 
     def outer_iteration_completed(self, locate: Locate, *, resumable: bool) -> None:
         """Write a checkpoint after an iteration with inner loops, if a rank has logged the metric of ``--keep-best``.
@@ -248,7 +260,7 @@ class Coordinator:
         """
         if self._stopped:
             return
-        self._queue.wait_for_all_streams()
+        self._queue.wait_for_current_stream()
         measured = self._measure(postpone=True)
         if self._check.last_step:
             self._conclude_check()
@@ -401,7 +413,7 @@ class Coordinator:
             writing=self._checkpoints.is_writing(),
             step_seconds=self._timer.measure(now, completed=self._completed_step),
             snapshot_seconds=self._snapshot_seconds + self._memory.replication_seconds,
-            digest_seconds=self._check.digest_seconds,
+            digest_seconds=max(self._check.digest_seconds, self._idle_seconds),
             since_snapshot=now - self._snapshot_at,
             since_checkpoint=now - self._checkpoint_at,
             servers_changed=self._servers is not None and self._servers.is_outdated,
@@ -443,7 +455,7 @@ class Coordinator:
         starts_test = 0 < self._check.test_step <= self._step and not measured.postpone
         if plan.snapshot or starts_test:
             # This wait is training time. If it hangs, the agent must remain free to save the previous snapshot.
-            self._queue.wait_for_all_streams()
+            self._queue.wait_for_current_stream()
         if plan.stop:
             self._start_final_save(measured)
         if plan.snapshot or starts_test:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import time
 from collections.abc import Callable
 
 import torch
@@ -35,7 +34,7 @@ class DeviceQueue:
         """Follow the rank's accelerator, unless the script has only queried it. An event would create a context."""
         if device is None or device == self.device:
             return
-        if device.type != "cuda" or torch.cuda.memory_reserved(device):
+        if device.type != "cuda" or _has_allocated(device):
             self.device = device
 
     def add(self, step: int) -> None:
@@ -59,26 +58,35 @@ class DeviceQueue:
         if count:
             self._complete(count)
 
-    def wait(self, *, remaining: int = 0) -> float:
-        """Wait until at most ``remaining`` steps are incomplete, and return the duration of the wait in seconds."""
+    def wait(self, *, remaining: int = 0) -> None:
+        """Wait until at most ``remaining`` steps are incomplete."""
         self.poll()
         count = len(self._events) - remaining
         if count <= 0:
-            return 0.0
-        start_time = time.monotonic()
+            return
         _, event = self._events[count - 1]
         event.synchronize()
         self._complete(count)
-        return time.monotonic() - start_time
 
-    def wait_for_all_streams(self) -> None:
-        """Wait for all work on the device, including side streams and asynchronous collectives."""
+    def wait_for_current_stream(self) -> None:
+        """Complete all steps, and wait for the work that a copy on the current stream would follow.
+
+        Waiting for the whole device could deadlock, because an ``irecv`` may need the next step of another rank.
+        """
         if self.device is not None:
-            torch.accelerator.synchronize(self.device)
-            self._complete(len(self._events))
+            self.wait()
+            current_stream(self.device).synchronize()
+            check_process_groups(self.device)
 
     def _complete(self, count: int) -> None:
         check_process_groups(self.device)
         for _ in range(count):
             step, _event = self._events.popleft()
             self._on_completed(step)
+
+
+def _has_allocated(device: torch.device) -> bool:
+    try:
+        return torch.cuda.memory_reserved(device) > 0
+    except RuntimeError:  # A pluggable allocator has no statistics, but a script installs one only to use the GPU.
+        return True

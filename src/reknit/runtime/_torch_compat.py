@@ -583,7 +583,7 @@ def numa_query(mode: str, gpu: int) -> functools.partial[set[int]]:
 def batch_send_recv(
     backend: Any, out: Sequence[torch.Tensor], destination: int, into: Sequence[torch.Tensor], source: int
 ) -> Callable[[], None]:
-    """Start several sends and receives at once, and return a function that waits for them.
+    """Start a batch of sends and receives, and return a function that makes the current stream wait for them.
 
     This does what ``torch.distributed.batch_isend_irecv`` does, for a backend that is not registered as a group.
     """
@@ -592,7 +592,8 @@ def batch_send_recv(
         backend.send([tensor], destination, 0)
     for tensor in into:
         backend.recv([tensor], source, 0)
-    wait: Callable[[], None] = backend._end_coalescing().wait
+    # With TORCH_NCCL_BLOCKING_WAIT, `Work.wait` would also block the host.
+    wait: Callable[[], None] = backend._end_coalescing().block_current_stream
     return wait
 
 

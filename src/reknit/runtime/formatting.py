@@ -60,14 +60,15 @@ def format_time_of_day(unix_time: float) -> str:
     return f"{hours % 24:02}:{minutes:02}:{seconds:02} UTC"
 
 
-def exception_line(traceback: str) -> str:
-    """Return the line of a traceback that describes its last exception, or else the last line that is not a hint.
+def without_cuda_advice(text: str) -> str:
+    """If the last exception in a text is a CUDA error, remove the generic advice that follows its first line."""
+    _, _, message = text.rpartition('  File "')
+    _, _, cuda_error = message.partition("AcceleratorError: ")
+    _, newline, advice = cuda_error.partition("\n")
+    return text.removesuffix(newline + advice)
 
-    The later lines of a message are often generic. For example, a CUDA error ends with advice and a link.
-    """
-    lines = [line.rstrip() for line in traceback.splitlines() if line.strip() and not line.lstrip().startswith("hint:")]
-    frames = [number for number, line in enumerate(lines) if line.startswith('  File "')]
-    message = [line for line in lines[frames[-1] :] if not line[0].isspace()] if frames else []
-    if message and not message[0].endswith(":"):  # Such a line only introduces the cause.
-        return message[0]
-    return lines[-1].strip() if lines else ""
+
+def exception_line(text: str) -> str:
+    """Return the last line of a traceback or of stderr, apart from hints and generic advice."""
+    lines = [line.strip() for line in without_cuda_advice(text).splitlines()]
+    return next((line for line in reversed(lines) if line and not line.startswith("hint:")), "")

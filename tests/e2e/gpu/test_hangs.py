@@ -40,7 +40,7 @@ def test_watchdog_timeout_names_the_absent_rank_without_state(gpu_jobs: GpuJobs)
 
 
 def test_hang_before_the_first_collective_is_detected(gpu_jobs: GpuJobs) -> None:
-    job = gpu_jobs.run("no_state hang=setup seconds=40", flags="--stuck-after 8 --max-restarts 0", code=1)
+    job = gpu_jobs.run("no_state hang=setup seconds=120", flags="--stuck-after 8 --max-restarts 0", code=1)
     assert "rank 1 did not reach" in root_causes(job)[0], job.shown
 
 

@@ -29,25 +29,40 @@ def test_snapshot_cost_excludes_queued_kernels(gpu_jobs: GpuJobs) -> None:
     """The automatic interval is proportional to this cost. The first snapshots follow steps that have synchronized."""
     job = gpu_jobs.start("gpu=1.5 item=forward every=3", REKNIT_LOG_LEVEL="debug")
 
-    def costs() -> list[str]:
-        return re.findall(r"snapshot taken.*step=9 .*seconds=([\d.]+)", job.shown)
+    def costs() -> list[float]:
+        found = re.findall(r"snapshot taken.*step=(\d+) rank=0 .*seconds=([\d.]+)", job.shown)
+        return [float(seconds) for step, seconds in found if int(step) >= 9]
 
-    until_or_exit([job], costs, "the snapshot of step 9")
-    assert float(costs()[0]) < 0.75, job.shown
+    def has_short_snapshot() -> bool:
+        return any(cost < 0.75 for cost in costs())  # Queued kernels would delay every snapshot, and load only some.
+
+    until_or_exit([job], lambda: has_short_snapshot() or len(costs()) >= 5, "the snapshots from step 9")
+    assert has_short_snapshot(), job.shown
 
 
-def costs_per_step(job: Command | Reference) -> list[tuple[int, int]]:
-    return [
-        (after["syncs"] - before["syncs"], after["launches"] - before["launches"])
-        for before, after in itertools.pairwise(reports("STEP", job)[0])
-    ]
+def counts_after_step(job: Command | Reference, counter: str) -> dict[int, int]:
+    """Return the increase of a counter from the end of each step's body to the end of the next one."""
+    pairs = itertools.pairwise(reports("STEP", job)[0])
+    return {before["step"]: after[counter] - before[counter] for before, after in pairs}
 
 
 @pytest.mark.emulated
-def test_ordinary_step_adds_no_synchronization(gpu_jobs: GpuJobs) -> None:
-    """With such long steps, this includes coordination points. Recorded steps and the start of an epoch wait."""
-    options = "item=forward trace"
-    actual = costs_per_step(gpu_jobs.run(f"{options} gpu=0.3 every=100"))
-    expected = costs_per_step(gpu_jobs.reference(f"{options} gpu=0.01"))
-    unchanged = sum(ours == theirs for ours, theirs in zip(actual, expected, strict=True))
-    assert unchanged > len(expected) / 2, (actual, expected)
+@pytest.mark.parametrize(("item", "allowed_waits"), [("item=forward", 0), ("", 1)], ids=["item", "no_item"])
+def test_ordinary_step_adds_no_synchronization(gpu_jobs: GpuJobs, item: str, allowed_waits: int) -> None:
+    """Each of these long steps is a coordination point, which waits for the previous step unless the script has."""
+    options = f"{item} batches=7 layers=8 trace"
+    job = gpu_jobs.run(f"{options} gpu=0.55 every=100", REKNIT_LOG_LEVEL="debug")
+    reference = gpu_jobs.reference(f"{options} gpu=0.01")
+    recorded = {int(step) for step in re.findall(r"step recorded.*step=(\d+)", job.shown)}
+    before_recorded_batch = {step - 1 for step in recorded}
+    first_of_epoch = {1, 8, 15}
+    ordinary = set(range(1, 21)) - recorded - before_recorded_batch - first_of_epoch
+    assert ordinary, job.shown
+    for counter, allowed in [("launches", 0), ("syncs", allowed_waits)]:
+        actual = counts_after_step(job, counter)
+        expected = counts_after_step(reference, counter)
+        added = {step: actual[step] - expected[step] for step in ordinary}
+        assert max(added.values()) <= allowed, (counter, added, recorded)
+    # A wait for the latest step would empty the queue every time. A busy machine can do so occasionally.
+    is_idle_after = reports("IDLE", job)[0]
+    assert not all(is_idle_after[step] for step in ordinary), job.shown

@@ -16,6 +16,7 @@
     slow_cpu=S, slow_gpu=S   Add host time or device time to each step of the victim.
     slow_until=FILE          Pause for longer in each step until this file exists, so that a test has steps left.
     trace                    Report STEP, with the step and the cost so far, after each step of rank 0.
+                             Before the step, report IDLE, which is whether the device's queue is empty.
 
 A fault occurs before the backward pass. With the step `setup`, it occurs before the first collective.
 """
@@ -127,6 +128,8 @@ if WITH_REKNIT and not option("no_state"):
 for epoch in state.loop(range(3)):
     sampler.set_epoch(epoch)
     for inputs, targets in state.loop(loader):
+        if option("trace") and RANK == 0:
+            report("IDLE", torch.cuda.current_stream(device).query())
         loss = train_step(inputs, targets)
         state.step += 1
         if option("log") and WITH_REKNIT:

@@ -1,4 +1,4 @@
-"""Sums numbers in a subgroup, on a side stream for which the current stream never waits.
+"""Sums numbers in a subgroup, on a side stream.
 
 It has the options of `gpu_common.py`. After `link`, only rank 0 times out. With `catch`, all ranks do, and ignore it.
 """
@@ -36,6 +36,7 @@ for step in state.loop(range(8)):
         with contextlib.suppress(dist.DistBackendError if option("catch") else ()):
             dist.all_reduce(term, group=group, async_op=True).wait()
         state.total += term
+    torch.cuda.current_stream().wait_stream(stream)
 
 torch.cuda.synchronize()
 report("RESULT", state.total.tolist())

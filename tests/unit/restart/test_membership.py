@@ -878,3 +878,11 @@ def test_communication_errors_on_several_nodes_identify_no_node() -> None:
     for rank in range(4):
         cluster.exit(rank, 1, PEER_LOST)
     assert cluster.failures[0].unattributed
+
+
+@pytest.mark.parametrize("nodes", ["a", "ab"])
+@pytest.mark.parametrize("summary", ["has failed (TIMEOUT)", "has failed (COMM_ERROR)", "Connection reset by peer"])
+def test_communication_error_of_one_rank_identifies_a_node_only_if_there_is_no_other(nodes: str, summary: str) -> None:
+    cluster = Cluster(nodes)
+    cluster.fail(0, 1, RankError(summary=summary, traceback="", origin="nccl", communication=True))
+    assert cluster.failures[0].unattributed == (nodes == "ab")

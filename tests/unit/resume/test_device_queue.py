@@ -29,6 +29,10 @@ class Device:
     def query(self) -> bool:
         return self.finished == self.launched
 
+    def synchronize(self) -> None:
+        self._error = self.error_during_wait
+        self.finished = self.launched
+
     def record_event(self) -> object:
         step = self.launched
 
@@ -89,3 +93,18 @@ def test_step_time_ignores_steps_that_were_only_launched() -> None:
     assert timer.measure(5.0, completed=2) == 3.0
     timer.restart(5.0, launched=3, completed=2)
     assert timer.measure(5.01, completed=3) == 3.0  # Step 3 started before this measurement.
+
+
+def test_failure_after_the_last_step_is_found_on_the_current_stream(device: Device) -> None:
+    device.error_during_wait = "TIMEOUT"
+    with pytest.raises(dist.DistBackendError):
+        device.queue.wait_for_current_stream()
+
+
+def test_allocator_needs_no_statistics(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+    def memory_reserved(_device: torch.device) -> int:
+        raise RuntimeError("CUDAPluggableAllocator does not yet support getDeviceStats")
+
+    monkeypatch.setattr(torch.cuda, "memory_reserved", memory_reserved)
+    device.queue.use(torch.device("cuda", 1))
+    assert device.queue.device == torch.device("cuda", 1)

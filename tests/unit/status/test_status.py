@@ -338,6 +338,7 @@ def test_job_is_degraded_while_a_worker_waits_for_the_object_store() -> None:
         ("AcceleratorError: CUDA error: ECC\nSearch for it in https://nvidia.com", "AcceleratorError: CUDA error: ECC"),
         ('OSError: Caught in a worker.\nOriginal Traceback:\n  File "b.py"\nOSError: no data', "OSError: no data"),
         ("RuntimeError: Errors in loading:\n\tMissing key", "Missing key"),
+        ("OSError: this was handled\nstep 7\ndataset missing", "dataset missing"),
     ],
 )
 def test_failure_line_names_the_cause_when_the_message_has_several_lines(message: str, expected: str) -> None:

@@ -51,21 +51,14 @@ class ResumeCheck:
         self._replay: dict[int, StepDigests] = {}
         self._first_replay: dict[int, StepDigests] | None = None
         self._batch_seconds = 0.0
-        self._hashing_seconds = 0.0
-        self._idle_seconds = 0.0
-        self._lost_lead = 0.0
-        self._loading_since: float | None = None
+        self.digest_seconds = 0.0
+        """The time that the latest recorded step spent on its digests."""
         self.last_step = 0
         """The step after which :meth:`conclude` is due, or 0."""
         self.test_step = 0
         """The step from which the snapshot of a resume test is due, or 0."""
         self.is_testing = False
         """Whether the steps of a resume test are running, during which its snapshot must remain the latest one."""
-
-    @property
-    def digest_seconds(self) -> float:
-        """The training time that a recorded step costs."""
-        return self._hashing_seconds + self._idle_seconds
 
     def start(self, step: int, copies: list[Copy] | None) -> None:
         """Prepare the comparison for an attempt that starts after ``step``.
@@ -112,25 +105,10 @@ class ResumeCheck:
         """Compute and return the digests of the step that has just ended."""
         start_time = time.monotonic()
         digests = step_digests.of_step(self._items, self._batch)
-        self._hashing_seconds = time.monotonic() - start_time + self._batch_seconds
+        self.digest_seconds = time.monotonic() - start_time + self._batch_seconds
         if self.needs(step):
             self._replay[step] = digests
         return digests
-
-    def start_loading(self, *, lost_lead: float) -> None:
-        """Start to measure for how long the device is idle after a recorded step, while the next batch is loaded.
-
-        Args:
-            lost_lead: The seconds for which the host waited for the step, and could have loaded the batch instead.
-        """
-        self._lost_lead = lost_lead
-        self._loading_since = time.monotonic()
-
-    def end_loading(self) -> None:
-        """End the measurement of :meth:`start_loading`, if there is one."""
-        if self._loading_since is not None:
-            self._idle_seconds = min(self._lost_lead, time.monotonic() - self._loading_since)
-            self._loading_since = None
 
     def has_mismatch(self) -> bool:
         """Return whether this rank already knows that the resume differs, so that the verdict need not wait."""
