@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import torch
 
+from reknit.runtime import _torch_compat
 from reknit.worker.process.collective_errors import check_process_groups
 from reknit.worker.process.streams import current_stream
 
@@ -34,7 +35,7 @@ class DeviceQueue:
         """Follow the rank's accelerator, unless the script has only queried it. An event would create a context."""
         if device is None or device == self.device:
             return
-        if device.type != "cuda" or _has_allocated(device):
+        if device.type != "cuda" or _torch_compat.reserved_memory(torch.cuda, device.index) != 0:
             self.device = device
 
     def add(self, step: int) -> None:
@@ -83,10 +84,3 @@ class DeviceQueue:
         for _ in range(count):
             step, _event = self._events.popleft()
             self._on_completed(step)
-
-
-def _has_allocated(device: torch.device) -> bool:
-    try:
-        return torch.cuda.memory_reserved(device) > 0
-    except RuntimeError:  # A pluggable allocator has no statistics, but a script installs one only to use the GPU.
-        return True

@@ -327,8 +327,16 @@ def accelerator_use() -> tuple[object, ...]:
     if not hasattr(module, "is_initialized") or not module.is_initialized():
         return ()
     has_context = getattr(torch._C, f"_{accelerator.type}_hasPrimaryContext", lambda _: True)
-    reserved = getattr(module, "memory_reserved", lambda _: 0)
-    return tuple((index, reserved(index)) for index in range(module.device_count()) if has_context(index))
+    in_use = filter(has_context, range(module.device_count()))
+    return tuple((index, reserved_memory(module, index)) for index in in_use)
+
+
+def reserved_memory(device_module: Any, index: int) -> int | None:
+    """Return the bytes that a device's allocator holds, or None if it has no statistics, like a pluggable allocator."""
+    try:
+        return int(device_module.memory_reserved(index))
+    except (AttributeError, RuntimeError):
+        return None
 
 
 def enable_flight_recorder() -> None:

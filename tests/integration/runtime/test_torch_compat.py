@@ -142,7 +142,7 @@ def test_backend_functions() -> None:
     """Only NCCL implements coalescing, so without a GPU this can only check that the methods exist."""
     backend = torch._C._distributed_c10d.Backend
     assert all(hasattr(backend, name) for name in ("_start_coalescing", "_end_coalescing", "send", "recv"))
-    assert hasattr(dist.Work, "synchronize")
+    assert hasattr(dist.Work, "block_current_stream")
     options = dist.ProcessGroupGloo._Options()
     _torch_compat.set_backend_timeout(options, datetime.timedelta(seconds=7))
     assert dist.ProcessGroupGloo(dist.HashStore(), 0, 1, _with_loopback(options)).options._timeout.seconds == 7

@@ -102,7 +102,7 @@ def test_failure_after_the_last_step_is_found_on_the_current_stream(device: Devi
 
 
 def test_allocator_needs_no_statistics(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    def memory_reserved(_device: torch.device) -> int:
+    def memory_reserved(_index: int) -> int:
         raise RuntimeError("CUDAPluggableAllocator does not yet support getDeviceStats")
 
     monkeypatch.setattr(torch.cuda, "memory_reserved", memory_reserved)
