@@ -74,7 +74,7 @@ def _avoidable_costs(report: dict[str, Any], incidents: Sequence[dict[str, Any]]
             "status` that the standbys are ready. A spare node helps if nodes fail the check."
         ),
     )
-    yield seconds("detection", {"hang"}), "Detecting hangs took {}. A lower `--stuck-after` ends a hang sooner."
+    yield seconds("detection", {"hang"}), "Detecting hangs took {}. Set or lower `--stuck-after` to end them sooner."
     yield (
         seconds("repeated_steps", {"preemption", "stop"}),
         (
