@@ -30,7 +30,7 @@ def test_snapshot_cost_excludes_queued_kernels(gpu_jobs: GpuJobs) -> None:
     job = gpu_jobs.start("gpu=1.5 item=forward every=3", REKNIT_LOG_LEVEL="debug")
 
     def costs() -> list[float]:
-        found = re.findall(r"snapshot taken.*step=(\d+) rank=0 .*seconds=([\d.]+)", job.shown)
+        found = re.findall(r"snapshot taken.*step=(\d+) +rank=0 .*seconds=([\d.]+)", job.shown)
         return [float(seconds) for step, seconds in found if int(step) >= 9]
 
     def has_short_snapshot() -> bool:
