@@ -24,7 +24,7 @@ def read(module: nn.Module, *, gradients: bool) -> dict[str, Any]:
         for name, buffer in _torch_compat.own_buffers(submodule).items()
         if buffer is None or has_plain_data(buffer)
     ]
-    return (_read_gradients(parameters) if gradients else {}) | {
+    return (_read_gradients(module) if gradients else {}) | {
         # A forward pass may register, resize or replace a buffer, which `load_state_dict()` cannot repeat. Persistent
         # buffers share their data with the state dict.
         "buffers": {name: None if buffer is None else buffer.detach() for name, buffer, _ in buffers},
@@ -39,11 +39,15 @@ def read(module: nn.Module, *, gradients: bool) -> dict[str, Any]:
     }
 
 
-def _read_gradients(parameters: dict[str, nn.Parameter]) -> dict[str, Any]:
+def _read_gradients(module: nn.Module) -> dict[str, Any]:
     """Return the gradients, which are state while they are being accumulated."""
+    parameters = dict(module.named_parameters())
+    views = _bucket_views(module)
     gradients = {name: parameter.grad for name, parameter in parameters.items() if parameter.grad is not None}
     return {
         "grad": {name: grad for name, grad in gradients.items() if not grad.is_sparse},
+        # DDP divides a gradient in a bucket by the world size, but multiplies any other by the reciprocal.
+        "in_buckets": [name for name, parameter in parameters.items() if parameter in views],
         "sparse_grad": {
             name: (grad.coalesce().indices(), grad.coalesce().values())
             for name, grad in gradients.items()
@@ -110,15 +114,19 @@ def load_flags(module: nn.Module, extras: dict[str, Any]) -> None:
                 submodule.require_forward_param_sync = name not in extras["skips_buffer_broadcast"]
 
 
-def clear_gradients(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
-    """Remove a module's gradients. Return those whose memory remains allocated in DDP's buckets, by parameter."""
-    views: dict[torch.Tensor, torch.Tensor] = {
+def _bucket_views(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
+    return {
         parameter: parameter.grad
         for submodule in module.modules()
         if isinstance(submodule, DistributedDataParallel) and submodule.gradient_as_bucket_view
         for parameter in submodule.parameters()
-        if parameter.grad is not None
+        if parameter.grad is not None and _torch_compat.is_view(parameter.grad)
     }
+
+
+def clear_gradients(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
+    """Remove a module's gradients. Return those whose memory remains allocated in DDP's buckets, by parameter."""
+    views = _bucket_views(module)
     for parameter in module.parameters():
         parameter.grad = None
     return views
@@ -126,6 +134,7 @@ def clear_gradients(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
 
 def load_gradients(module: nn.Module, extras: dict[str, Any], views: Mapping[torch.Tensor, torch.Tensor]) -> None:
     """Restore the gradients that :func:`read` returned. ``views`` is the result of :func:`clear_gradients`."""
+    in_buckets = set(extras.get("in_buckets", ()))
     for name, parameter in module.named_parameters():
         grad = extras["grad"].get(name)
         parameter.grad = None  # Another item may have restored the gradient of a shared parameter.
@@ -134,7 +143,7 @@ def load_gradients(module: nn.Module, extras: dict[str, Any], views: Mapping[tor
             grad = torch.sparse_coo_tensor(indices, values, parameter.shape, device="cpu", check_invariants=True)
         elif grad is None:
             continue
-        elif parameter in views and _can_hold(views[parameter], grad):
+        elif name in in_buckets and parameter in views and _can_hold(views[parameter], grad):
             grad = views[parameter].copy_(grad)
         elif not is_dtensor(grad) and not parameter.is_contiguous():
             # Autograd expects the same strides.

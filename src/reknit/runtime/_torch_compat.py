@@ -207,6 +207,11 @@ def bucket_order(model: Any) -> str:
     return str(model._get_ddp_logging_data()[key])
 
 
+def is_view(tensor: Any) -> bool:
+    """Return whether a tensor is a view. A gradient in a bucket is one, and a new gradient from autograd is not."""
+    return getattr(tensor, "_base", None) is not None
+
+
 def set_bucket_order(model: Any, order: str) -> bool:
     """Rebuild the buckets in the given order, without communication. Return False if DDP has already rebuilt them.
 

@@ -187,6 +187,7 @@ def _probe_bucket_order() -> None:
     import torch
     import torch.distributed as dist
 
+    _expect("recognizing a view", _torch_compat.is_view(torch.ones(1).view(1, 1)), True)
     dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
     try:
         for static_graph, order in ((False, ""), (True, "0, 1")):

@@ -50,6 +50,7 @@ class Case:
     after: Callable = lambda model, calls: model  # Changes or wraps the DDP model. Hooks append to `calls`.
     restarts: tuple = (3,)  # The numbers of completed steps.
     accumulate: int = 1
+    set_to_none: bool = True
     warmup: int = 0
     models: int = 1
     sparse: bool = False
@@ -103,6 +104,7 @@ CASES = {
     "repeated resumes": Case(restarts=(1, 2, 2, 5)),
     "accumulation": Case(accumulate=2, restarts=(1, 2, 3)),
     "accumulation in bucket views": Case(VIEW, accumulate=2, restarts=(1, 2, 3)),
+    "zeroed bucket views": Case(VIEW, accumulate=2, restarts=(1, 2, 3), set_to_none=False),
     "static": Case(STATIC, restarts=(2, 3)),
     "static after one pass": Case(STATIC, restarts=(1,)),
     "static with unused layer": Case(STATIC | VIEW, with_unused_layer),
@@ -170,7 +172,7 @@ def train(case, restarts, *, restore=True):
                     if parameter.grad is not None:
                         gradients.append(parameter.grad.to_dense().numpy().tobytes())
                         parameter.data.sub_(parameter.grad, alpha=0.01)
-                model.zero_grad()
+                model.zero_grad(set_to_none=case.set_to_none)
     assert not due
     return gradients, calls
 

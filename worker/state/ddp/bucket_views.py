@@ -42,13 +42,14 @@ class _OffloadedView:
     def __init__(self, grad: torch.Tensor) -> None:
         self._values = grad.detach().to("cpu", copy=True)
         self._storage = weakref.ref(grad.untyped_storage())
-        self._location = grad.storage_offset(), grad.shape, grad.stride()
+        self._location = grad.shape, grad.stride(), grad.storage_offset()
 
     def restore(self, parameter: torch.Tensor) -> None:
         if parameter.grad is not None:
             parameter.grad.copy_(self._values)
         elif (storage := self._storage()) is not None:  # DDP has kept its buckets.
-            parameter.grad = parameter.new_empty(0, dtype=self._values.dtype).set_(storage, *self._location)
+            bucket = parameter.new_empty(0, dtype=self._values.dtype).set_(storage)
+            parameter.grad = bucket.as_strided(*self._location)
         else:
             parameter.grad = self._values.to(parameter.device)
 
@@ -61,7 +62,8 @@ def _parameters_with_views(model: DistributedDataParallel) -> list[torch.Tensor]
 
 
 def _is_part_of_buffer(grad: torch.Tensor) -> bool:
-    return type(grad) is torch.Tensor and not grad.is_sparse and grad.untyped_storage().nbytes() > grad.nbytes
+    is_view = type(grad) is torch.Tensor and _torch_compat.is_view(grad)
+    return is_view and grad.untyped_storage().nbytes() > grad.nbytes
 
 
 @contextmanager
