@@ -28,7 +28,6 @@ from support.simulation.measure import MeasureConfig, measure
 
 WHOLE_CUT = 1.8
 """Maximum seconds until all crashed nodes are evicted, in a single membership change."""
-FAST_CUT = 1.0
 IDLE = 120.0
 """Simulated seconds during which no healthy node may be evicted."""
 
@@ -55,10 +54,6 @@ def targets(*, quick: bool) -> list[Target]:
     many, idle = (200, 30.0) if quick else (1000, IDLE)
     crashes = (1, many // 4) if quick else (1, 32, 250)
     found = [Target(f"{many} nodes, {n} crash", MeasureConfig(many, n, 0.01), WHOLE_CUT) for n in crashes]
-    # The fast preset is meant for networks without packet loss.
-    found += [
-        Target(f"{many} nodes, {n} crash, fast", MeasureConfig(many, n, 0.0, preset="fast"), FAST_CUT) for n in crashes
-    ]
     found.append(Target(f"{many} nodes, 5 % loss", MeasureConfig(many, 0, 0.05, seconds=idle), None))
     found.append(Target(f"{many} nodes, 10 % starved", MeasureConfig(many, 0, 0.01, starved=0.1, seconds=idle), None))
     if not quick:
@@ -87,14 +82,13 @@ def main() -> int:
     parser.add_argument("--crash", type=int, default=1)
     parser.add_argument("--loss", type=float, default=0.01)
     parser.add_argument("--starved", type=float, default=0.0)
-    parser.add_argument("--preset", choices=("train", "fast"), default="train")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=6.0, help="simulated seconds after the crash")
     parser.add_argument("--quick", action="store_true", help="check the targets with only 200 nodes")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     if args.nodes is not None:
-        order = MeasureConfig(args.nodes, args.crash, args.loss, args.seed, args.preset, args.starved, args.seconds)
+        order = MeasureConfig(args.nodes, args.crash, args.loss, args.seed, args.starved, args.seconds)
         found = simulate(order)
         print(json.dumps(found, indent=2) if args.json else line(f"{args.nodes} nodes", found))
         return 1 if found["false_evictions"] else 0

@@ -145,8 +145,16 @@ def measure(stage: Stage, name: str) -> float | None:
 def running_job(offspring: ProcessTracker, home: Path) -> Iterator[Stage]:
     """Start a job, wait until all of its workers are training, and yield it."""
     file = home / "trouble"
-    flags = ["--memory", str(MEMORY_MIB), "--stuck-after", "10", "--max-restarts", "1000"]
-    job = Job(offspring, home, "troubled.py", [str(file)], workers=WORKERS, flags=flags)
+    flags = ["--stuck-after", "10", "--max-restarts", "1000"]
+    job = Job(
+        offspring,
+        home,
+        "troubled.py",
+        [str(file)],
+        workers=WORKERS,
+        flags=flags,
+        env={"REKNIT_MEMORY_LIMIT": str(MEMORY_MIB)},
+    )
     job.start()
     try:
         with job.listening() as (_, log):

@@ -10,7 +10,7 @@ tests:
       - { series: 'reknit_step_duration_seconds_bucket{job_name="digits",le="0.512"}', values: "0+0x60" }
       - { series: 'reknit_step_duration_seconds_bucket{job_name="digits",le="1.024"}', values: "0+100x60" }
       - { series: 'reknit_step_duration_seconds_bucket{job_name="digits",le="+Inf"}', values: "0+100x60" }
-      - { series: 'reknit_alerts{job_name="digits",alert="worker-syncing",severity="info"}', values: "1x60" }
+      - { series: 'reknit_alerts{job_name="digits",alert="worker-lost",severity="info"}', values: "1x60" }
       - { series: 'reknit_worker_failures_total{job_name="digits",cause="signal"}', values: "0x30 1x30" }
     alert_rule_test:
       - { eval_time: 50m, alertname: ReknitMonitorDown, exp_alerts: [] }

@@ -129,7 +129,7 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
 
 def is_quiet(state: CheckpointState) -> bool:
     """Return whether ticks and heartbeats have no effect on a job. In restart mode, the ranks schedule checkpoints."""
-    return state.spec is None or (state.spec.training_mode != "ring" and state.pending is None and not state.refused)
+    return state.spec is None or (state.spec.mode != "ring" and state.pending is None and not state.refused)
 
 
 def _next_actions(state: CheckpointState, now: float) -> tuple[tuple[Publication, ...], tuple[object, ...], str]:

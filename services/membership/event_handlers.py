@@ -143,7 +143,7 @@ def _submitted(log_state: LogState, event: JobSubmitted) -> LogState:
     # The generation is a fencing token for all runs of the job, so it carries over. The members do not.
     return LogState(
         spec=event,
-        mode=event.training_mode,
+        mode=event.mode,
         generation=log_state.generation,
         world_seq=log_state.world_seq,
         targets_seq=log_state.targets_seq,

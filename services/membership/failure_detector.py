@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
 from reknit.events import Evidence, EvidenceSource, Member, WorkerHeartbeat
-from reknit.gossip.config import PRESETS, TRAIN, Preset
+from reknit.gossip.config import TRAIN, Preset
 from reknit.gossip.observers import Reachability, aggregate_reports, observers
 from reknit.runtime.formatting import format_names
 
@@ -322,11 +322,10 @@ def compute_reachability(log_state: LogState, local: LocalObservations, now: flo
     if not reports or log_state.spec is None:
         return NO_REPORTS
     names = tuple(sorted(name for name, node in log_state.nodes.items() if node.gossip and not node.left))
-    preset = PRESETS.get(log_state.spec.gossip, TRAIN)
-    watched = _watched(names, preset)
+    watched = _watched(names, TRAIN)
     isolated = frozenset(node for node, silent in recent.items() if silent is None)
     return aggregate_reports(
-        {node: silent for node, silent in reports.items() if node in watched}, watched, preset, isolated
+        {node: silent for node, silent in reports.items() if node in watched}, watched, TRAIN, isolated
     )
 
 

@@ -39,9 +39,4 @@ def __getattr__(name: str) -> Any:
         import importlib  # noqa: PLC0415
 
         return getattr(importlib.import_module(_LAZY_IMPORTS[name]), name)
-    if name == "Values":
-        raise AttributeError(
-            "reknit.Values was removed. Declare plain values in the State, as in `state = reknit.State(model=model, "
-            "best=0.0)`, pass it to `reknit.join(state)`, and use them as `state.best`"
-        )
     raise AttributeError(f"module 'reknit' has no attribute {name!r}")

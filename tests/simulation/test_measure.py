@@ -17,7 +17,7 @@ def test_simultaneous_crashes_cause_one_membership_change() -> None:
 
 
 def test_starved_nodes_are_not_evicted() -> None:
-    found = measure(MeasureConfig(nodes=30, preset="fast", starved=0.1, seconds=3))
+    found = measure(MeasureConfig(nodes=30, starved=0.1, seconds=3))
     assert (found.world_changes, found.false_evictions) == (1, 0)
 
 

@@ -45,7 +45,7 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.events import AREAS
     from reknit.gossip.codec import PacketCodec
     from reknit.gossip.messages import Packet
-    from reknit.launcher import preemption, trace_files
+    from reknit.launcher import preemption
     from reknit.links import frames, mutual_tls, peer_authentication, peer_connection
     from reknit.runtime import msgpack_codec as codec
     from reknit.runtime.errors import MALFORMED, ReknitError
@@ -281,11 +281,6 @@ add(
     "settings",
     lambda data: resolve.resolve({}, {}, file("reknit.toml", data).parent),
     b'nnodes = "1:2"\nslots = 8\ngrace = 1.5\nlabels = {a = "b"}',
-)
-add(
-    "spans",
-    lambda data: trace_files._read(file("spans", data)),
-    b'{"trace":"a","span":"b","name":"c","start":1,"end":2}',
 )
 add("hosts", lambda data: host_list.parse(text(data)), b"a:2\nb # c\n[::1]:1")
 add("labels", lambda data: labels.speed_of(labels.parse(text(data))), b"rack=a,speed=1.5")

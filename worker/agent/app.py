@@ -33,7 +33,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
-from reknit.gossip.config import PRESETS
+from reknit.gossip.config import TRAIN
 from reknit.gossip.dissemination import GossipEvent
 from reknit.runtime.background_tasks import Tasks, readable
 from reknit.runtime.errors import ReknitError, UsageError
@@ -128,7 +128,7 @@ class Agent:
         self._publisher = TracingPublisher(context.node, context.run)
         self._deaths, self._bandwidth = DeathNotices(context), Bandwidth(context)
         self._process_states: dict[str, str] = {}
-        preset = PRESETS.get(context.gossip)  # None if gossip is disabled.
+        preset = None if context.gossip == "off" else TRAIN
         self._gossip = GossipTransport(context.node, preset, secret=context.secret, changed=self._on_gossip)
         self._gossip.use_key(context.endpoint.key, context.job)
         self._tasks = Tasks()

@@ -37,7 +37,6 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     tensors: tuple[StoredTensor, ...]
     items: dict[str, Any]  # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
     position: bytes = b""  # An encoded `nested_loops.Position`.
-    replicated_digest: int = 0  # Version 0.2.0 stored `Part.replicated_digest` here.
     parameters: tuple[int, ...] = ()  # The indices of the tensors that are parameters.
     parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
     configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.

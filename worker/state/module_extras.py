@@ -71,10 +71,10 @@ def load_buffers(
         transient: Whether to restore the non-persistent buffers too.
         to_saved_device: Moves a tensor of ``extras`` for which the module has no buffer yet.
     """
-    submodules, non_persistent = dict(module.named_modules()), set(extras.get("transient", ()))
+    submodules, non_persistent = dict(module.named_modules()), set(extras["transient"])
     targets: dict[int, torch.Tensor] = {}  # By the ID of the saved tensor, so that tied buffers remain tied.
     written: set[int] = set()
-    for name, saved in extras.get("buffers", {}).items():
+    for name, saved in extras["buffers"].items():
         path, _, attribute = name.rpartition(".")
         # If a layer is missing, `load_state_dict()` reports it.
         if (owner := submodules.get(path)) is None or (name in non_persistent and not transient):
@@ -101,17 +101,15 @@ def _can_hold(live: torch.Tensor, saved: torch.Tensor) -> bool:
 
 
 def load_flags(module: nn.Module, extras: dict[str, Any]) -> None:
-    """Restore the flags that :func:`read` returned. Checkpoints of older versions lack some of them."""
-    if "frozen" in extras:
-        frozen = set(extras["frozen"])
-        for name, parameter in module.named_parameters():
-            parameter.requires_grad_(name not in frozen)
-    if "evaluating" in extras:
-        evaluating = set(extras["evaluating"])
-        for name, submodule in module.named_modules():
-            submodule.training = name not in evaluating
-            if isinstance(submodule, DistributedDataParallel):
-                submodule.require_forward_param_sync = name not in extras["skips_buffer_broadcast"]
+    """Restore the flags that :func:`read` returned."""
+    frozen = set(extras["frozen"])
+    for name, parameter in module.named_parameters():
+        parameter.requires_grad_(name not in frozen)
+    evaluating = set(extras["evaluating"])
+    for name, submodule in module.named_modules():
+        submodule.training = name not in evaluating
+        if isinstance(submodule, DistributedDataParallel):
+            submodule.require_forward_param_sync = name not in extras["skips_buffer_broadcast"]
 
 
 def _bucket_views(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
@@ -134,7 +132,7 @@ def clear_gradients(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
 
 def load_gradients(module: nn.Module, extras: dict[str, Any], views: Mapping[torch.Tensor, torch.Tensor]) -> None:
     """Restore the gradients that :func:`read` returned. ``views`` is the result of :func:`clear_gradients`."""
-    in_buckets = set(extras.get("in_buckets", ()))
+    in_buckets = set(extras["in_buckets"])
     for name, parameter in module.named_parameters():
         grad = extras["grad"].get(name)
         parameter.grad = None  # Another item may have restored the gradient of a shared parameter.

@@ -15,7 +15,6 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
-from reknit.checkpoint.formats import old_skeletons
 from reknit.checkpoint.formats.non_tensor_codec import (
     Encoder,
     decode,
@@ -168,8 +167,6 @@ class Restorer:
             to_saved_device=lambda tensor: tensor.to(saved_devices.get(id(tensor), tensor.device)),
         )
         state = self._decode_weights(coded_state)
-        if old_skeletons.BY_LOCATION in extras:
-            state = old_skeletons.prepare_module(module, state, extras)
         _load_weights(module, state)
         module_extras.load_flags(module, extras)
         return extras

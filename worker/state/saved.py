@@ -74,7 +74,7 @@ class SavedState:
         self._shards: dict[str, dict[object, StoredTensor]] = collections.defaultdict(dict)
         self._is_replicated = not self.resized or len({part.replicated_digest for part in source.parts}) == 1
         is_sharded = any(stored.sharded_like for stored in self.description.tensors)
-        if self.resized and (is_sharded or self.description.replicated_digest):
+        if self.resized and is_sharded:
             self._collect_shards()
         # A loader's worker processes would otherwise keep the tensors in memory after this rank has freed them.
         close = weakref.WeakMethod(self.close)
@@ -83,7 +83,6 @@ class SavedState:
     def _collect_shards(self) -> None:
         for rank in range(self.world_size):
             description = read_description(self._source, rank)
-            self._is_replicated &= description.replicated_digest == self.description.replicated_digest
             parameters = {description.tensors[index].path for index in description.parameters}
             for stored in (stored for stored in description.tensors if stored.sharded_like):
                 other = self._shards[stored.path].setdefault((stored.global_offset, stored.shape), stored)
@@ -184,7 +183,7 @@ def read_description(source: Source, rank: int) -> Description:
         source,
         f"the metadata of rank {rank}",
         functools.partial(source.read, rank, part.description_offset, size),
-        lambda data: part.description_digest in (0, xxhash.xxh3_64_intdigest(data.data)),
+        lambda data: part.description_digest == xxhash.xxh3_64_intdigest(data.data),
     )
     description: Description = msgpack_codec.decode(data.data, Description)
     return description

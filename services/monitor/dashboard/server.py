@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
@@ -18,6 +19,7 @@ from starlette.routing import Route
 from reknit.config.address import join
 from reknit.config.address_family import family_of, loopback
 from reknit.config.home import write_private
+from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.config.settings import MonitorSettings
 from reknit.config.value_types import Port, convert
 from reknit.runtime import log
@@ -98,27 +100,28 @@ async def serving(
 
 async def _serve(server: _Server, settings: MonitorSettings, on_listening: Callable[[str, int], None]) -> None:
     last_error = ""
+    port_file = os.environ.get(MONITOR_PORT_FILE, "")
     host = settings.monitor_host or loopback()
     while True:
         try:
-            listener = _listen_on_previous_port(host, settings) or listen(host, settings.monitor_port)
+            listener = _listen_on_previous_port(host, settings, port_file) or listen(host, settings.monitor_port)
             break
         except UsageError as error:
             if str(error) != last_error:
                 last_error = str(error)
                 _log.error("failed to start the dashboard; will retry", reason=last_error, hint=error.hint)
-                _write_port_file(settings.monitor_port_file, f"{last_error}; {error.hint}")
+                _write_port_file(port_file, f"{last_error}; {error.hint}")
             await asyncio.sleep(BIND_AGAIN)
     port = listener.getsockname()[1]
     address = f"http://{join(host, port)}"
     on_listening(address, port)
-    _write_port_file(settings.monitor_port_file, str(port))
+    _write_port_file(port_file, str(port))
     await server.serve(sockets=[listener])
 
 
-def _listen_on_previous_port(host: str, settings: MonitorSettings) -> socket.socket | None:
+def _listen_on_previous_port(host: str, settings: MonitorSettings, port_file: str) -> socket.socket | None:
     """Try to reuse the previous monitor's port if no port is configured, so that open dashboards can reconnect."""
-    file = Path(settings.monitor_port_file)
+    file = Path(port_file)
     if settings.monitor_port or not file.is_file():
         return None
     try:

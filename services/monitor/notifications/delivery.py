@@ -24,6 +24,7 @@ from .notification import SEVERITIES, Notification
 
 
 MAX_QUEUED = 1000
+GROUP_SECONDS = 5.0  # Seconds for which alerts are collected into one notification.
 _FLUSH_TIMEOUT = 2.0  # Seconds allowed for delivering queued notifications at shutdown.
 _log = log.get("notifications")
 stamina.instrumentation.set_on_retry_hooks(
@@ -175,7 +176,8 @@ def _command_delivery(command: str) -> Callable[[Sequence[Notification]], Awaita
 
 def recipients(settings: MonitorSettings) -> list[Sender]:
     """Return the senders for the configured alert webhook and alert command."""
-    url, command, wait = settings.alert_webhook, settings.alert_command, settings.alert_group
+    url = settings.alert_webhook
+    command = settings.alert_command
     name = format_for(url) if settings.alert_format == "auto" else settings.alert_format
     severities = SEVERITIES[SEVERITIES.index(settings.alert_severity) :]
     found = []
@@ -185,13 +187,13 @@ def recipients(settings: MonitorSettings) -> list[Sender]:
             Sender(
                 "webhook",
                 _webhook_delivery(url, format_),
-                wait=(wait if format_.waits else 0.0) if format_.batched else None,
+                wait=(GROUP_SECONDS if format_.waits else 0.0) if format_.batched else None,
                 severities=severities,
                 renewed=format_.renewed,
             )
         )
     if command:
-        found.append(Sender("command", _command_delivery(command), wait=wait, severities=severities))
+        found.append(Sender("command", _command_delivery(command), wait=GROUP_SECONDS, severities=severities))
     return found
 
 

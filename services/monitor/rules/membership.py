@@ -41,13 +41,6 @@ def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
             )
 
 
-def _check_syncing(view: View, _now: float) -> Iterable[Finding]:
-    """Report joining workers that are still receiving the training state."""
-    for name, worker in view.status.workers.items():
-        if worker.state == "syncing":
-            yield Finding(AlertType.WORKER_SYNCING, name, f"{name} joined and is syncing the training state")
-
-
 def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:
     """Report joining workers that do not catch up in time. Training continues without them."""
     for name, worker in view.status.workers.items():
@@ -58,18 +51,6 @@ def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:
                 "check the worker's log; it must receive the state and apply updates faster than training produces them"
             )
             yield Finding(AlertType.SYNC_STALLED, name, reason, hint, hold=SYNC_SECONDS)
-
-
-def _check_membership_change(view: View, _now: float) -> Iterable[Finding]:
-    """Report that the job is recovering from a membership change in which no worker joined or was lost.
-
-    Joining and lost workers have their own alerts.
-    """
-    if _is_recovering(view):
-        world = view.status.world
-        assert world is not None
-        if not world.added and view.status.lost.keys().isdisjoint(world.removed):
-            yield Finding(AlertType.JOB_RECOVERING, view.job, f"generation {world.generation}: {world.reason}")
 
 
 def _recovery_stalled(view: View, _now: float) -> Iterable[Finding]:
@@ -159,9 +140,7 @@ def _check_flapping(view: View, now: float) -> Iterable[Finding]:
 
 RULES = (
     Rule((AlertType.WORKER_LOST, AlertType.WORKER_PARTITIONED), _check_lost_workers),
-    Rule((AlertType.WORKER_SYNCING,), _check_syncing, clears_at_end=True),
     Rule((AlertType.SYNC_STALLED,), _sync_stalled, clears_at_end=True),
-    Rule((AlertType.JOB_RECOVERING,), _check_membership_change),
     Rule((AlertType.RECOVERY_STALLED,), _recovery_stalled),
     Rule((AlertType.INSUFFICIENT_WORKERS, AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE), _check_paused),
     Rule((AlertType.NODE_QUARANTINED,), _check_quarantined, clears_at_end=True),

@@ -19,37 +19,25 @@ class Remediation(TypedDict):
     target: str
 
 
-def replace(view: View, worker: str, fallback: str = "") -> Remediation:
-    """Return the alert fields that propose replacing a worker.
-
-    If automatic remediation is disabled, no action is proposed and the suggestion `fallback` is shown instead.
-    """
-    mode = mode_of(view)
-    if mode == "observe":
-        return Remediation(suggestion=fallback, remedy="", target="")
-    suggestion = "the worker will be replaced automatically" if mode == "act" else f"reknit drain {worker} --replace"
+def replace(view: View, worker: str) -> Remediation:
+    """Return the alert fields that propose replacing a worker."""
+    suggestion = (
+        "the worker will be replaced automatically" if _is_automatic(view) else f"reknit drain {worker} --replace"
+    )
     return Remediation(suggestion=suggestion, remedy="replace", target=worker)
 
 
 def drain(view: View, node: str, fallback: str = "") -> Remediation:
-    """Return the alert fields that propose draining a node.
-
-    If the job requires the node or automatic remediation is disabled, no action is proposed and the suggestion
-    `fallback` is shown instead.
-    """
-    mode = mode_of(view)
-    if mode == "observe" or not can_remove_node(view, node):
+    """Return the alert fields that propose draining a node, or the suggestion `fallback` if the job needs the node."""
+    if view.status.spec is None or not can_remove_node(view, node):
         return Remediation(suggestion=fallback, remedy="", target="")
-    suggestion = f"{node} will be drained automatically" if mode == "act" else f"reknit drain {node}"
+    suggestion = f"{node} will be drained automatically" if _is_automatic(view) else f"reknit drain {node}"
     return Remediation(suggestion=suggestion, remedy="drain", target=node)
 
 
-def mode_of(view: View) -> str:
-    """Return the job's `--predict-failures` mode."""
+def _is_automatic(view: View) -> bool:
     spec = view.status.spec
-    if spec is None:
-        return "observe"
-    return spec.predict_failures
+    return spec is not None and spec.predict_failures == "act"
 
 
 def can_remove_node(view: View, node: str) -> bool:

@@ -50,7 +50,7 @@ def _on_node(view: View, node: str, trends: Mapping[str, Trend]) -> Iterable[Fin
             f"the memory use of {fastest} on {node} is growing by {rate:.0f} MiB per minute; the node's {free} "
             f"MiB of free memory will run out in about {remaining}"
         )
-        action = remediation.replace(view, fastest, "check for a memory leak, such as tensors kept across steps")
+        action = remediation.replace(view, fastest)
         yield Finding(AlertType.MEMORY_GROWTH, fastest, reason, **action, hold=min(HOLD, left / 10), release=RELEASE)
 
 

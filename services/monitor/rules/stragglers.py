@@ -155,7 +155,7 @@ def _check_worsening_stragglers(view: View, _now: float) -> Iterable[Finding]:
         first_time = (
             known.node not in view.signals.replaced
         )  # If a replacement also slowed down, the machine is at fault.
-        action = remediation.replace(view, worker, hint) if first_time else remediation.drain(view, known.node, hint)
+        action = remediation.replace(view, worker) if first_time else remediation.drain(view, known.node, hint)
         yield Finding(AlertType.STRAGGLER_WORSENING, worker, reason, **action, hold=HOLD, release=WORSENING_RELEASE)
 
 

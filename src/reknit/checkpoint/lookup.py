@@ -129,8 +129,7 @@ def _locate_job(directory: Path) -> JobLocation:
     The directory can be a job's state directory, a job's checkpoint directory, or the value of `--checkpoint-dir`.
     """
     known = JobDirectory(directory)
-    # Earlier versions of reknit also stored a run.json next to a job's checkpoints.
-    if known.run_file.is_file() and not _holds_checkpoints(directory):
+    if known.run_file.is_file():
         inside = directory / "checkpoints"
         copied = (
             Path(known.checkpoint_dir()) != inside

@@ -24,12 +24,12 @@ import xxhash
 
 from reknit.events import Part, Terms
 from reknit.runtime.atomic_file import DurableFile
-from reknit.runtime.errors import MALFORMED, CheckpointError
+from reknit.runtime.errors import MALFORMED, CheckpointError, UnsupportedFormat
 from reknit.sampling.sample_order import known_schedule
 
 from .storage import StoragePath, exists, find_unlisted, is_outage
 
-FORMAT = 1
+FORMAT = 2  # Increase this whenever the code can no longer read existing checkpoints.
 MANIFEST = "manifest.json"
 PIN = "pinned"
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
@@ -78,7 +78,7 @@ class Manifest(Part, frozen=True):
     parts: str = ""
     """Restart mode: where each rank's data is, as JSON. A rank then need not read the index, which is large."""
     after_failure: bool = False  # True if a failing job wrote it from its last snapshot, which may hold the cause.
-    format: int = FORMAT  # Version of the manifest format.
+    format: int = FORMAT  # Version of the checkpoint format.
 
     @property
     def directory(self) -> str:
@@ -152,6 +152,12 @@ def draft_manifest(
         parts=parts,
         after_failure=after_failure,
     )
+
+
+class _Version(msgspec.Struct):
+    """The only field that the manifests of all formats have in common."""
+
+    format: int
 
 
 class _Envelope(msgspec.Struct):
@@ -287,20 +293,18 @@ def decode_manifest(data: bytes) -> Manifest:
     """Parse the contents of a `manifest.json`.
 
     Raises:
-        CheckpointError: If the manifest is damaged, has an unknown format, or lists files outside its directory.
+        CheckpointError: If the manifest is damaged or lists files outside its directory.
+        UnsupportedFormat: If the manifest has another format.
     """
     try:
         envelope = msgspec.json.decode(data, type=_Envelope)
         body = bytes(envelope.manifest)
         if xxhash.xxh3_128_hexdigest(body) != envelope.hash:
             raise CheckpointError(f"{MANIFEST} is damaged: its hash does not match its contents")
+        _check_format(msgspec.json.decode(body, type=_Version).format)
         manifest = msgspec.json.decode(body, type=Manifest)
     except MALFORMED as error:
         raise CheckpointError(f"{MANIFEST} is truncated or damaged ({error})") from error
-    if manifest.format != FORMAT:
-        raise CheckpointError(
-            f"{MANIFEST} has format {manifest.format}, but this version of reknit supports only format {FORMAT}"
-        )
     numbers = [chunk.number for chunk in manifest.chunks]
     if manifest.index.number != INDEX_NUMBER or not numbers or numbers != list(range(len(numbers))):
         raise CheckpointError(f"{MANIFEST} does not list the index and each chunk exactly once")
@@ -308,6 +312,18 @@ def decode_manifest(data: bytes) -> Manifest:
         if not is_checkpoint_file(stored.file):
             raise CheckpointError(f"{MANIFEST} lists {stored.file!r}, which is not a valid checkpoint file name")
     return manifest
+
+
+def _check_format(found: int) -> None:
+    message = f"the checkpoint has format {found}, but this version of reknit reads only format {FORMAT}"
+    if found > FORMAT:
+        raise UnsupportedFormat(message, hint="upgrade reknit")
+    if found < FORMAT:
+        raise UnsupportedFormat(
+            message,
+            hint="use another --job or --checkpoint-dir. To keep the weights, run `reknit checkpoints export` with the "
+            "version of reknit that wrote them, and pass the result to --init-from",
+        )
 
 
 def write_manifest(path: Path, manifest: Manifest) -> None:
@@ -324,6 +340,8 @@ def read_manifest(path: StoragePath) -> Manifest:
         raise CheckpointError(f"{path.name}: failed to read {MANIFEST} ({error.strerror})") from error
     except CheckpointError as error:
         raise CheckpointError(f"invalid checkpoint {path.name}: {error}") from error
+    except UnsupportedFormat as error:
+        raise UnsupportedFormat(f"failed to read {path}: {error}", hint=error.hint) from error
     if manifest.directory != path.name:
         raise CheckpointError(f"{path.name}: its manifest belongs to {manifest.directory}")
     return manifest
@@ -337,6 +355,7 @@ def list_manifests(checkpoint_dir: StoragePath, job: str, *, optional: Container
 
     Raises:
         CheckpointError: If the directory cannot be read. An outage never makes a checkpoint appear missing or damaged.
+        UnsupportedFormat: If a checkpoint has another format. A run must not start as if it did not exist.
     """
     directory = checkpoint_dir / job
     try:

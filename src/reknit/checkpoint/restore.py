@@ -28,7 +28,7 @@ class Restored:
     manifest: Manifest
     layout: Layout  # The location of each tensor in `memory`.
     memory: memoryview  # The flat state buffer of `layout.total` bytes.
-    script: bytes = b""  # The position in a stream. Earlier versions also stored untracked variables here.
+    script: bytes = b""  # The position in a stream.
 
 
 def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | None = None) -> Restored:

@@ -1,8 +1,7 @@
 """Reads and writes the records of a job's runs, ``<checkpoint_dir>/<job>/run-records/00000001.json`` and so on.
 
 The record with the highest number describes the latest run. Each run creates its own file, so a write that is delayed
-for any length of time cannot replace the record of a later run. The single `run.json` that earlier versions of reknit
-wrote counts as record 0.
+for any length of time cannot replace the record of a later run.
 
 A record also names the event log that controls the run. If a node with an empty broker replaces one that is only cut
 off from the network, the run has two event logs for a while. The newer record then fences the older log.
@@ -154,7 +153,7 @@ def _job_directory(spec: JobSubmitted, job: str) -> StoragePath:
 
 
 def _path(directory: StoragePath, number: int) -> StoragePath:
-    return directory / _DIRECTORY / f"{number:08d}.json" if number else directory / "run.json"
+    return directory / _DIRECTORY / f"{number:08d}.json"
 
 
 def _latest_number(directory: StoragePath) -> int:

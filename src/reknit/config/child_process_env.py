@@ -156,7 +156,7 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     threads: int = 0
     """Intra-op threads per worker. 0 uses OMP_NUM_THREADS, or 1 if that is unset."""
     identity: str = ""  # The scheduler's ID for the run.
-    gossip: str = "off"  # Timing preset for the gossip protocol: `train`, `fast` or `off`.
+    gossip: str = "off"  # `train` enables the gossip protocol, and `off` disables it.
     preload: bool = True  # Restart ranks from a process that has the script's imports loaded.
     preload_packages: str = ""  # Comma-separated names that replace the recorded imports.
     ranks: RankOptions = RankOptions()

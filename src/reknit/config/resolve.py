@@ -23,7 +23,12 @@ _Given = dict[str, tuple[Any, str]]  # The unconverted value and its source, by 
 FILE = "reknit.toml"
 PYPROJECT = "pyproject.toml"
 
+MONITOR_PORT_FILE = "REKNIT_MONITOR_PORT_FILE"  # The file to which the monitor writes the dashboard's port.
+MEMORY_LIMIT = "REKNIT_MEMORY_LIMIT"  # Replaces the memory limit of the machine or cgroup in tests, in MiB.
+
 INTERNAL_ENV = (
+    MONITOR_PORT_FILE,
+    MEMORY_LIMIT,
     "REKNIT_ENDPOINT",
     "REKNIT_AGENT",
     "REKNIT_WORKER",

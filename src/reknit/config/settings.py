@@ -26,7 +26,6 @@ from reknit.events import Mode
 
 from .value_types import (
     ONE_NODE,
-    AtMostAnHour,
     Directory,
     HostSource,
     HttpUrl,
@@ -226,10 +225,10 @@ class JobSettings:
     )
     transport: Literal["tcp", "nccl", "gloo"] = _setting(
         "tcp",
-        "Transport for the gradient all-reduce: `tcp` uses reknit's own connections, `nccl` sends from "
-        "GPU to GPU, and `gloo` runs the code of `nccl` on CPUs. All of them sum the gradients in the same order.",
+        "Transport for the gradient all-reduce: `tcp` uses reknit's own connections, and `nccl` sends from "
+        "GPU to GPU. Both sum the gradients in the same order.",
         modes=RING,
-        metavar="tcp|nccl|gloo",
+        metavar="tcp|nccl",  # Tests use `gloo`, which runs the code of `nccl` on CPUs.
     )
     reduction: Literal["auto", "ring", "servers"] = _setting(
         "auto",
@@ -248,23 +247,26 @@ class JobSettings:
         metavar="fp32|bf16",
     )
     allow_chaos: bool = _setting(
-        False, "Allow `reknit debug chaos` to inject faults into the workers.", modes=RING, also=("REKNIT_CHAOS",)
+        False,
+        "Allow `reknit debug chaos` to inject faults into the workers.",
+        modes=RING,
+        also=("REKNIT_CHAOS",),
+        hidden=True,
     )
-    gossip: Literal["train", "fast", "off"] = _setting(
+    gossip: Literal["train", "off"] = _setting(
         "train",
-        "Timing preset for the gossip protocol that detects node failures over UDP. `train` detects an "
-        "unresponsive node after 1.5 s, `fast` after 0.8 s, and `off` disables gossip. In restart mode, gossip "
-        "only raises alerts.",
+        "The gossip protocol that detects node failures over UDP. `train` detects an unresponsive node after 1.5 s, "
+        "and `off` disables gossip. In restart mode, gossip only raises alerts.",
         modes=BOTH,
-        metavar="train|fast|off",
+        metavar="train|off",
     )
-    predict_failures: Literal["observe", "suggest", "act"] = _setting(
+    predict_failures: Literal["suggest", "act"] = _setting(
         "suggest",
-        "Response to a predicted failure of a worker or node. `observe` raises an alert, `suggest` also "
-        "recommends a fix, such as replacing the worker, and `act` applies that fix (ring mode only).",
+        "Response to a predicted failure of a worker or node. `suggest` raises an alert that recommends a fix, such "
+        "as replacing the worker, and `act` applies that fix (ring mode only).",
         modes=BOTH,
         value_modes={"act": RING},
-        metavar="observe|suggest|act",
+        metavar="suggest|act",
     )
     autoscale: ScalingGoal = _setting(
         "",
@@ -314,21 +316,12 @@ class NodeSettings:
         modes=BOTH,
         metavar="script:…|file:…",
     )
-    discover_every: PositiveFloat = _setting(2.0, "Seconds between reads of the host list of --discover.", modes=BOTH)
     log_size: NonNegativeInt = _setting(
         100,
         "Size in MiB at which a worker's log file is rotated. The previous file is kept with the suffix `.1`. 0 "
         "disables rotation.",
         modes=BOTH,
         metavar="MIB",
-    )
-    memory: NonNegativeInt = _setting(
-        0,
-        "Total memory limit of this node's workers in MiB, used for failure prediction. 0 uses the limit of the "
-        "machine or cgroup.",
-        modes=BOTH,
-        metavar="MIB",
-        hidden=True,
     )
     preload: bool = _setting(
         True,
@@ -355,7 +348,7 @@ class NodeSettings:
     trust_network: bool = _setting(
         False,
         "In a secured cluster, allow features that use PyTorch's unauthenticated connections: restart mode "
-        "across hosts, and --transport nccl or gloo. reknit's own connections stay authenticated and encrypted.",
+        "across hosts, and --transport nccl. reknit's own connections stay authenticated and encrypted.",
         modes=BOTH,
     )
     reduction_servers: NonNegativeInt = _setting(
@@ -568,9 +561,6 @@ class MonitorSettings:
         "Minimum severity of the alerts that are sent to the alert webhook or command: info, warning or critical.",
         modes=BOTH,
     )
-    alert_group: AtMostAnHour = _exported(
-        5.0, "Seconds for which alerts are collected into one notification.", modes=BOTH
-    )
     provider: str = _exported(
         "",
         "Backend that starts and stops nodes for --autoscale: local, slurm:SCRIPT, kubernetes:job/NAME, "
@@ -590,9 +580,6 @@ class MonitorSettings:
         modes=BOTH,
     )
     monitor_port: Port = _exported(0, "Port of the dashboard and the metrics. 0 selects a free port.", modes=BOTH)
-    monitor_port_file: str = _exported(
-        "", "File to which `reknit service monitor` writes the dashboard's port.", modes=BOTH
-    )
     monitor_token_file: str = _exported(
         "",
         "File in which `reknit service monitor` stores the dashboard's access token. Default: monitor.token in the "

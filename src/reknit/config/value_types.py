@@ -159,7 +159,6 @@ OptionalIndex = Annotated[int, _integer(-1)]  # -1 means that the value is not s
 Port = Annotated[int, _integer(0, 65535)]
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
 PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
-AtMostAnHour = Annotated[float, Meta(ge=0, le=3600, description="a number of seconds from 0 to 3600")]
 Overhead = Annotated[float, Meta(ge=0, le=0.5, description="a fraction of at most 50%, such as 1%"), _percentage]
 Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or 1d"), _duration]
 

@@ -33,7 +33,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     checkpoint_overhead: float = 0.0  # Fraction of training time that checkpoints may cost. 0 disables this policy.
     checkpoint_keep: int = 3  # Number of recent checkpoints to retain.
     keep_best: str = ""  # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
-    mode: Mode | Literal["undecided"] = "ring"  # Only version 0.2 wrote `undecided`. See `training_mode`.
+    mode: Mode = "ring"  # Whether the run uses restart mode or ring mode.
     max_restarts: int = 100  # Maximum number of worker restarts after failures, across the whole job.
     stop_on_repeat: bool = True
     """Fail the run if a failure persists. Restart mode then counts only failures without progress in between."""
@@ -65,20 +65,15 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     nondeterministic kernels, `strict` also admits a worker that differs only in its hardware.
     """
     chaos: bool = False  # Whether workers act on `job.chaos` fault injection requests.
-    gossip: Literal["train", "fast", "off"] = "off"
-    """Timing preset for the gossip protocol between agents. It is `off` for single-node jobs."""
-    predict_failures: Literal["observe", "suggest", "act"] = "suggest"  # The response to a predicted failure.
+    gossip: Literal["train", "off"] = "off"
+    """Whether the agents run the gossip protocol. It is `off` for single-node jobs."""
+    predict_failures: Literal["suggest", "act"] = "suggest"  # The response to a predicted failure.
     autoscale: str = ""  # The autoscaling goal in the syntax of `--autoscale`, or empty if autoscaling is off.
 
     @property
     def ring_stuck_after(self) -> float:
         """The timeout in seconds for an unresponsive worker in ring mode: ``stuck_after``, or 120 if that is 0."""
         return self.stuck_after or 120.0
-
-    @property
-    def training_mode(self) -> Mode:
-        """The mode of the run. A run that version 0.2 submitted without ``--ring`` counts as restart mode."""
-        return "ring" if self.mode == "ring" else "restart"
 
 
 class ImportsRecorded(Event, frozen=True, tag="job.imports"):

@@ -56,9 +56,3 @@ class Preset:
 LARGE = 1000  # Number of nodes above which more observers are used.
 
 TRAIN = Preset()  # The default, which detects an unreachable host in 1 to 1.5 s.
-FAST = Preset(name="fast", interval=0.25, silence=0.8, probe=0.25, timeout=0.1)
-"""Gossip parameters for networks without packet loss, which detect a failure in 0.55 to 0.8 s.
-
-They send twice as many packets as the default.
-"""
-PRESETS: dict[str, Preset] = {p.name: p for p in (TRAIN, FAST)}

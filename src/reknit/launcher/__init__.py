@@ -9,7 +9,7 @@
    for preemption notices and changes of the host list.
 5. `observer` and `progress` display the run, and `outcome` summarizes it.
 
-Other commands use `shared_control_plane` (`up` and `down`), `doctor`, `dashboard` and
-`trace_files` (`debug trace`). Commands that inspect or change a job reach it through `job_reader`.
+Other commands use `shared_control_plane` (`up` and `down`), `doctor` and `dashboard`.
+Commands that inspect or change a job reach it through `job_reader`.
 All terminal output goes through `output`. This package must not import torch.
 """

@@ -27,6 +27,7 @@ from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, JobDirectory, ProcessId
+from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.runtime import state_files
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.background_writer import BackgroundWriter
@@ -60,7 +61,6 @@ _RESTART_MODE_BROKER_PING_INTERVAL = 5
 """Seconds between the broker's pings. Only ring mode needs the disconnect of an unresponsive client as evidence."""
 _JOIN_TIMEOUT = 10.0  # Seconds to wait for a broker that another process runs.
 _TRACES = "REKNIT_TRACE_DIR"
-_PORT_FILE = "REKNIT_MONITOR_PORT_FILE"
 _TOKEN_FILE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a variable name
 
 Notify = Callable[[str, bool], None]  # Receives a message, and whether it is a warning.
@@ -235,7 +235,7 @@ class ControlPlane:
             env[JOB] = self.directory.name
         if name == "monitor":
             await asyncio.wrap_future(state_files.writer.call(self._remove_dashboard_files))
-            env[_PORT_FILE] = str(self._dashboard_port_file)
+            env[MONITOR_PORT_FILE] = str(self._dashboard_port_file)
             env[_TOKEN_FILE] = str(self._logs.path / TOKEN_FILE)
             env["REKNIT_HOME"] = str(self._logs.home)  # The monitor reads the workers' log files from there.
         kind, _, env[INSTANCE] = name.partition("-")

@@ -18,6 +18,7 @@ from urllib.parse import urlencode, urlsplit
 from reknit.config import child_process_env
 from reknit.config.address import join
 from reknit.config.address_family import loopback
+from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.config.settings import Settings
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.runtime.prctl import with_parent_death_signal
@@ -101,7 +102,7 @@ def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
     env = {
         child_process_env.ENDPOINT: child_process_env.to_env(reader.endpoint),
         "REKNIT_HOME": str(reader.directory.home),
-        "REKNIT_MONITOR_PORT_FILE": str(directory / "port"),
+        MONITOR_PORT_FILE: str(directory / "port"),
         "REKNIT_MONITOR_TOKEN_FILE": str(directory / "token"),
     }
     command = [sys.executable, "-P", "-m", "reknit.services.monitor.dashboard.standalone", reader.job]

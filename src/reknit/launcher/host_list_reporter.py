@@ -11,6 +11,8 @@ from reknit.events import HostsListed, ListedHost
 
 from .observer import Observer
 
+_POLL_INTERVAL = 2.0  # Seconds between reads of the host list.
+
 Notify = Callable[[str, bool], None]
 Known = Sequence[ListedHost]
 
@@ -22,10 +24,8 @@ class HostReader:
     event log has a different list. Nodes that see different lists therefore do not overwrite each other forever.
     """
 
-    def __init__(self, where: Source, *, every: float, notify: Notify) -> None:
-        """Initialize a reader that polls the host list in `where` at an interval of `every` seconds."""
+    def __init__(self, where: Source, *, notify: Notify) -> None:
         self._source = where
-        self._every = every
         self._notify = notify
 
     async def check(self) -> None:
@@ -51,7 +51,7 @@ class HostReader:
                 event = HostsListed(run=observer.spec.run, hosts=hosts, source=f"{self._source} on {observer.node}")
                 bus.post(observer.status.job, event)
             first = first and hosts is None
-            await asyncio.sleep(self._every)
+            await asyncio.sleep(_POLL_INTERVAL)
 
 
 def _same(hosts: Known, others: Known) -> bool:

@@ -152,17 +152,6 @@ def read_job(settings: Settings, what: Callable[[JobReader], Awaitable[T]]) -> T
     return asyncio.run(connect_and_call())
 
 
-def job_directory(settings: Settings) -> JobDirectory:
-    """Return the local directory of the selected job, asking the broker to resolve the job if necessary."""
-
-    async def get_directory(reader: JobReader) -> JobDirectory:
-        return reader.directory
-
-    if needs_broker_lookup(settings):
-        return read_job(settings, get_directory)
-    return local_job_directory(Home.at(settings.control.home), settings.job.job)
-
-
 def needs_broker_lookup(settings: Settings) -> bool:
     """Return True if the job and its checkpoint directory must be looked up on the broker instead of locally."""
     if not settings.control.nats:

@@ -157,12 +157,10 @@ class Launch:
             self._supervisor,
             self._notify,
             standby=plane_at.standby,
-            restart_mode_only=order.spec.training_mode != "ring",
+            restart_mode_only=order.spec.mode != "ring",
         )
         hosts = order.hosts
-        self._hosts = (
-            HostReader(hosts, every=order.here.discover_every, notify=self._notify) if hosts is not None else None
-        )
+        self._hosts = HostReader(hosts, notify=self._notify) if hosts is not None else None
         self._bus: Bus | None = None
         self._observer = Observer(order.job, screen, self._plane, order.here.grace)
         self._submitted = False
@@ -387,7 +385,7 @@ class Launch:
         connected_at = time.monotonic()
         while not end.done():
             is_starting = time.monotonic() - self._started < _STARTUP_SECONDS
-            if self._spec.training_mode == "ring" or is_starting or stopping.done() or not bus.connected:
+            if self._spec.mode == "ring" or is_starting or stopping.done() or not bus.connected:
                 # Wake up in phase with the heartbeats.
                 await asyncio.wait({end}, timeout=_POLL_INTERVAL - time.monotonic() % _POLL_INTERVAL)
             else:
@@ -403,7 +401,7 @@ class Launch:
                 self._supervisor.kill()
             if bus.connected:
                 connected_at = time.monotonic()
-            meeting = self._at.meeting if self._spec.training_mode != "ring" else None
+            meeting = self._at.meeting if self._spec.mode != "ring" else None
             if meeting is not None and time.monotonic() - connected_at > meeting.rendezvous.timeout:
                 self._give_up_on_broker(meeting.rendezvous.timeout)
             if self._fatal and not self._supervisor.stopping():

@@ -165,7 +165,7 @@ class Observer:
 
     async def subscribe_heartbeats(self, bus: Bus) -> None:
         """Subscribe to heartbeats. In a large job, subscribe only to this node's workers, to limit the message rate."""
-        if self.spec.training_mode != "ring":
+        if self.spec.mode != "ring":
             await self._subscribe_while_line_is_due(bus)
             return
         small = self.spec.max_nodes * self.spec.nproc_per_node <= _SMALL_JOB

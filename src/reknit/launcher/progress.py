@@ -37,7 +37,7 @@ MODE_LINES = {
     "ring": "ring mode: after a failure, the other workers finish the current step, and no step is lost",
 }
 
-_ADVICE = frozenset({"load-imbalance"})  # Informational alerts that are printed anyway.
+_ADVICE = frozenset({"straggler"})  # Alerts whose informational variants are printed too.
 
 
 def is_in_progress(status: Status) -> bool:

@@ -24,7 +24,7 @@ from reknit.config import child_process_env, labels, scaling_goal
 from reknit.config.child_process_env import AgentContext, Endpoint, RankOptions
 from reknit.config.home import Home, JobDirectory, read_secret, secret_check, write_private
 from reknit.config.host_discovery import Source, source_of
-from reknit.config.resolve import SECRET_ENV
+from reknit.config.resolve import MEMORY_LIMIT, SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
 from reknit.events import JobSubmitted
 from reknit.run.lifecycle import scheduler_run_id
@@ -314,7 +314,7 @@ def agent_program(
         **child_process_env.matching_fields(AgentContext, spec, here, without=converted),
         endpoint=endpoint.acting_as("agent", order.job, node),
         job=order.job,
-        mode=spec.training_mode,
+        mode=spec.mode,
         node=node,
         secret=order.secret,
         host=host,
@@ -327,7 +327,7 @@ def agent_program(
         labels=order.labels,
         log_dir=str(directory.logs),
         log_bytes=here.log_size << 20,
-        memory_bytes=here.memory << 20,
+        memory_bytes=int(os.environ.get(MEMORY_LIMIT, "0")) << 20,
         ranks=msgspec.structs.replace(order.ranks, console=console),
     )
     text = child_process_env.to_env(context)

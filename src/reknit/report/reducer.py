@@ -45,7 +45,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float, sou
 
 
 def _submitted(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
-    first_run, is_ring = spec.first_run or spec.run, spec.training_mode == "ring"
+    first_run, is_ring = spec.first_run or spec.run, spec.mode == "ring"
     if first_run != timeline.first_run:
         return Timeline((spec.run,), first_run, (Incident("start", at, at),), counts_steps=is_ring)
     left_at = timeline.ended or timeline.latest

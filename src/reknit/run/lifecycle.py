@@ -139,7 +139,7 @@ def read(run_state: RunState, event: Event, seq: int) -> RunState:
         case JobSubmitted():
             # Even an ignored submission advances the sequence that the next compare-and-set must expect.
             new = is_run_start(event, run_state.run, over=run_state.end is not None)
-            return RunState(event, seq, mode=event.training_mode) if new else dataclasses.replace(run_state, seq=seq)
+            return RunState(event, seq, mode=event.mode) if new else dataclasses.replace(run_state, seq=seq)
         case JobFinished() if is_run_end(event, run_state.run, over=run_state.end is not None):
             return dataclasses.replace(run_state, end=event)
         case AgentJoined() if run_state.spec is not None and event.run == run_state.spec.run:
@@ -277,7 +277,7 @@ def check_adoption(job: str, run_state: RunState, joining: JoiningNode) -> None:
     """
     assert run_state.spec is not None
     spec, submitted = run_state.spec, joining.spec
-    if spec.training_mode != submitted.training_mode or _base(spec.script) != _base(submitted.script):
+    if spec.mode != submitted.mode or _base(spec.script) != _base(submitted.script):
         raise _conflict_error(job, run_state, submitted, run_state.nodes or ("other nodes",))
 
 
@@ -327,8 +327,8 @@ def _check_capacity(job: str, spec: JobSubmitted, alive: Collection[str]) -> Non
 
 
 def _command_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
-    if existing.training_mode != submitted.training_mode:
-        return f"mode (--ring): {existing.training_mode} in the job, {submitted.training_mode} in this command"
+    if existing.mode != submitted.mode:
+        return f"mode (--ring): {existing.mode} in the job, {submitted.mode} in this command"
     return first_difference(existing, submitted)
 
 

@@ -28,7 +28,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     run: str
     script: str
-    args: tuple[str, ...] = ()  # Known only from the event log, or from a record of version 0.3 or earlier.
+    args: tuple[str, ...] = ()  # Known only from the event log.
     args_hash: str | None = None  # Replaces `args` in a stored record.
     slots: int = 0
     init_from: str = ""

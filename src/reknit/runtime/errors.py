@@ -129,6 +129,13 @@ class CheckpointError(ReknitError):
     """A checkpoint could not be written, failed verification, or does not exist."""
 
 
+class UnsupportedFormat(UsageError):
+    """A checkpoint is intact, but was written by a version of reknit with another format.
+
+    This is not a `CheckpointError`, so that the code which skips or deletes damaged checkpoints does not handle it.
+    """
+
+
 class StoreUnreachable(ReknitError):
     """The object store or file system that holds the checkpoints is unavailable or denied access."""
 

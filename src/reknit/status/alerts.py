@@ -72,24 +72,12 @@ class AlertType(enum.Enum):
         description="A running worker was evicted because a network partition separates it from the other workers.",
         action="Check the network between the hosts. The worker rejoins automatically.",
     )
-    WORKER_SYNCING = AlertDefinition(
-        name="worker-syncing",
-        severity="info",
-        description="A joining worker is receiving the training state.",
-        action="No action is needed.",
-    )
     SYNC_STALLED = AlertDefinition(
         name="worker-syncing",
         variant="stalled",
         severity="warning",
         description="A joining worker has not caught up within 120 seconds.",
         action="Check the worker's log and its network bandwidth.",
-    )
-    JOB_RECOVERING = AlertDefinition(
-        name="job-recovering",
-        severity="info",
-        description="The ring was rebuilt although no worker failed or joined, and it has not committed a step yet.",
-        action="No action is needed.",
     )
     RECOVERY_STALLED = AlertDefinition(
         name="job-recovering",
@@ -239,7 +227,8 @@ class AlertType(enum.Enum):
         action="Compare its data with another node's, check for untracked state, and test its hardware.",
     )
     REPEATED_DIVERGENCE = AlertDefinition(
-        name="repeated-divergence",
+        name="worker-diverged",
+        variant="repeated",
         severity="critical",
         description="Workers on the same node diverged twice in one run, which suggests faulty memory.",
         action="Drain the node and test its memory.",
@@ -290,7 +279,8 @@ class AlertType(enum.Enum):
         action="Read the rank's stack in the alert, and check its data loading and its device, or drain the node.",
     )
     LOAD_IMBALANCE = AlertDefinition(
-        name="load-imbalance",
+        name="straggler",
+        variant="imbalance",
         severity="info",
         description="Workers wait for each other for a quarter of the compute time, because a step has too few slots.",
         action="Use more slots with smaller micro-batches, or drain the slowest worker.",

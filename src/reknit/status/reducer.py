@@ -213,7 +213,7 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
         status.job,
         run=event.run,
         spec=event,
-        mode=event.training_mode,
+        mode=event.mode,
         changed=now,
         nodes={
             name: Node(

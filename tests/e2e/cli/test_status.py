@@ -32,7 +32,7 @@ def launchers(module_sandbox: Sandbox) -> dict[str, Command]:
     sandbox.script("s.py", GATED)
     write_hosts(sandbox, "a\nb:2\nc:4  # never joins\n")
     command = ("run", "--job", "j", "--nnodes", "1:2", "--label", "rack=r1")
-    discover = ("--discover", f"file:{sandbox.directory}/hosts", "--discover-every", "0.2")
+    discover = ("--discover", f"file:{sandbox.directory}/hosts")
     first = sandbox.start(*command, *discover, "--node", "a", "s.py")
     wait_for_scripts(first)
     second = sandbox.start(*command, "--node", "b", "s.py")

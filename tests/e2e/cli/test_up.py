@@ -59,7 +59,6 @@ def test_checkpoints_are_located_through_the_broker_from_another_machine(up: San
     broker = ("--nats", str(up.home / "up/endpoint.json"))
     listed = up.call("checkpoints", "ls", "--job", "one", *broker, "--json", env=elsewhere)
     assert [row["step"] for row in json.loads("\n".join(listed.out))] == [7]
-    assert "'unknown'" in up.call("debug", "trace", "--job", "unknown", *broker, env=elsewhere, code=2).shown
 
 
 def test_wrong_password_is_rejected_and_not_printed(up: Sandbox) -> None:

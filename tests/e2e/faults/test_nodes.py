@@ -18,7 +18,7 @@ from support.timeouts import TIMEOUT
 @pytest.fixture(scope="module")
 def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MultiHostJob]:
     """The first worker that registers is frozen at once, so the others must start without it."""
-    with multi_host_job(tmp_path_factory.mktemp("job"), "abc", "--last-call=10", "--gossip=fast") as job:
+    with multi_host_job(tmp_path_factory.mktemp("job"), "abc", "--last-call=10") as job:
         job.start()
         first = job.wait_for_event("worker.registered")
         send_signal(signal.SIGSTOP, first["pid"])
@@ -33,13 +33,13 @@ def test_job_starts_when_a_worker_freezes_after_it_registers(job: MultiHostJob) 
 
 def test_gossip_reports_a_lost_host(job: MultiHostJob) -> None:
     """On a busy machine other evidence can arrive first, so the test repeats the fault until gossip takes part."""
-    assert job.wait_for_event("job.submitted")["gossip"] == "fast"
+    assert job.wait_for_event("job.submitted")["gossip"] == "train"
     for node in itertools.islice(itertools.cycle(job.nodes), 9):
         worker = f"{node}-0"
         with job.recovers(evicted={worker}) as since:
             job.hosts.unplug(job.host(node))
             try:
-                record("host lost with --gossip fast", job.wait_for_recovery(since, job.workers - {worker}))
+                record("host lost with gossip", job.wait_for_recovery(since, job.workers - {worker}))
             finally:
                 job.hosts.plug(job.host(node))
         evidence = job.wait_for_event("world.changed", since, removed=[worker])["evidence"]

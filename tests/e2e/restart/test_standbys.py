@@ -186,10 +186,13 @@ def test_import_that_fails_in_a_standby_is_left_to_the_script(sandbox: Sandbox, 
 
 
 @pytest.mark.parametrize(
-    ("flag", "message"), [("--no-preload", ""), ("--memory=64", "standby processes are turned off")]
+    ("setting", "message"),
+    [({"REKNIT_PRELOAD": "0"}, ""), ({"REKNIT_MEMORY_LIMIT": "64"}, "standby processes are turned off")],
 )
-def test_standbys_can_be_off(sandbox: Sandbox, environment: dict[str, str], flag: str, message: str) -> None:
-    job = sandbox.start("run", flag, "train.py", env=environment)
+def test_standbys_can_be_off(
+    sandbox: Sandbox, environment: dict[str, str], setting: dict[str, str], message: str
+) -> None:
+    job = sandbox.start("run", "train.py", env=environment | setting)
     (first,) = ranks(sandbox, job, 0, 1)
     if message:
         job.until(message)

@@ -114,13 +114,6 @@ def test_loaders_with_workers_resume_exactly_without_loading_consumed_batches(sa
     assert len((sandbox.directory / "loaded-persistent-1").read_text().split()) <= 12 + 2 - 8
 
 
-def test_position_without_worker_states_resumes_by_loading(sandbox: Sandbox) -> None:
-    expected = result_line(run(sandbox, [sys.executable], "state_loader_workers", "").out)
-    actual = run(sandbox, [*REKNIT, "run"], "state_loader_workers", "", KILL_AT="11", OLD_POSITION="1", **WITH_TORCH)
-    assert result_line(actual.out) == expected, actual.shown
-    assert "loading and discarding" in actual.shown
-
-
 def test_undeclared_counter_and_inexact_loader_are_reported(sandbox: Sandbox) -> None:
     shown = run(sandbox, [*REKNIT, "run"], "state_undeclared", "", **WITH_TORCH).shown
     assert "in_order=False" in shown

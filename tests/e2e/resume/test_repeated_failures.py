@@ -19,7 +19,6 @@ def test_job_completes_when_it_makes_progress_between_two_aborts(sandbox: Sandbo
     job = run(sandbox, reknit_run(2, "--job", JOB), "two_aborts", "out", **WITH_TORCH)
     assert result_line(job.out) == "RESULT steps=120"
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 2
-    assert "only ring mode traces steps" in sandbox.call("debug", "trace", "--job", JOB).shown
 
 
 def test_job_fails_when_it_aborts_twice_at_the_same_step(sandbox: Sandbox) -> None:

@@ -123,14 +123,6 @@ def test_spans_identify_their_job_and_process(job: TracedJob) -> None:
     assert {s.resource["reknit.node"] for s in spans if s.service == "reknit-worker"} == {"n"}
 
 
-def test_debug_trace_shows_the_exported_steps(job: TracedJob) -> None:
-    shown = job.sandbox.json("debug", "trace", "--job", "t", "-n", "100000")
-    steps = {s.trace for s in job.collector.spans if s.name in ("step", "step.reduce")}
-    assert steps
-    assert {spans[0]["trace"] for spans in shown} == steps
-    assert "step.reduce" in job.sandbox.call("debug", "trace", "--job", "t").shown
-
-
 def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(sandbox: Sandbox) -> None:
     """Jaeger moves a span from another host into its parent's interval, which would distort the recovery."""
     sandbox.script("train.py", SCRIPT)

@@ -113,7 +113,7 @@ def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(sandbox: Sandb
         events.wait_for("worker.diverged", worker=worker, node="n")
         events.wait_for("worker.caught_up", caught_up + 1, worker=worker)
         events.wait_for("monitor.alert", alert="worker-diverged", subject=worker)
-    events.wait_for("monitor.alert", alert="repeated-divergence", severity="critical")
+    events.wait_for("monitor.alert", alert="worker-diverged", variant="repeated", severity="critical")
     assert events.of("ring.broken", diverged=True)
     assert not events.of("worker.failed")
 

@@ -135,20 +135,13 @@ async def test_run_is_fenced_only_by_a_checkpoint_of_a_run_that_resumes_it(job: 
     assert job.is_fenced("first", "old") == bool(resumes)
 
 
-async def test_record_of_an_earlier_version_is_used_until_a_new_run_starts(job: Job) -> None:
-    (storage_path(job.checkpoint_dir) / "job" / "run.json").write_bytes(b'{"run": "old", "script": "train.py"}')
-    assert job.record() == RunRecord.of(job.spec("old"))
-    await job.submit("new")
-    assert job.record() == RunRecord.of(job.spec("new"))
-
-
 async def test_record_hides_the_arguments_but_recognizes_them(job: Job) -> None:
     spec = msgspec.structs.replace(job.spec("run"), args=("--password", "hunter2", "\udcff"))
     await record_start(spec, "job", lambda: asyncio.sleep(0, "run"))
     stored = storage_path(job.checkpoint_dir) / "job" / "run-records" / "00000001.json"
     assert b"hunter2" not in stored.read_bytes()
 
-    for record in (job.record(), RunRecord.of(spec)):  # Earlier versions stored the second form.
+    for record in (job.record(), RunRecord.of(spec)):  # The event log provides the second form.
         assert run_to_resume("job", spec, record, {"run"}) == "run"
         for args in ((), ("--password", "other", "\udcff"), ("--passwordhunter2", "\udcff")):
             with pytest.raises(UsageError, match="script argument"):

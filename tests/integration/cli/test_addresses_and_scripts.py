@@ -9,7 +9,7 @@ import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import JobSubmitted
-from reknit.launcher import local_addresses, trace_files
+from reknit.launcher import local_addresses
 from reknit.launcher.broker_lookup import given
 from reknit.launcher.run_spec import count_node_workers, random_name
 from reknit.launcher.submission import size
@@ -118,42 +118,6 @@ def test_module_is_found_in_working_directory(tmp_path: Path, monkeypatch: pytes
         "train",
         "pack.train",
     )
-
-
-def span(
-    name: str, start: int, end: int, *, of: str = "t", parent: str = "", error: str = "", pid: int = 1
-) -> dict[str, object]:
-    return {
-        "name": name,
-        "service": "s",
-        "pid": pid,
-        "trace": of,
-        "span": name,
-        "parent": parent,
-        "start": start,
-        "end": end,
-        "status": "error" if error else "unset",
-        "reason": error,
-    }
-
-
-def test_step_traces_are_ordered_and_truncated_last_line_is_ignored(tmp_path: Path) -> None:
-    lines = [
-        span("step.reduce", 20_000_000, 21_000_000, of="u", error="the ring broke"),
-        span("other worker", 1_500_000, 3_000_000, parent="step", pid=2),
-        span("grandchild", 2_000_000, 2_600_000, parent="child"),
-        span("child", 2_000_000, 3_000_000, parent="step"),
-        span("step", 1_000_000, 9_000_000),
-        span("worker.died", 30_000_000, 31_000_000, of="v"),
-    ]
-    (tmp_path / "a.jsonl").write_text("\n".join(json.dumps(line) for line in lines) + '\n{"name": "to')
-    spans = trace_files.read_spans(tmp_path)
-    assert len(spans) == 6
-    older, newer = trace_files.latest_step_traces(spans, 3)
-    assert [s.name for s in older] == ["step", "child", "grandchild", "other worker"]
-    assert [s.reason for s in newer] == ["the ring broke"]
-    assert trace_files.latest_step_traces(spans, 1) == [newer]
-    assert trace_files.compute_depths(older) == {"step": 0, "child": 1, "grandchild": 2, "other worker": 1}
 
 
 @pytest.mark.parametrize(("nodes", "spares", "starts"), [(1, 0, 2), (1, 1, 3), (3, 1, 2)])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import subprocess
 import sys
 from pathlib import Path
@@ -14,9 +13,7 @@ from typer.testing import CliRunner, Result
 
 from reknit.cli.app import application
 from reknit.config.home import Home
-from reknit.events import WorkerStuck
 from reknit.launcher import doctor
-from reknit.runtime import msgpack_codec
 
 
 @pytest.fixture(autouse=True)
@@ -131,7 +128,6 @@ def test_module_is_found_without_importing_its_package(tmp_path: Path) -> None:
         ["alerts"],
         ["checkpoints", "ls"],
         ["ledger", "verify"],
-        ["debug", "trace"],
         ["scale", "3"],
         ["drain", "n"],
         ["stop"],
@@ -161,7 +157,6 @@ def test_scale_rejects_invalid_worker_count(number: str) -> None:
         (["scale", "3", "--jbo", "j"], "No such option: --jbo"),
         (["stop", "--wait", "x"], "'x' must be a number of at least 0"),
         (["down", "--within", "-1"], "'-1' must be a number of at least 0"),
-        (["debug", "trace", "--last", "0"], "'0' must be an integer from 1 to 2147483647"),
         (["debug", "chaos", "flip-bit", "-w", "a-0", "--bit", "y"], "'y' must be an integer from -1 to"),
         (["up", "--port", "x"], "port must be an integer from 0 to 65535, not 'x' (from flag --port)"),
     ],
@@ -175,11 +170,6 @@ def test_invalid_numbers_do_not_show_validator_messages(args: list[str], message
 @pytest.mark.parametrize("flags", ["--nodes --services", "--all --membership", "--history", "--nodes --follow"])
 def test_status_rejects_conflicting_options(flags: str) -> None:
     assert flags.rsplit(maxsplit=1)[-1] in rejected("status", *flags.split())
-
-
-@pytest.mark.parametrize("command", ["world", "nodes", "registry", "trace", "decode", "chaos"])
-def test_moved_commands_have_no_aliases(command: str) -> None:
-    assert "No such command" in rejected(command)
 
 
 def test_loading_all_commands_does_not_import_torch() -> None:
@@ -274,32 +264,6 @@ def test_invalid_config_file_is_rejected(tmp_path: Path) -> None:
     message = rejected("status")
     assert "'slot' is not a setting" in message
     assert "did you mean 'slots'?" in message
-
-
-@pytest.mark.parametrize(
-    ("message", "line"),
-    [
-        (msgpack_codec.encode(WorkerStuck(worker="ü", incarnation=1, node="n", state="T")), '"worker": "ü"'),
-        (
-            msgpack_codec.deflate(msgpack_codec.pack({"what": "x" * 9000, "nan": math.nan, "raw": b"\x00"})),
-            '"nan": "nan"',
-        ),
-        (b'{"name": "a reply"}\n', '{"name": "a reply"}'),
-        (b"xyz", "xyz"),
-        (b"", ""),
-    ],
-)
-def test_debug_decode_prints_message(message: bytes, line: str) -> None:
-    result = CliRunner().invoke(application("debug"), ["debug", "decode"], input=message)
-    assert result.exit_code == 0
-    assert line in result.stdout
-    assert result.stdout.count("\n") == 1
-
-
-def test_debug_decode_rejects_invalid_bytes() -> None:
-    result = CliRunner().invoke(application("debug"), ["debug", "decode"], input=b"\xc1\xff\x00")
-    assert result.exit_code == 1
-    assert "3 bytes, starting with c1 ff 00" in result.stderr
 
 
 @pytest.mark.slow

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from reknit.gossip.config import FAST
 from reknit.gossip.observers import aggregate_reports, observers
 from support import agents
+from support.membership.gossip_timing import FAST
 from support.runs.hosts import Hosts
 from support.runs.multi_host_job import network
 
@@ -39,7 +39,7 @@ class GossipCluster:
 
     def start(self, name: str, *seeds: str) -> None:
         host = self.hosts.add(name)
-        command = [sys.executable, "-m", "support.membership.gossip_node", name, host.address, FAST.name, *seeds]
+        command = [sys.executable, "-m", "support.membership.gossip_node", name, host.address, *seeds]
         process = subprocess.Popen(
             [*host.wrap, *command],
             stdin=subprocess.PIPE,

@@ -11,9 +11,10 @@ from collections.abc import Callable
 import pytest
 
 from reknit.config.address import split
-from reknit.gossip.config import FAST, TRAIN, Preset
+from reknit.gossip.config import TRAIN, Preset
 from reknit.gossip.observers import aggregate_reports, observers
 from reknit.worker.agent.gossip_transport import GossipTransport
+from support.membership.gossip_timing import FAST
 
 
 async def until(condition: Callable[[], bool], description: str) -> None:

@@ -192,6 +192,13 @@ async def test_invalid_webhook_url_exits_with_usage_error(
             await bus.request("monitor", "status", b"j", timeout=0.2)
 
 
+def grouping_for(seconds: float, directory: Path) -> dict[str, str]:
+    """Return the environment of a monitor that collects alerts for `seconds`."""
+    code = f"import {recipients.__module__} as delivery\ndelivery.GROUP_SECONDS = {seconds}\n"
+    (directory / "sitecustomize.py").write_text(code)
+    return {"PYTHONPATH": str(directory)}
+
+
 async def test_severe_alerts_are_grouped_for_slack_and_command(endpoint: Endpoint, tmp_path: Path) -> None:
     """Alerts raised at the end of the run are delivered even though the monitor exits right afterward."""
     output_file = tmp_path / "output"
@@ -199,7 +206,7 @@ async def test_severe_alerts_are_grouped_for_slack_and_command(endpoint: Endpoin
     env = {
         "REKNIT_ALERT_FORMAT": "slack",
         "REKNIT_ALERT_SEVERITY": "warning",
-        "REKNIT_ALERT_GROUP": "3600",
+        **grouping_for(3600, tmp_path),
         "REKNIT_ALERT_COMMAND": f"({script}) > {output_file}.new; mv {output_file}.new {output_file}",
     }
     async with WebhookReceiver() as receiver, joined(endpoint) as bus:
@@ -227,15 +234,18 @@ async def test_severe_alerts_are_grouped_for_slack_and_command(endpoint: Endpoin
 async def test_failed_command_is_retried(endpoint: Endpoint, tmp_path: Path) -> None:
     command = f"cd {tmp_path}; mkdir once && exit 3; touch done"
     async with joined(endpoint) as bus:
-        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_COMMAND=command, REKNIT_ALERT_GROUP="0") as monitor:
+        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_COMMAND=command, **grouping_for(0, tmp_path)) as monitor:
             await ready(bus, "monitor", monitor.pid)
             await submit_job(bus)
             await bus.publish("j", STUCK)
             await until((tmp_path / "done").exists, "the retry")
 
 
-async def test_undeliverable_notification_is_dropped_and_next_is_delivered(tmp_path: Path) -> None:
-    (sender,) = recipients(MonitorSettings(alert_command=f"touch {tmp_path}/notified", alert_group=0))
+async def test_undeliverable_notification_is_dropped_and_next_is_delivered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"{recipients.__module__}.GROUP_SECONDS", 0)
+    (sender,) = recipients(MonitorSettings(alert_command=f"touch {tmp_path}/notified"))
     with stamina.set_testing(True):  # Disable retries.
         async with sender.sending():
             sender.put(dataclasses.replace(LOST[0], alert=structs.replace(LOST[0].alert, reason="ValueError: \0")))
@@ -295,7 +305,7 @@ async def test_alertmanager_accepts_alerts_and_webhook_format_matches_its_own(
         with contextlib.ExitStack() as stack:
             url = await asyncio.to_thread(stack.enter_context, alertmanager(tmp_path, receiver.url))
             first = ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=f"{url}/api/v2/alerts")
-            format_ = {"REKNIT_ALERT_FORMAT": "alertmanager-webhook", "REKNIT_ALERT_GROUP": "0"}
+            format_ = {"REKNIT_ALERT_FORMAT": "alertmanager-webhook", **grouping_for(0, tmp_path)}
             second = ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=ours.url, **format_)
             for monitor in (first, second):
                 stack.enter_context(monitor)

@@ -205,7 +205,8 @@ async def test_port_in_use_is_logged_once_and_bound_when_free(
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
-        settings = MonitorSettings(monitor_port=port, monitor_port_file=str(port_file))
+        settings = MonitorSettings(monitor_port=port)
+        monkeypatch.setenv("REKNIT_MONITOR_PORT_FILE", str(port_file))
         async with server.serving(Starlette(), settings, lambda _address, port: bound_ports.append(port)):
             await until(lambda: next(attempts) > 20, "repeated bind attempts")
             assert len(errors) == 1

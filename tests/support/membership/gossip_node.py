@@ -1,4 +1,4 @@
-"""A standalone gossip node: `python -m support.membership.gossip_node NAME HOST PRESET [SEED…]`.
+"""A standalone gossip node: `python -m support.membership.gossip_node NAME HOST [SEED…]`.
 
 The process prints its address and its view as a JSON line whenever they change, and at least once per ping round. It
 exits when stdin is closed.
@@ -11,13 +11,13 @@ import json
 import sys
 
 from reknit.config.address import split
-from reknit.gossip.config import PRESETS
 from reknit.worker.agent.gossip_transport import GossipTransport
+from support.membership.gossip_timing import FAST
 
 
-async def main(name: str, host: str, preset: str, seeds: list[str]) -> None:
+async def main(name: str, host: str, seeds: list[str]) -> None:
     """Run the gossip protocol until stdin is closed."""
-    node = GossipTransport(name, PRESETS[preset], secret="s", changed=lambda _: None)
+    node = GossipTransport(name, FAST, secret="s", changed=lambda _: None)
     error = await node.open(host)
     if error:
         sys.exit(error)
@@ -46,4 +46,4 @@ async def main(name: str, host: str, preset: str, seeds: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1], sys.argv[2], sys.argv[3], sys.argv[4:]))
+    asyncio.run(main(sys.argv[1], sys.argv[2], sys.argv[3:]))

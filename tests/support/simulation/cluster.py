@@ -94,7 +94,7 @@ class Cluster:
             script="train.py",
             max_nodes=len(self.nodes),
             max_restarts=1 << 30,
-            gossip="fast" if self.preset.name == "fast" else "train",
+            gossip="train",
         )
         self.broker.append(spec, self.run_id, None)
         if storm:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.gossip.config import PRESETS
-
 from .cluster import Cluster
 from .invariants import Invariants
 
@@ -22,7 +20,6 @@ class MeasureConfig:
     crash: int = 1  # Number of nodes that lose power after WARM seconds.
     loss: float = 0.0  # Fraction of packets lost on every path.
     seed: int = 1  # Seed of all random generators.
-    preset: str = "train"  # Name of the gossip preset.
     starved: float = 0.0  # Fraction of nodes that process packets 0.5 to 2.5 s late.
     seconds: float = SECONDS  # Seconds to simulate after the crash.
 
@@ -46,7 +43,7 @@ class Measurements:
 
 def measure(config: MeasureConfig) -> Measurements:
     """Simulate a crash and return the detection latency and the gossip traffic."""
-    cluster = Cluster(nodes=config.nodes, seed=config.seed, preset=PRESETS[config.preset])
+    cluster = Cluster(nodes=config.nodes, seed=config.seed)
     invariants = Invariants(cluster)
     cluster.network.loss = config.loss
     cluster.start()

@@ -1,6 +1,6 @@
 """Simulation scenarios, which are parsed from text or generated from a seed, and `play`, which runs them.
 
-The text format has optional setting lines (`nodes 60`, `hubs 2`, `preset fast`, `storm`) and one line per fault.
+The text format has optional setting lines (`nodes 60`, `hubs 2`, `storm`) and one line per fault.
 `Scenario.parse` reads the format that `str` produces.
 """
 
@@ -10,7 +10,6 @@ import dataclasses
 import random
 from collections.abc import Callable
 
-from reknit.gossip.config import PRESETS
 from reknit.services.membership.decide import decide
 
 from .cluster import STORM, Cluster, stream
@@ -32,13 +31,12 @@ class Scenario:
 
     nodes: int  # Number of nodes, with one worker each.
     hubs: int = 1  # Number of membership service instances.
-    preset: str = "train"  # Name of the gossip preset.
     storm: bool = False  # Whether the nodes join over a few seconds instead of starting out connected.
     faults: tuple[Fault, ...] = ()  # Faults sorted by start time.
 
     def __str__(self) -> str:
         """Format the scenario as text that `parse` accepts."""
-        lines = [f"nodes {self.nodes}", f"hubs {self.hubs}", f"preset {self.preset}"]
+        lines = [f"nodes {self.nodes}", f"hubs {self.hubs}"]
         return "\n".join([*lines, *(["storm"] if self.storm else []), *map(str, self.faults)])
 
     @staticmethod
@@ -50,14 +48,13 @@ class Scenario:
             word, _, rest = line.partition(" ")
             if word == "at":
                 faults.append(parse(line))
-            elif word in ("nodes", "hubs", "preset", "storm"):
+            elif word in ("nodes", "hubs", "storm"):
                 found[word] = rest
             else:
                 raise ValueError(f"invalid scenario line {line!r}")
         return Scenario(
             nodes=int(found.get("nodes", "50")),
             hubs=int(found.get("hubs", "1")),
-            preset=found.get("preset", "train"),
             storm="storm" in found,
             faults=tuple(sorted(faults, key=lambda fault: fault.at)),
         )
@@ -83,7 +80,6 @@ def play(scenario: Scenario, seed: int, *, reducer: Reducer = decide) -> Outcome
         nodes=scenario.nodes,
         seed=seed,
         hubs=scenario.hubs,
-        preset=PRESETS[scenario.preset],
         reducer=reducer,
         reports_rtt=True,
     )

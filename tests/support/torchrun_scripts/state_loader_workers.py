@@ -1,7 +1,6 @@
 """Alternates between loaders with worker processes. The process dies once in each step of KILL_AT.
 
 An epoch has 12 steps on `persistent`, which end with `break`, 4 on `lazy`, 4 on `own`, and 4 inside a loop over `outer`.
-With OLD_POSITION=1, snapshots omit the states of the workers, as those of version 0.2.0 do.
 """
 import os, random, signal
 from pathlib import Path
@@ -36,15 +35,6 @@ def train_step(x):
     if str(len(state.losses)) in os.environ.get("KILL_AT", "").split(",") and not marker.exists():
         marker.touch()
         os.kill(os.getpid(), signal.SIGKILL)
-
-if os.environ.get("OLD_POSITION"):
-    from reknit.worker.state.loops.nested_loops import Loops
-
-    def locate(self, current=Loops._locate):
-        position, values = current(self)
-        return position, {name: values[name] for name in ("iterations", "siblings", "iterable")}
-
-    Loops._locate = locate
 
 for seed in (torch.manual_seed, random.seed, np.random.seed):
     seed(0)

@@ -9,7 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from reknit.checkpoint.delete import delete
 from reknit.checkpoint.manifest import (
+    FORMAT,
     MANIFEST,
     Manifest,
     StoredFile,
@@ -23,7 +25,7 @@ from reknit.checkpoint.manifest import (
     write_manifest,
 )
 from reknit.checkpoint.restore import latest_state, read_checkpoint
-from reknit.runtime.errors import CheckpointError
+from reknit.runtime.errors import CheckpointError, UnsupportedFormat
 from reknit.worker.ring.training.serialization import load
 from reknit.worker.ring.training.tracked import Tracked
 from support.checkpoints import JOB, Model, latest_verified, save
@@ -249,8 +251,19 @@ def test_invalid_manifest_contents_are_rejected(tmp_path: Path) -> None:
         decode_manifest(encode_manifest(msgspec.structs.replace(manifest, chunks=(bad,))))
     with pytest.raises(CheckpointError, match="each chunk exactly once"):
         decode_manifest(encode_manifest(msgspec.structs.replace(manifest, chunks=manifest.chunks[1:])))
-    with pytest.raises(CheckpointError, match="format 2"):
-        decode_manifest(encode_manifest(msgspec.structs.replace(manifest, format=2)))
+
+
+@pytest.mark.parametrize(("number", "hint"), [(FORMAT - 1, "--init-from"), (FORMAT + 1, "upgrade")])
+def test_checkpoint_of_another_format_is_neither_skipped_nor_deleted(tmp_path: Path, number: int, hint: str) -> None:
+    save(tmp_path, 10)
+    path = save(tmp_path, 20)
+    write_manifest(path, msgspec.structs.replace(read_manifest(path), format=number, chunks="another schema"))
+    files = set(path.iterdir())
+    for operation in (lambda: list_manifests(tmp_path, JOB), lambda: latest_state(tmp_path, JOB), lambda: delete(path)):
+        with pytest.raises(UnsupportedFormat, match=f"{path.name}.*format {number}") as raised:
+            operation()
+        assert hint in raised.value.hint
+    assert set(path.iterdir()) == files
 
 
 def test_written_checkpoint_verifies_and_manifest_is_json(tmp_path: Path) -> None:

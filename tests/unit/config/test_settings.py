@@ -157,7 +157,6 @@ def test_every_setting_is_documented_and_its_default_is_valid(tmp_path: Path) ->
     [
         ("alert_format", "slak"),
         ("alert_severity", "error"),
-        ("alert_group", "3601"),
         ("monitor_port", "x"),
         ("log_level", "loud"),
     ],
@@ -178,12 +177,10 @@ def test_secrets_appear_in_neither_errors_nor_repr(tmp_path: Path) -> None:
 
 def test_child_process_receives_the_exported_settings_of_the_file(tmp_path: Path) -> None:
     (tmp_path / "reknit.toml").write_text(
-        'alert_webhook = "http://x/"\nalert_group = 0\nprovider_jobs = ["a", "b"]\nmonitor_port = 8080\nsecret = "s"\n'
+        'alert_webhook = "http://x/"\nprovider_jobs = ["a", "b"]\nmonitor_port = 8080\nsecret = "s"\n'
     )
     found = resolve({}, {"REKNIT_MONITOR_PORT": "9090"}, tmp_path)
-    assert found.monitor == settings.MonitorSettings(
-        alert_webhook="http://x/", alert_group=0.0, provider_jobs="a,b", monitor_port=9090
-    )
+    assert found.monitor == settings.MonitorSettings(alert_webhook="http://x/", provider_jobs="a,b", monitor_port=9090)
     assert from_environment(settings.MonitorSettings, found.exported()) == found.monitor
     assert "REKNIT_SECRET" not in found.exported()
 

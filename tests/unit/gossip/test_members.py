@@ -9,9 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.gossip.broadcast_queue import BroadcastQueue
-from reknit.gossip.config import FAST, TRAIN
+from reknit.gossip.config import TRAIN
 from reknit.gossip.lifeguard import LocalHealth, suspect
 from reknit.gossip.members import MemberList, MemberUpdate, State, newer, with_state
+from support.membership.gossip_timing import FAST
 
 NAMES = ("a", "b", "c", "d")
 

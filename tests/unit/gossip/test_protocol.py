@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.gossip.config import FAST, TRAIN, LocalNode
+from reknit.gossip.config import TRAIN, LocalNode
 from reknit.gossip.members import MemberUpdate, State, with_state
 from reknit.gossip.messages import Packet, Ping
 from reknit.gossip.observers import aggregate_reports, observers
 from reknit.gossip.protocol import Gossip
 from support.membership.gossip_net import Net, address
+from support.membership.gossip_timing import FAST
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -23,7 +23,6 @@ def leak(job: MonitoredJob, worker: str, rate: int, seconds: int) -> None:
 @pytest.mark.parametrize(
     ("spec", "remedy", "expected"),
     [
-        ({"predict_failures": "observe"}, "", "check for a memory leak, such as tensors kept across steps"),
         ({}, "replace", "reknit drain w2-0 --replace"),
         ({"predict_failures": "act"}, "replace", "the worker will be replaced automatically"),
     ],

@@ -50,9 +50,7 @@ def test_worker_lost_is_raised_until_worker_rejoins() -> None:
     job.publish(WorkerStarted(worker="w2-0", incarnation=2, node="w2", pid=2), registered("w2-0", TERMS, incarnation=2))
     job.change("w1-0", "w2-0", added=("w2-0",))
     assert ("worker-lost", "w2-0", "cleared") in job.alert_log()
-    assert ("worker-syncing", "w2-0", "raised") in job.alert_log()
     job.publish(WorkerCaughtUp(worker="w2-0", incarnation=2, generation=3, step=20))
-    assert ("worker-syncing", "w2-0", "cleared") in job.alert_log()
     assert job.alert_log("warning") == []
 
 
@@ -75,19 +73,18 @@ def test_node_quarantined_is_raised_until_quarantine_expires() -> None:
 
 
 @pytest.mark.parametrize("outside_ring", [True, False])
-def test_worker_syncing_becomes_warning_when_sync_stalls(outside_ring: bool) -> None:
+def test_worker_syncing_is_raised_when_sync_stalls(outside_ring: bool) -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)
     job.publish(registered("w3-0", TERMS))
     if not outside_ring:
         job.change("w1-0", "w2-0", "w3-0")
-    assert job.alert_log()[-1 if outside_ring else -2] == ("worker-syncing", "w3-0", "raised")
     job.advance(115)
     assert job.alert_log("warning") == []
     job.advance(10)
     assert job.alert_log("warning") == [("worker-syncing", "w3-0", "raised")]
     incidents = [(a.variant, a.state, a.number) for a in job.events(Alert) if a.alert == "worker-syncing"]
-    assert incidents == [("", "raised", 1), ("", "cleared", 1), ("stalled", "raised", 2)]
+    assert incidents == [("stalled", "raised", 1)]
     assert job.alert("worker-syncing").reason.startswith("w3-0 on w3 has not caught up within 120 s: ")
     job.publish(WorkerCaughtUp(worker="w3-0", incarnation=1, generation=1, step=9))
     assert ("worker-syncing", "w3-0", "cleared") in job.alert_log("warning")
@@ -139,18 +136,13 @@ def test_worker_lost_is_not_raised_on_graceful_leave() -> None:
     assert job.alert_log("warning") == []
 
 
-def test_job_recovering_clears_on_first_step_and_warns_when_slow() -> None:
+def test_job_recovering_is_raised_only_when_recovery_stalls() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     job.advance(5)
     job.change("w1-0", "w2-0", removed=("w3-0",), reason="w3-0 died")
     assert job.alert("worker-lost").reason == "w3-0 died"
     assert "job-recovering" not in {name for name, _, _ in job.alert_log()}, "one failure must raise only one alert"
     job.advance(1)
-    job.change("w2-0", "w1-0", reason="the link broke")
-    assert job.alert("job-recovering").reason == "generation 3: the link broke"
-    job.advance(0.25)
-    job.advance(0.25)
-    assert ("job-recovering", "j", "cleared") in job.alert_log()
     job.change("w1-0", removed=("w2-0",), reason="w2-0 died")
     job.advance(9, steps=0)
     assert job.alert_log("warning") == []

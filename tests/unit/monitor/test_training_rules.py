@@ -221,26 +221,26 @@ def test_load_imbalance_suggests_better_slot_count() -> None:
     share = {"w1-0": 2, "w2-0": 1, "w3-0": 1}
     job.advance(35, slots=share, compute_seconds=dict.fromkeys(share, 0.5))
     job.advance(10, slots=share, compute_seconds=dict.fromkeys(share, 0.5))
-    assert job.alert_log() == [("load-imbalance", "j", "raised")]
-    alert = job.alert("load-imbalance")
+    assert job.alert_log() == [("straggler", "j", "raised")]
+    alert = job.alert("straggler")
     assert alert.reason.endswith("idle for 33% of the 1000 ms of compute time per step")
     assert alert.suggestion.endswith("--slots 8 and a micro-batch size of 1 instead of 2")
     job.change("w1-0", "w2-0")
     job.advance(45, compute_seconds=dict.fromkeys(share, 0.5))
-    assert job.alert_log()[-1] == ("load-imbalance", "j", "cleared")
+    assert job.alert_log()[-1] == ("straggler", "j", "cleared")
 
 
 def test_load_imbalance_suggests_draining_slow_worker_with_one_slot() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     job.advance(45, slots={"w1-0": 2, "w2-0": 1, "w3-0": 1}, compute_seconds={"w1-0": 0.1, "w2-0": 0.1, "w3-0": 2.0})
-    assert job.alert("load-imbalance").suggestion.endswith("drain w3-0`, which would reduce the compute time to 200 ms")
+    assert job.alert("straggler").suggestion.endswith("drain w3-0`, which would reduce the compute time to 200 ms")
 
 
 def test_load_imbalance_is_not_raised_when_more_slots_would_not_help() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(60, compute_seconds={"w1-0": 0.5, "w2-0": 0.5})
     job.advance(60, slots={"w1-0": 3, "w2-0": 1}, compute_seconds={"w1-0": 0.002, "w2-0": 0.006})
-    assert [a for a, _, _ in job.alert_log() if a == "load-imbalance"] == []
+    assert ("straggler", "j", "raised") not in job.alert_log()
 
 
 @pytest.mark.parametrize("slow", [0.0515, 0.09])
@@ -273,7 +273,7 @@ def test_worker_diverged_is_raised_until_worker_resyncs() -> None:
     assert ("worker-diverged", "w2-0", "cleared") not in job.alert_log()
     job.publish(WorkerCaughtUp(worker="w2-0", incarnation=1, generation=2, step=43))
     assert ("worker-diverged", "w2-0", "cleared") in job.alert_log()
-    assert not [a for a in job.alert_log() if a[0] == "repeated-divergence"]
+    assert not job.alert_log("critical")
 
 
 def test_repeated_divergence_on_one_node_is_raised_until_run_ends() -> None:
@@ -282,17 +282,17 @@ def test_repeated_divergence_on_one_node_is_raised_until_run_ends() -> None:
     back = [WorkerCaughtUp(worker=w, incarnation=1, generation=2, step=46) for w in ("w1-0", "w2-0", "w3-0")]
     job.publish(diverged("w2-0", "n2", 41, by="own"), back[1])
     job.publish(diverged("w1-0", "n1", 44), back[0])
-    assert not [a for a in job.alert_log() if a[0] == "repeated-divergence"], "each node has diverged only once"
+    assert not job.alert_log("critical"), "each node has diverged only once"
     job.publish(diverged("w3-0", "n2", 90, what="result"))
-    alert = job.alert("repeated-divergence")
+    alert = job.alert("worker-diverged")
     assert (alert.subject, alert.severity) == ("n2", "critical")
     assert "2 times in this run (steps 41, 90); faulty memory is likely" in alert.reason
     assert "reknit drain n2" in alert.suggestion
     job.publish(back[2])
     job.advance(5)
-    assert ("repeated-divergence", "n2", "cleared") not in job.alert_log()
+    assert ("worker-diverged", "n2", "cleared") not in job.alert_log()
     job.publish(JobFinished(run="r1", outcome="completed"))
-    assert ("repeated-divergence", "n2", "cleared") in job.alert_log()
+    assert ("worker-diverged", "n2", "cleared") in job.alert_log()
 
 
 def test_repeated_divergence_names_the_optimizer_when_hardware_differs() -> None:
@@ -301,7 +301,7 @@ def test_repeated_divergence_names_the_optimizer_when_hardware_differs() -> None
     job.publish(JobInexact(run="r1", worker="w2-0", incarnation=1, node="n2", difference="numerics.device_model"))
     job.publish(diverged("w2-0", "n2", 41), WorkerCaughtUp(worker="w2-0", incarnation=1, generation=2, step=46))
     job.publish(diverged("w2-0", "n2", 47))
-    alert = job.alert("repeated-divergence")
+    alert = job.alert("worker-diverged")
     assert "faulty memory" not in alert.reason
     assert "the optimizer step rounds differently" in alert.suggestion
 
@@ -314,7 +314,7 @@ def test_divergence_caused_by_script_is_not_blamed_on_hardware() -> None:
     alert = job.alert("worker-diverged")
     assert "the script must have caused it" in alert.reason
     assert "memory" not in alert.suggestion
-    assert not [a for a in job.alert_log() if a[0] == "repeated-divergence"]
+    assert not job.alert_log("critical")
 
 
 def test_worker_diverged_clears_when_replacement_catches_up() -> None:

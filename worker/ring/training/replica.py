@@ -44,11 +44,7 @@ _DIVERGENCE_HINT = (
 
 
 class ScriptState:
-    """The extra state in a checkpoint: the position in an iterable dataset.
-
-    Earlier versions also stored a map whose keys are the names of untracked variables. That map is stored alone for a
-    map-style dataset, and otherwise as the second item of a pair.
-    """
+    """The extra state in a checkpoint: the position in an iterable dataset."""
 
     def __init__(self, batches: Batches) -> None:
         self._batches = batches
@@ -56,17 +52,13 @@ class ScriptState:
     def export(self) -> bytes:
         """Serialize the position in an iterable dataset."""
         position = self._batches.export()
-        return b"" if position is None else msgpack_codec.pack([position, b""])
+        return b"" if position is None else msgpack_codec.pack(position)
 
     def load(self, data: bytes, step: int) -> None:
-        """Restore the dataset position at ``step``, and warn about the variables that an old checkpoint names."""
-        names = data
+        """Restore the dataset position at ``step``."""
         if self._batches.export() is not None:
-            position, names = msgpack_codec.unpack(data) if data else (None, b"")
+            position = msgpack_codec.unpack(data) if data else None
             self._batches.restore(position, step)
-        if names:
-            listed = ", ".join(msgpack_codec.unpack(names))
-            print_notice(f"the checkpoint names untracked variables, whose values are not restored: {listed}")
 
 
 class StateDigests:

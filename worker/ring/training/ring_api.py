@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
-from typing import IO, TYPE_CHECKING, Any, Self, cast
+from typing import IO, Any, Self, cast
 
 import torch
 
@@ -61,17 +61,6 @@ class Ring:
             raise
         finally:
             self._session.close(failed=not graceful)
-
-    if not TYPE_CHECKING:  # A type checker should still report unknown attributes.
-
-        def __getattr__(self, name: str) -> Any:
-            """Explain what has replaced ``ring.track``."""
-            if name == "track":
-                raise AttributeError(
-                    "ring.track was removed. Write `state = reknit.State(model=model, optimizer=optimizer)` and "
-                    "`with reknit.join(state) as ring:`. To add an object after joining, assign it: `state.ema = ema`"
-                )
-            raise AttributeError(f"'Ring' object has no attribute {name!r}")
 
     def merge(self, name: str, how: str | Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]) -> None:
         """Declare how to combine the values that a step's micro-batches leave in a module buffer.

@@ -15,7 +15,6 @@ import msgspec
 import torch
 import xxhash
 
-from reknit.checkpoint.formats import old_skeletons
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name
 from reknit.checkpoint.formats.skeleton import RING, Skeleton
 from reknit.checkpoint.formats.state_dicts import read_skeleton
@@ -92,13 +91,11 @@ def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
         raise StateError(
             "the checkpoint was written in restart mode", hint="pass it to --init-from to start a new run from it"
         )
-    items = old_skeletons.unpack_values(skeleton.items, tracked.others, tracked.items.plain_values())
-    skeleton = msgspec.structs.replace(skeleton, items=items)
     names = _names_to_load(tracked, skeleton)
     _check_parameters(tracked, layout)
     saved = FlatState(skeleton, layout, memory, has_accelerator=tracked.items.accelerator() is not None)
     restorer = Restorer(tracked.items, saved)
-    ring = restorer.decode(items[RING][1])
+    ring = restorer.decode(skeleton.items[RING][1])
     for name, optimizer in tracked.others.items():
         if isinstance(optimizer, torch.optim.Optimizer) and name in skeleton.optimizers:
             groups, initial = skeleton.optimizers[name].groups, ring["initial_groups"].get(name)

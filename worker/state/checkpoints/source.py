@@ -15,10 +15,8 @@ import numpy as np
 from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.local_cache import fetch_file
 from reknit.checkpoint.manifest import read_manifest
-from reknit.checkpoint.restore import read_index
 from reknit.checkpoint.storage import StoragePath
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import CheckpointError, WireError
+from reknit.runtime.errors import CheckpointError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.state.snapshots.parts import Part
 
@@ -29,7 +27,7 @@ class _Parts(msgspec.Struct, frozen=True):
     """The headers of the parts of a checkpoint, from which the position of all data follows."""
 
     parts: list[Part]
-    chunk_bytes: int = 0
+    chunk_bytes: int
 
 
 def encode_parts(parts: Sequence[Part], chunk_bytes: int) -> str:
@@ -49,9 +47,11 @@ class CheckpointSource:
     def __init__(self, path: StoragePath) -> None:
         self._path = path
         self.manifest = call_with_retries(lambda: read_manifest(path), path)
-        stored = (
-            msgspec.json.decode(self.manifest.parts, type=_Parts) if self.manifest.parts else self._parts_in_index()
-        )
+        if not self.manifest.parts:
+            raise CheckpointError(
+                f"{path.name} was written in ring mode; pass it to --init-from to start a new run from it"
+            )
+        stored = msgspec.json.decode(self.manifest.parts, type=_Parts)
         self.parts: Sequence[Part] = stored.parts
         self._chunks = ChunkPlan(stored.parts, stored.chunk_bytes).chunks
         self._files: dict[int, Path] = {}
@@ -87,13 +87,3 @@ class CheckpointSource:
             if number not in self._files:
                 self._files[number] = fetch_file(self._path, self.manifest.chunks[number])
             return self._files[number]
-
-    def _parts_in_index(self) -> _Parts:
-        """Return the headers of the parts of a checkpoint of version 0.2.0."""
-        _, index = read_index(self._path)
-        try:
-            return _Parts(msgpack_codec.decode(index.script, _Parts).parts, index.chunk_bytes)
-        except WireError:
-            raise CheckpointError(
-                f"{self._path.name} was written in ring mode; pass it to --init-from to start a new run from it"
-            ) from None

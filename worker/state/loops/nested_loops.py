@@ -353,8 +353,7 @@ class Loops:
 
     def _saved_prefetching(self, depth: int) -> PrefetchState | None:
         assert self._saved is not None
-        states = self._values.get("prefetching")  # Version 0.2.0 did not save them.
-        state: PrefetchState | None = states[depth] if states else None
+        state: PrefetchState | None = self._values["prefetching"][depth]
         if state is not None and self._saved.resized:
             return PrefetchState(epoch=state["epoch"], before_fetch=b"", exhausted=False)
         return state
@@ -365,8 +364,7 @@ class Loops:
         loader, frame = loop.iterable, loop.frame
         if not isinstance(loader, DataLoader) or not loader.num_workers:
             return None
-        states = self._values.get("loaders")  # Version 0.2.0 did not save them.
-        state: LoaderState | None = states[depth] if states else None
+        state: LoaderState | None = self._values["loaders"][depth]
         is_changed = frame.samples_per_step != self._target.frames[depth].samples_per_step or (
             state is not None
             and (

@@ -37,7 +37,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     slices: tuple[Slice, ...] = ()  # The last one includes the description.
     description_offset: int = 0
     description_size: int = 0
-    description_digest: int = 0  # It is 0 in checkpoints of version 0.2.0.
+    description_digest: int = 0
     size: int = 0
     replicated_digest: int = 0  # Covers the parameters and optimizer states that are not DTensors.
     previous: SnapshotId | None = None
@@ -75,8 +75,7 @@ def locate(parts: Sequence[Part]) -> dict[int, list[tuple[int, Slice]]]:
     """Return the slices of each segment in ascending order, each with the rank that stores it."""
     segments: dict[int, list[tuple[int, Slice]]] = collections.defaultdict(list)
     for part in parts:
-        # Version 0.2.0 stored each tensor in one piece, in a segment that is numbered like its rank.
-        for one in part.slices or (Slice(part.rank, 0, part.size, 0),):
+        for one in part.slices:
             segments[one.segment].append((part.rank, one))
     return dict(segments)
 

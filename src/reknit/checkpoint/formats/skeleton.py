@@ -33,7 +33,7 @@ class SavedTensor(msgspec.Struct, frozen=True, array_like=True):
 class SavedOptimizer(msgspec.Struct, frozen=True):
     """What the state dict of an optimizer does not record."""
 
-    kind: str  # The qualified name of its class, or empty if that is unknown.
+    kind: str  # The qualified name of its class.
     groups: list[list[str]]  # The parameter names in each group, with "" for a parameter outside any module.
 
 

@@ -15,7 +15,6 @@ from reknit.checkpoint.tensor_layout import Entry, Layout
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError, WireError, parsing
 
-from . import old_skeletons
 from .non_tensor_codec import decode, leaves, parse_dtype, tensor_index
 from .skeleton import FORMAT, SavedTensor, Skeleton
 from .weight_names import COUNT, strip_wrappers
@@ -56,12 +55,10 @@ def load(path: str | os.PathLike[str] = "latest") -> dict[str, Any]:
 
 @parsing("the index of the checkpoint")
 def read_skeleton(layout: Layout) -> Skeleton:
-    """Return the skeleton of a checkpoint of this or an older version. Raise `WireError` if it is invalid."""
+    """Return the skeleton of a checkpoint. Raise `WireError` if it is invalid."""
     fields = msgpack_codec.unpack(layout.skeleton)
-    if "format" not in fields:
-        return old_skeletons.convert(fields, layout)
     if fields["format"] != FORMAT:
-        raise WireError(f"the checkpoint has format {fields['format']}, which needs a newer version of reknit")
+        raise WireError(f"the state has format {fields['format']}, which needs another version of reknit")
     return msgpack_codec.typed(fields, Skeleton)
 
 

@@ -100,8 +100,8 @@ def test_joining_node_ignores_its_own_resume_flag(sandbox: Sandbox) -> None:
 
 
 def test_damaged_record_is_an_error_unless_resume_never_is_given(sandbox: Sandbox) -> None:
-    (sandbox.directory / "saved/t").mkdir(parents=True)
-    (sandbox.directory / "saved/t/run.json").write_text("{")
+    (sandbox.directory / "saved/t/run-records").mkdir(parents=True)
+    (sandbox.directory / "saved/t/run-records/00000001.json").write_text("{")
     sandbox.open("gate")
     failed = start(sandbox, "--job", "t", "plain.py")
     assert failed.wait() != 0

@@ -35,7 +35,9 @@ def test_leaking_worker_is_replaced_without_interrupting_a_step(sandbox: Sandbox
     job = Job(sandbox, "j", script=LEAKY)
     job.up()
     for node in "ab":
-        job.node(node, "--ring", "--nnodes", "2", "--predict-failures", "act", "--memory", str(LIMIT_MIB))
+        job.node(
+            node, "--ring", "--nnodes", "2", "--predict-failures", "act", env={"REKNIT_MEMORY_LIMIT": str(LIMIT_MIB)}
+        )
     until_or_exit(sandbox.commands, lambda: any(step.worker == "a-1" for step in job.steps()), "the replacement")
     job.wait_until_training({"a-1", "b-0"})
     (drain,) = job.events("job.drain")

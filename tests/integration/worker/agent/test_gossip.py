@@ -42,7 +42,7 @@ def heartbeats(agent: AgentUnderTest) -> Iterator[dict[str, NodeHeartbeat]]:
 
 @pytest.mark.slow
 def test_agents_discover_peers_and_report_unresponsive_ones(make_agent: Make) -> None:
-    fields = {"job": "gossip", "gossip": "fast", "secret": "s"}
+    fields = {"job": "gossip", "gossip": "train", "secret": "s"}
     nodes = {name: make_agent(FOREVER, directory=name, node=name, **fields) for name in ("n0", "n1", "n2")}
     first = nodes["n0"].submit()
     for node in nodes.values():
@@ -82,7 +82,7 @@ time.time_ns = lambda real=time.time_ns: real() - 3_600_000_000_000
 @pytest.mark.slow
 def test_node_rejoins_on_new_port_when_its_clock_was_set_back(make_agent: Make, tmp_path: Path) -> None:
     """The event log's order, not the clock, determines a node's latest address."""
-    fields = {"job": "back", "gossip": "fast", "secret": "s"}
+    fields = {"job": "back", "gossip": "train", "secret": "s"}
     nodes = {name: make_agent(FOREVER, directory=name, node=name, **fields) for name in ("n0", "n1", "n2")}
     first = nodes["n0"].submit()
     for node in nodes.values():

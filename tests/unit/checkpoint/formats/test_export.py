@@ -266,10 +266,3 @@ def test_renamed_job_directory_is_reported(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="of a job whose name differs"):
         reknit.load(backup)
     assert reknit.load(backup / path.name)["reknit"]["step"] == 1
-
-
-def test_job_directory_is_found_when_it_contains_the_launchers_run_record(tmp_path: Path) -> None:
-    net, optimizer = trained()
-    directory = save(tmp_path, 1, tracked=Tracked(model=net, optimizer=optimizer)).parent
-    (directory / "run.json").write_text("{}")
-    assert reknit.load(directory)["reknit"]["step"] == 1

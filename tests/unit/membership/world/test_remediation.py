@@ -41,7 +41,7 @@ def test_worker_is_replaced_once_with_alert_as_reason() -> None:
     assert drains(cluster) == [("a-0", True)]
 
 
-@pytest.mark.parametrize("spec", [{"predict_failures": "suggest"}, {"predict_failures": "observe"}])
+@pytest.mark.parametrize("spec", [{"predict_failures": "suggest"}])
 def test_no_action_unless_mode_is_act(spec: dict[str, Any]) -> None:
     cluster = job("a-0", "b-0", **spec)
     cluster.publish(memory_alert("a-0"))

@@ -30,13 +30,6 @@ def test_steps_need_a_state() -> None:
         reknit.join(nn.Linear(2, 1))
 
 
-def test_removed_names_show_their_replacement() -> None:
-    with pytest.raises(AttributeError, match=r"reknit\.State\(model=model, best=0\.0\)"):
-        _ = reknit.Values
-    with reknit.join() as ring, pytest.raises(AttributeError, match=r"reknit\.join\(state\)"):
-        _ = ring.track
-
-
 @pytest.mark.parametrize("option", [{"snapshot_every": 5}, {"on_resize": print}, {"skip_restore_check": ["best"]}])
 def test_options_of_restart_mode_are_rejected(option: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=f"no meaning in ring mode: {next(iter(option))}"):
