@@ -28,7 +28,6 @@ from reknit.events import (
     StepsCommitted,
     WorkerHeartbeat,
 )
-from reknit.events.subjects import STRIDE
 from reknit.run.grace import pending_checkpoint_timeout
 from reknit.runtime import msgpack_codec
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, TraceStart
@@ -97,8 +96,6 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
         return Decision(updated, wake=0.0 if by_steps else None)
     if isinstance(event, Event):
         state = apply_event(state, event, input_.now, input_.trace)
-        if input_.seq // STRIDE * STRIDE > state.log_from:
-            state = dataclasses.replace(state, log_from=input_.seq // STRIDE * STRIDE)
     if not input_.live or state.spec is None:
         return Decision(state)
     went_live = not state.live
@@ -140,7 +137,7 @@ def _next_actions(state: CheckpointState, now: float) -> tuple[tuple[Publication
         wanted = find_due_checkpoint(state, now)
         if wanted is None or state.spec is None:
             return refusals, (), ""
-        checkpoint = checkpoint_id(state.spec.run, state.log_from + state.request_count + 1)
+        checkpoint = checkpoint_id(state.spec.run, state.spec.generation_base + state.request_count + 1)
         request = CheckpointRequested(
             checkpoint=checkpoint, at_step=wanted.at_step, reason=wanted.reason, final=wanted.final
         )

@@ -40,7 +40,7 @@ from reknit.service_runner.reducer_types import (
     not_yet_requested,
 )
 
-from . import missing_nodes, remediation, restart_mode, tracing
+from . import missing_nodes, remediation, restart_mode, runs, tracing
 from .admission import (
     JOIN_SYNC_WINDOW,
     JOIN_WINDOW,
@@ -184,7 +184,10 @@ def _apply_heartbeats(state: MembershipState) -> MembershipState:
 
 def _apply_event(state: MembershipState, event: Event, input_: ReducerInput) -> Decision[MembershipState]:
     log_state = restart_mode.apply(apply_event(state.log_state, event, input_.seq, input_.at), event)
-    if log_state is state.log_state:
+    requests = runs.apply(state.runs, log_state, event, input_.seq, input_.at)
+    if requests is not state.runs:
+        state = dataclasses.replace(state, runs=requests)
+    elif log_state is state.log_state:
         return Decision(state)
     local = note_event(log_state, state.local, event, input_.now)
     local = tracing.record_trace_cause(log_state, local, event, input_.trace, input_.wall)
@@ -195,6 +198,11 @@ def _apply_event(state: MembershipState, event: Event, input_: ReducerInput) -> 
 
 def _conclude(state: MembershipState, now: float) -> Decision[MembershipState]:
     log_state = state.log_state
+    proposal = runs.propose(state.runs, log_state, now + state.local.ahead)
+    if isinstance(proposal, JobFinished):
+        return _request_publications(state, [_finished_event(state, proposal)], now, proposal.reason)
+    if proposal:
+        return _request_publications(state, proposal, now, "a launcher has requested a run")
     if log_state.spec is None:
         return Decision(state)
     if log_state.over is not None:

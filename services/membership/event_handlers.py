@@ -144,7 +144,7 @@ def _submitted(log_state: LogState, event: JobSubmitted) -> LogState:
     return LogState(
         spec=event,
         mode=event.mode,
-        generation=log_state.generation,
+        generation=log_state.generation if event.continuation is None else 0,
         world_seq=log_state.world_seq,
         targets_seq=log_state.targets_seq,
         drain_seq=log_state.drain_seq,
@@ -196,7 +196,7 @@ def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
         name: s for name, s in log_state.started.items() if s.node != event.node
     }  # Forget the old agent's workers.
     return dataclasses.replace(
-        log_state, nodes=put(log_state.nodes, event.node, node), started=started, dampers=dampers
+        log_state, nodes=put(log_state.nodes, event.node, node), started=started, dampers=dampers, last_exit=None
     )
 
 
@@ -220,6 +220,8 @@ def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
     if node is not None:
         left = dataclasses.replace(node, left=True, lost=event.lost, gave_up=event.gave_up)
         log_state = dataclasses.replace(log_state, nodes=put(log_state.nodes, event.node, left))
+    if not event.lost:
+        log_state = dataclasses.replace(log_state, last_exit=event)
     if event.lost and log_state.mode == "ring":
         return log_state  # The node may only be partitioned, so its starting workers may still register.
     detail = f"agent of {event.node} left" + (f": {event.reason}" if event.reason else "")
@@ -267,6 +269,8 @@ def _world(log_state: LogState, event: WorldChanged, seq: int) -> LogState:
         return dataclasses.replace(log_state, world_seq=max(seq, log_state.world_seq))
     before = log_state.members
     log_state = dataclasses.replace(log_state, generation=event.generation, world_seq=seq)
+    if event.run == log_state.run and event.generation < log_state.generation_base:
+        log_state = _inherit(log_state, event)
     if event.run != log_state.run or event.mode == "restart":
         return log_state
     log_state = _count_break(log_state, event)
@@ -293,6 +297,22 @@ def _world(log_state: LogState, event: WorldChanged, seq: int) -> LogState:
     return dataclasses.replace(
         log_state, world=event, breaks=(), has_ring=has_ring, oldest_running_generation=oldest_running_generation
     )
+
+
+def _inherit(log_state: LogState, world: WorldChanged) -> LogState:
+    """Apply a membership from an earlier event log. Its workers are monitored even if they never register here."""
+    log_state = dataclasses.replace(log_state, restarts=max(log_state.restarts, world.restarts))
+    if world.mode != "ring":
+        return log_state
+    workers = dict(log_state.workers)
+    for member in world.members:
+        inherited = Worker(
+            member.worker, member.incarnation, member.node, member.pid, member.address, seq=log_state.world_seq
+        )
+        if workers.setdefault(member.worker, inherited).key != inherited.key:
+            evidence = make_evidence("join", member.worker, member.worker, "replaced by another process")
+            log_state = end_incarnation(log_state, inherited.key, Termination("died", evidence, member.node))
+    return dataclasses.replace(log_state, workers=workers)
 
 
 def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
@@ -695,10 +715,12 @@ def _record_inexact(log_state: LogState, event: WorkerRegistered) -> LogState:
 
 
 def _on_registered_again(log_state: LogState, known: Worker, event: WorkerRegistered, seq: int) -> LogState:
-    """Handle a worker process that registers a second time, after an eviction or a reconnect to the broker."""
+    """Handle a worker process that registers a second time, after an eviction or in a new event log."""
     ending = log_state.endings.get(known.key)
+    terms = event.terms
+    log_state = dataclasses.replace(log_state, terms=log_state.terms or terms)
     if ending is None:
-        return update_worker(log_state, known, client_id=event.client_id)
+        return update_worker(log_state, known, client_id=event.client_id, content=terms.content, code=terms.code)
     if ending.how != "evicted":
         return log_state
     endings = {process: e for process, e in log_state.endings.items() if process != known.key}

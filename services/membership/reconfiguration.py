@@ -234,7 +234,7 @@ def final_membership(state: MembershipState) -> WorldChanged | None:
     if log_state.over is None or log_state.world is None or log_state.world.status == "finished":
         return None
     return WorldChanged(
-        generation=log_state.generation + 1,
+        generation=log_state.next_generation,
         run=log_state.run,
         status="finished",
         members=log_state.members,
@@ -273,7 +273,7 @@ def _make_world_event(
         else "no worker is ready yet"
     )
     return WorldChanged(
-        generation=log_state.generation + 1,
+        generation=log_state.next_generation,
         run=log_state.run,
         status=status,
         members=tuple(members),
@@ -291,7 +291,7 @@ def _make_world_event(
         restarts=log_state.restarts,
         planned=_is_planned(log_state, verdict, status),
         partitioned=partitioned,
-        first_generation=_first_generation(log_state.world, log_state.generation + 1),
+        first_generation=_first_generation(log_state.world, log_state.next_generation),
     )
 
 

@@ -88,7 +88,7 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             attempts = _record_node_exit(attempts, event.node, "its agent restarted the ranks")
             attempts = dataclasses.replace(attempts, dead_agents=attempts.dead_agents - {event.node})
             return dataclasses.replace(attempts, ready=put(attempts.ready, event.node, event))
-        case AgentJoined(run=log_state.run, again=0):
+        case AgentJoined(run=log_state.run, again=False):
             attempts = dataclasses.replace(attempts, dead_agents=attempts.dead_agents - {event.node})
             return _record_node_exit(attempts, event.node, "its agent was restarted")
         case AgentLeft() if log_state.has_left(event.node):
@@ -96,6 +96,8 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
         case WorldChanged(run=log_state.run, mode="restart", generation=log_state.generation):
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
             running = event.status == "running"
+            if running and event.generation < log_state.generation_base:
+                return _inherited(attempts, event, log_state.clock)
             return _started(attempts, event, log_state.clock) if running else _stopping(attempts, event)
         case ResizePlanned() | NodePrepared() | NodeResizing() if attempts.latest is not None:
             attempts = dataclasses.replace(attempts, latest=resize_plan.apply(attempts.latest, event))
@@ -139,6 +141,16 @@ def _started(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
         started_at=at,
     )
     ready = {node: report for node, report in attempts.ready.items() if node not in used}
+    return dataclasses.replace(attempts, latest=attempt, ready=ready)
+
+
+def _inherited(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
+    """Record an attempt from an earlier event log. It must restart, because the exits of its ranks may be lost."""
+    reason = "the event log was lost"
+    lost = {member.node: reason for member in world.members}
+    attempt = Attempt(world.generation, world.members, lost=lost, planned=reason, started_at=at)
+    # An agent that has missed the start of this attempt starts it now.
+    ready = {node: report for node, report in attempts.ready.items() if set(report.members).isdisjoint(world.members)}
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
 
 
@@ -323,7 +335,7 @@ def _failed_end(log_state: LogState) -> JobFinished | None:
 def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged | None:
     """Return an event that stops ranks which count as lost, but may still be running on a live node.
 
-    An attempt that agents have restored to an empty event log has such ranks. If one of them is blocked in a
+    An attempt that began in an earlier event log has such ranks. If one of them is blocked in a
     collective, its node would never become ready again.
     """
     attempts = state.log_state.attempts
@@ -447,7 +459,8 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
         return None
     if previous is not None:
         usable = live_nodes(log_state, local, now) - quarantined_nodes(log_state, local, now).keys()
-        awaited = min(awaited, len(usable))
+        unregistered = previous.nodes - log_state.nodes.keys()  # They may not have found a new event log yet.
+        awaited = min(awaited, len(usable | unregistered))
         # A waiting node is ready before the nodes that have just stopped their ranks. If the attempt started without
         # them, they would cause another restart as soon as they are ready, and the two groups would alternate forever.
         returning = usable & {member.node for member in previous.members if member.node not in previous.lost}
@@ -510,7 +523,7 @@ def _world(
     before = {member.worker for member in previous.members} if previous is not None else set()
     suspects = previous.suspects if previous is not None and members else ()
     return WorldChanged(
-        generation=log_state.generation + 1,
+        generation=log_state.next_generation,
         run=log_state.run,
         mode="restart",
         status=status,

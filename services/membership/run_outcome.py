@@ -57,7 +57,22 @@ def outcome(log_state: LogState, local: LocalObservations, alive: Collection[Mem
         return _finished(log_state, "failed" if missing else "stopped", reason, missing_nodes=missing)
     if _never_joined(log_state):
         return _finished(log_state, "completed", "the script exited with code 0 on every node")
-    return None
+    return _after_last_node(log_state)
+
+
+def _after_last_node(log_state: LogState) -> JobFinished | None:
+    """End a run whose last agent has exited by itself. An agent that was asked to leave only interrupts the run."""
+    last = log_state.last_exit
+    if last is None or not all(node.left for node in log_state.nodes.values()):
+        return None
+    if last.done and not log_state.workers:
+        return _finished(log_state, "completed", "all scripts exited")
+    if not last.gave_up or any(node.lost for node in log_state.nodes.values()):
+        return None
+    if not log_state.failures:
+        return _finished(log_state, "failed", f"{last.node}: {last.reason}")
+    root = _latest_failures(log_state)[0]
+    return _finished(log_state, "failed", f"{root.worker}: {root.text}", root_worker=root.worker)
 
 
 def count_missing_nodes(log_state: LogState, local: LocalObservations, now: float) -> int:

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Literal, TypeAlias, TypeVar
 
 from reknit.events import (
+    AgentLeft,
     Alert,
     Content,
     Evidence,
@@ -26,6 +27,8 @@ from reknit.events import (
     NodeHeartbeat,
     NodeReady,
     RingBroken,
+    RunEndRequested,
+    RunRemembered,
     Stall,
     Terms,
     WorkerExited,
@@ -358,6 +361,7 @@ class LogState:
     scale_seq: int = 0  # Stream sequence of the latest `job.scaled`, for compare-and-set.
     drain_seq: int = 0  # Stream sequence of the latest `job.drain`, for compare-and-set.
     stop: JobStopRequested | None = None
+    last_exit: AgentLeft | None = None  # The latest exit of an agent, unless a node has joined since.
     clock: float = 0.0
     """The highest broker timestamp seen so far, in seconds since the epoch."""
     dampers: Mapping[str, NodeFailureHistory] = dataclasses.field(default_factory=dict)
@@ -374,6 +378,16 @@ class LogState:
     def open(self) -> bool:
         """Whether a run has been submitted and has not ended."""
         return lifecycle.is_open(self.run, over=self.over is not None)
+
+    @property
+    def generation_base(self) -> int:
+        """The number below which a generation was decided in an earlier event log."""
+        return self.spec.generation_base if self.spec else 0
+
+    @property
+    def next_generation(self) -> int:
+        """The number of the next membership."""
+        return max(self.generation, self.generation_base) + 1
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -501,6 +515,20 @@ class LocalObservations:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class RunRequests:
+    """The requests to open and end a job's runs, derived from the event log. See ``runs.py``."""
+
+    submitted_seq: int = 0  # Stream sequence of the latest `job.submitted`, for compare-and-set.
+    remembered: Mapping[str, RunRemembered] = dataclasses.field(default_factory=dict)  # The most recent one, by run.
+    decided: frozenset[str] = frozenset()  # The runs that this log has opened or refused.
+    has_started: bool = False  # Whether any run in this log has started its workers.
+    new: JobSubmitted | None = None
+    requested_at: float = 0.0  # When `new` was requested, on the broker's clock.
+    end: RunEndRequested | None = None
+    standing: frozenset[type] = frozenset()  # The types of `RunRemembered.requests` that the current run has.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class MembershipState:
     """The membership service's complete state for one job."""
 
@@ -510,6 +538,7 @@ class MembershipState:
     local: LocalObservations = dataclasses.field(default_factory=LocalObservations)
     pending_heartbeats: tuple[tuple[WorkerHeartbeat | NodeHeartbeat, float], ...] = ()
     """Heartbeats and their times of receipt. They are applied to `local` before any other input is handled."""
+    runs: RunRequests = dataclasses.field(default_factory=RunRequests)
 
 
 def node_key(node: str) -> str:

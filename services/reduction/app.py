@@ -82,7 +82,7 @@ class _Service:
             async with Tasks() as tasks:
                 await self._bus.follow(self._on_event, job=self._context.job, areas=("job", "reduction"))
                 self._live = True
-                self._bus.on_loss.append(self._offer)
+                self._bus.on_new_log.append(self._forget_run)
                 self._offer()
                 if self._error is None:
                     _log.info("ready", job=self._context.job, address=self._server.address)
@@ -95,6 +95,10 @@ class _Service:
             await asyncio.to_thread(self._server.close)
         if self._error is not None:
             raise self._error
+
+    def _forget_run(self) -> None:
+        self._submitted = None
+        self._registered = False
 
     def _on_event(self, received: Received) -> None:
         run = self._submitted.run if self._submitted is not None else ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from reknit.events import Grant, JobFinished, LeaseGranted, Spans
+from reknit.events import Grant, RunEndRequested, LeaseGranted, Spans
 from reknit.leases import ranges
 from reknit.leases.state import Lease, Leases, failed_shards
 from reknit.service_runner.reducer_types import Publication
@@ -32,7 +32,7 @@ def grant_leases(known: Leases, job: str, last: int) -> list[Publication]:
         if len(failures) >= MAX_INITIAL_FAILURES and not (lease.moved or lease.held or known.outcome):
             reason = f"lease {name!r} had {len(failures)} failures and no completed shard; last error: {failures[-1]}"
             return [
-                Publication(JobFinished(run=known.run, outcome="failed", reason=reason), id=f"finished/{known.run}")
+                Publication(RunEndRequested(run=known.run, outcome="failed", reason=reason), id=f"finished/{known.run}")
             ]
     grants = tuple(grant for name, lease in current.items() for grant in _grants(name, lease))
     if not grants:

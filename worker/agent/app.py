@@ -48,8 +48,8 @@ from reknit.worker.restart.store import serve as serve_store
 
 from . import endpoints, procfs
 from .bandwidth import Bandwidth
-from .broker_outage import DeathNotices, restore_event_log
-from .decision.broker_outage import EventCache, OutageReporter, cache_event
+from .broker_outage import DeathNotices
+from .decision.broker_outage import OutageReporter
 from .decision.decide import decide
 from .decision.standbys import needs_standby
 from .decision.state import (
@@ -67,6 +67,7 @@ from .decision.state import (
     Post,
     Preloaded,
     PrepareStandbys,
+    Registered,
     Report,
     RequestExit,
     SaveEnded,
@@ -134,8 +135,9 @@ class Agent:
         self._tasks = Tasks()
         self._forking = asyncio.Lock()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
-        self._event_cache = EventCache(context.run)
-        self._has_lost_event_log = False
+        self._event_log = ""  # The incarnation of the event log with which this agent has registered.
+        self._spec = JobSubmitted(run="", script="")
+        self._world: WorldChanged | None = None
         self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
         self._savers = Savers(context, self._snapshots, self._ranks, self._fork_saver, self._post)
         self._liveness: asyncio.Server | None = None
@@ -226,11 +228,13 @@ class Agent:
         if context.mode != "ring":
             with suppress(OSError):  # Reserving the ports of the ranks reports the cause.
                 self._liveness = await endpoints.open_liveness_port(context.host)
-        seq = await self._announce(bus)
-        self._gossip.start(seq)
-        self._ranks.use_event_log(bus.event_log_id)
-        bus.on_loss.append(lambda: self._ranks.use_event_log(bus.event_log_id))
-        bus.on_loss.append(lambda: self._tasks.start(self._restore_event_log(bus)))
+        self._event_log = bus.event_log_id
+        self._ranks.use_event_log(self._event_log)
+        bus.on_new_log.append(bus.discard_unsent)
+        seq = await bus.publish(context.job, self._registration(bus, again=False))
+        self._state = replace(self._state, joined=seq)
+        self._update_last_will(seq)
+        await self._start_gossip(bus, seq)
         areas = ("job", "node", "worker", "world", "reduction", "checkpoint")
         await bus.follow(self._on_event, job=context.job, areas=areas)
         self._report_standbys()  # The first `node.ready` must say whether this node needs a plan.
@@ -238,10 +242,15 @@ class Agent:
         self._tasks.start(self._maintain_standbys())
         return bus
 
-    async def _announce(self, bus: Bus) -> int:
-        """Publish the `node.joined` event and return its sequence number in the event log."""
+    async def _start_gossip(self, bus: Bus, seq: int) -> None:
+        """Start to gossip with an epoch above that of the node's earlier agents, including those of earlier logs."""
+        latest = await bus.last(self._context.job, JobSubmitted) if self._gossip.address else None
+        base = latest.event.generation_base if latest is not None and isinstance(latest.event, JobSubmitted) else 0
+        self._gossip.start((base << 16) + seq)
+
+    def _registration(self, bus: Bus, *, again: bool) -> AgentJoined:
         context = self._context
-        joined = AgentJoined(
+        return AgentJoined(
             node=context.node,
             run=context.run,
             host=context.host,
@@ -254,46 +263,32 @@ class Agent:
             liveness=join(*self._liveness.sockets[0].getsockname()[:2]) if self._liveness is not None else "",
             identity=context.identity,
             capacity=worker_capacity(self._threads),
-            again=self._state.joined,
+            again=again,
         )
-        seq = await bus.publish(context.job, joined)
-        self._state = replace(self._state, joined=seq)
+
+    def _update_last_will(self, seq: int) -> None:
         if self._forkserver.will is not None:
             self._forkserver.will.arrived(seq)
-        return seq
 
-    async def _restore_event_log(self, bus: Bus) -> None:
-        """Republish the run's cached events after the broker has lost all or part of the event log."""
-        self._has_lost_event_log = True
-        self._report("the broker restarted without the job's event log; restoring the log")
-        try:
-            count = await restore_event_log(bus, self._context.job, self._event_cache, leaving=self._is_leaving())
-            if not self._event_cache.over:
-                await self._announce_again(bus)
-        except ReknitError as error:
-            self._report(f"failed to restore the event log: {error}")
-        else:
-            self._report(f"restored the event log ({count} events republished); earlier history is lost")
-
-    async def _announce_again(self, bus: Bus) -> None:
-        """Join the restored run. This also makes the workers that await admission register again."""
-        await self._announce(bus)
-        if not self._state.attempt:
-            self._state = replace(self._state, announced=())  # Publish `node.ready` again.
-
-    async def _stop_other_run(self, bus: Bus) -> None:
-        with suppress(ReknitError):  # The launcher gives up if its run is not restored.
-            if await restore_event_log(bus, self._context.job, self._event_cache, leaving=self._is_leaving()):
-                await self._announce_again(bus)
-
-    def _on_submitted(self, bus: Bus, run: str, seq: int) -> None:
-        """Handle a submission that arrives out of order, because the broker has lost the event log."""
-        if run != self._context.run and self._has_lost_event_log:
-            # The other run was invisible when this one was restored, because its events were being renumbered.
-            self._tasks.start(self._stop_other_run(bus))
-        elif run == self._context.run and self._event_cache.spec is None and seq > self._state.joined:
-            # This node has joined an empty log, so the run ignores it.
-            self._tasks.start(self._announce_again(bus))
+    def _follow_run(self, bus: Bus, received: Received) -> None:
+        """Register with each event log that opens the run after this agent has started."""
+        context = self._context
+        match event := received.event:
+            case JobSubmitted(run=context.run):
+                self._spec = event
+                if received.event_log != self._event_log or received.seq > self._state.joined:
+                    self._event_log = received.event_log
+                    self._state = replace(self._state, joined=received.seq)
+                    bus.post(context.job, self._registration(bus, again=True))
+            case AgentJoined(again=True, node=context.node, host=context.host, pid=self._state.pid):
+                self._update_last_will(received.seq)
+                self._dispatch(Registered(received.seq, time.monotonic()))
+            case WorldChanged(run=context.run):
+                if self._world is None or event.generation >= self._world.generation:
+                    self._world = event
+                # Ranks that were started on the other side of a partition must not commit in this log's term.
+                if event.generation == self._ranks.generation:
+                    self._ranks.use_event_log(self._event_log)
 
     def _is_leaving(self) -> bool:
         return self._state.mode not in ("starting", "running")
@@ -310,9 +305,10 @@ class Agent:
 
     def _on_event(self, received: Received) -> None:
         event = received.event
-        if isinstance(event, JobSubmitted) and self._bus is not None:
-            self._on_submitted(self._bus, event.run, received.seq)
-        self._event_cache = cache_event(self._event_cache, event)
+        assert self._bus is not None
+        self._follow_run(self._bus, received)
+        if received.event_log != self._event_log:
+            return  # This log has not continued the run, so its events concern other nodes.
         if isinstance(event, AgentJoined) and event.run == self._context.run and event.gossip:
             self._gossip.meet([split(event.gossip)])
         self._ring_saver.on_event(event)
@@ -320,8 +316,7 @@ class Agent:
         self._bandwidth.on_event(event)
         self._ranks.on_event(event)
         self._publisher.on_event(event, received.trace)
-        ahead = self._bus.ahead if self._bus is not None else 0.0
-        self._dispatch(EventReceived(received.event, received.seq, time.monotonic(), ahead))
+        self._dispatch(EventReceived(received.event, received.seq, time.monotonic(), self._bus.ahead))
 
     async def _subscribe_heartbeats(self, worker: str) -> None:
         """Subscribe to the heartbeats of one worker on this node."""
@@ -376,7 +371,8 @@ class Agent:
             self._process_states = {worker: sample.letter for worker, sample in samples.items()}
             if message := contact.poll(bus.connected, time.monotonic()):
                 self._report(message)
-            if not self._event_cache.over and (message := self._deaths.poll(self._event_cache.world)):
+            is_over = self._state.mode in ("finishing", "failing")
+            if not is_over and (message := self._deaths.poll(self._world)):
                 self._report(message)
             await self._send_heartbeat(bus)
 
@@ -449,7 +445,8 @@ class Agent:
             progress=self._ranks.progress(),
         )
         self._bandwidth.measure(heartbeat.rtt)
-        await bus.send_heartbeat(self._context.job, heartbeat)
+        if bus.event_log_id == self._event_log:  # Otherwise a node of another run may have the same name.
+            await bus.send_heartbeat(self._context.job, heartbeat)
 
     def _on_gossip(self, event: GossipEvent) -> None:
         if self._bus is None:
@@ -513,8 +510,8 @@ class Agent:
 
     def _post(self, action: Post) -> None:
         assert self._bus is not None
-        self._event_cache = cache_event(self._event_cache, action.event)  # Cache it in case the broker loses the log.
-        self._publisher.post(self._bus, self._context.job, action)
+        if self._bus.event_log_id == self._event_log:
+            self._publisher.post(self._bus, self._context.job, action)
 
     async def _check_health(self) -> None:
         self._dispatch(await self._health_check.run())
@@ -528,9 +525,8 @@ class Agent:
 
     async def _save_snapshot(self, action: SaveSnapshot) -> None:
         try:
-            if self._context.mode == "ring" and self._bus is not None:
-                event_log = self._bus.event_log_id
-                problem = await self._ring_saver.save(self._event_cache, event_log, after_failure=action.after_failure)
+            if self._context.mode == "ring":
+                problem = await self._ring_saver.save(self._world, self._event_log, after_failure=action.after_failure)
             else:
                 problem = await self._savers.save(after_failure=action.after_failure)
         except OSError as error:
@@ -555,7 +551,7 @@ class Agent:
             self._forkserver.recover()
 
     def _start_ranks(self, action: StartRanks) -> None:
-        spec = self._event_cache.spec or JobSubmitted(run="", script="")
+        self._ranks.use_event_log(self._event_log)
         if action.serve_store and (listener := self._ranks.store_socket(action.world)) is not None:
             if self._context.seed >= 0 or not (self._context.preload or self._context.ranks.no_python):
                 self._share(TORCH)  # No recorder will see the import of torch.
@@ -563,7 +559,7 @@ class Agent:
             self._store_start.add_done_callback(lambda _: listener.close())
         try:
             self._record_imports(action.world)
-            self._ranks.start(action.world, spec, keep_ports=not action.serve_store)
+            self._ranks.start(action.world, self._spec, keep_ports=not action.serve_store)
         except (ReknitError, OSError) as error:
             self._do(End(1, f"failed to start the ranks: {error}"))
 

@@ -1,7 +1,7 @@
-"""Keeps a job running when the broker fails.
+"""Reports dead ring workers directly to the surviving workers.
 
-The agent reports dead workers directly to the surviving workers, and it republishes its cached events if the broker has
-lost the event log. The cache is defined in `decision/broker_outage.py`.
+This is the fallback whenever no membership change arrives: the broker may be down or electing a leader, or no
+membership service may be running. The agent does not need to know the cause.
 """
 
 from __future__ import annotations
@@ -20,13 +20,6 @@ from reknit.run.ring_repair_without_broker import PURPOSE, ConfirmedExit, bypass
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError, StaleWorld
 from reknit.worker.process.liveness_lock import LivenessLock
-
-from .decision.broker_outage import EventCache, missing_events
-
-# -------------------------------------------------------------------------------------- Reporting dead workers directly
-# This is the fallback whenever no membership change arrives: the broker may be down or electing a leader, or no
-# membership service may be running. The agent does not need to know the cause.
-
 
 NOTIFY_AFTER = 0.5  # Seconds to wait for a membership change, which normally takes milliseconds.
 _MAX_CONNECTIONS = 32  # Maximum number of concurrent connections.
@@ -98,57 +91,3 @@ class DeathNotices:
             peer_connection.send(sock, {"deaths": msgpack_codec.encode(deaths)})
             return bool(peer_connection.receive(sock).get("ok"))
         return False
-
-
-# ---------------------------------------------------------------------------------------------- Restoring the event log
-# Several agents restore the log concurrently. Message IDs deduplicate their events, and the submission and the
-# membership are published with compare-and-set, so that they cannot follow a newer one.
-
-
-_AREAS = ("job", "world", "checkpoint")
-_DEADLINE = 60.0
-
-
-async def restore_event_log(bus: Bus, job: str, known: EventCache, *, leaving: bool = False) -> int:
-    """Republish the run's events that are missing from the event log, and return their number."""
-    while True:
-        with contextlib.suppress(StaleWorld):  # Another run has just been submitted.
-            return await _restore(bus, job, known, leaving=leaving)
-
-
-async def _restore(bus: Bus, job: str, known: EventCache, *, leaving: bool) -> int:
-    stored = await bus.backlog(job=job, areas=_AREAS, deadline=_DEADLINE)
-    missing = missing_events(known, (received.event for received in stored), leaving=leaving)
-    submitted = max((received.seq for received in stored if isinstance(received.event, JobSubmitted)), default=0)
-    # Events that were republished before another run became visible must not count as duplicates.
-    suffix = "".join(f"/{event.run}" for event in missing if isinstance(event, JobFinished))
-    for event in missing:
-        if isinstance(event, WorldChanged):
-            await _fence(bus, job, event, submitted, suffix)
-            continue
-        after = submitted if isinstance(event, JobSubmitted) else None
-        name = _message_id(known.run, event) + suffix
-        seq = await bus.publish(job, event, id=name, expect_last=after, deadline=_DEADLINE)
-        submitted = seq if isinstance(event, JobSubmitted) else submitted
-    return len(missing)
-
-
-async def _fence(bus: Bus, job: str, world: WorldChanged, submitted: int, suffix: str) -> None:
-    """Publish a membership unless the event log already holds a later generation, or this one after the submission."""
-    while True:
-        last = await bus.last(job, WorldChanged, _DEADLINE)
-        latest, after = (last.event, last.seq) if last is not None else (None, 0)
-        if isinstance(latest, WorldChanged) and (latest.generation, after) > (world.generation, submitted):
-            return
-        with contextlib.suppress(StaleWorld):
-            await bus.publish(job, world, id=f"again/{world.generation}{suffix}", expect_last=after, deadline=_DEADLINE)
-            return
-
-
-def _message_id(run: str, event: Event) -> str:
-    """Return the deduplication ID for a republished event.
-
-    All agents compute the same ID. It differs from the event's original ID, which the broker may still remember.
-    """
-    about = f"{getattr(event, 'worker', '')}/{getattr(event, 'incarnation', '')}"
-    return f"again/{run}/{getattr(event, 'run', '')}/{kind_of(event)}/{about}"

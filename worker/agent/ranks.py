@@ -209,6 +209,11 @@ class Ranks:
             del self._servers[event.server]
         self._send_to_attached(agent_channel.ServerChanged(event))
 
+    @property
+    def generation(self) -> int:
+        """The generation of the latest attempt that this node has started."""
+        return self._generation
+
     def use_event_log(self, event_log: str) -> None:
         """Set the event log on whose behalf the ranks commit checkpoints."""
         self._event_log = event_log

@@ -7,11 +7,10 @@ from collections.abc import Awaitable, Callable, Collection
 from multiprocessing.process import BaseProcess
 
 from reknit.config.child_process_env import RunContext
-from reknit.events import Event, WorkerHeartbeat
+from reknit.events import Event, Terms, WorkerHeartbeat, WorkerRegistered, WorldChanged
 from reknit.runtime.background_tasks import readable
 from reknit.worker.ring.training import saver_process
 
-from .decision.broker_outage import EventCache
 from .decision.ring_snapshot import SavedState, are_workers_saving, note_heartbeat, observe, would_lose_steps
 from .decision.state import SnapshotsChanged
 from .snapshot_store import SnapshotStore
@@ -30,11 +29,14 @@ class RingSaver:
         self._snapshots = snapshots
         self._fork = fork
         self._saved = SavedState()
+        self._terms: Terms | None = None
         self._reported: tuple[int, bool] | None = None
 
     def on_event(self, event: Event) -> None:
         """Follow the checkpoints of the run."""
         self._saved = observe(self._saved, event, self._context.run)
+        if isinstance(event, WorkerRegistered) and (event.run, event.node) == (self._context.run, self._context.node):
+            self._terms = event.terms
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:
         """Follow the activity of a local worker."""
@@ -49,19 +51,19 @@ class RingSaver:
         self._reported = step, are_saving
         return SnapshotsChanged(now, are_saving)
 
-    async def save(self, known: EventCache, event_log: str, *, after_failure: bool) -> str | None:
+    async def save(self, world: WorldChanged | None, event_log: str, *, after_failure: bool) -> str | None:
         """Save the snapshot if it is still needed. Return a problem that the saver could not print itself."""
         context = self._context
-        terms = next((worker.terms for worker in known.registered.values() if worker.node == context.node), None)
-        if not context.checkpoint_dir or known.world is None or terms is None:
+        terms = self._terms
+        if not context.checkpoint_dir or world is None or terms is None:
             return None
-        if not would_lose_steps(self._saved, self._snapshot_step(), known.world, context.node):
+        if not would_lose_steps(self._saved, self._snapshot_step(), world, context.node):
             return None
         request = saver_process.SaveRequest(
             context=context,
             memory=self._snapshots.ring_paths(),
             terms=terms,
-            generation=known.world.generation,
+            generation=world.generation,
             restored=self._saved.restored,
             done=self._saved.done,
             event_log=event_log,

@@ -56,6 +56,7 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
     def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
         views[job] = flush_heartbeats(with_heartbeat(views[job], heartbeat, time.monotonic()))
 
+    bus.on_new_log.append(lambda: views.update({job: View(Status(job), ahead=bus.ahead)}))
     await bus.follow(on_event, job=job)
     if live:
         await bus.subscribe_heartbeats(on_heartbeat, job=job)

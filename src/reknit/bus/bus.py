@@ -42,7 +42,6 @@ from .event_log import EventLog, State
 from .follow import LogSubscription, subjects
 from .jetstream import StoredMessage
 from .key_login import KeyLogin
-from .lost_log import COPY_OF, FILLER
 from .nats_micro import ServiceDiscovery
 from .outbox import Outbox
 from .request_reply import RequestServer, request, request_once
@@ -71,8 +70,9 @@ class Bus:
         self._request_server = RequestServer(connection)
         self.micro = ServiceDiscovery(connection, self._request_server)  # Responds to NATS service discovery requests.
         self._checking: asyncio.Task[None] | None = None
-        self._state: State | None = None
-        self.on_loss: list[Callable[[], object]] = []  # Called when the broker is found to have lost events.
+        # Called when the broker has a new event log. Subscriptions then deliver that log from its beginning.
+        self.on_new_log = self._event_log.on_replaced
+        self.on_new_log.append(self._restart_subscriptions)
         self.on_disconnect = connection.on_lost  # Called when the connection to the broker breaks.
         connection.on_reconnect.append(self._on_reconnect)
 
@@ -92,9 +92,7 @@ class Bus:
         bus = cls(connection, endpoint, source)
         try:
             await bus._advisories.elections(bus._event_log.reads.interrupt, bus._read_again)
-            bus._state = await bus._event_log.ensure(deadline)
-            if login is not None and login.role == "service":
-                await bus.serve("log", "lift", bus._event_log.handle_advance_request)
+            await bus._event_log.ensure(deadline)
         except BaseException:
             await bus.close()
             raise
@@ -122,16 +120,16 @@ class Bus:
     @property
     def ahead(self) -> float:
         """The offset in seconds to add to `time.monotonic()` to get the Unix time on the broker's clock."""
-        return self._state.ahead if self._state is not None else 0.0
+        return self._event_log.ahead
 
     @property
     def event_log_id(self) -> str:
-        """Identifies the event log. It differs between brokers, and changes if a broker loses its store."""
-        return self._state.created if self._state is not None else ""
+        """The incarnation of the event log. It differs between brokers, and changes if a broker loses its store."""
+        return self._event_log.name
 
     async def measure(self, deadline: float = 5.0) -> None:
         """Update the measured offset between the broker's clock and the local clock, which can drift apart."""
-        self._update_state(await self._event_log.ensure(time.monotonic() + deadline))
+        await self._event_log.ensure(time.monotonic() + deadline)
 
     @property
     def unsent(self) -> int:
@@ -179,41 +177,36 @@ class Bus:
 
         Raises:
             StaleWorld: If the latest event does not match `expect_last`.
+            LogReplaced: If the broker no longer has the event log that this client knew at the time of the call.
             ControlPlaneUnreachable: If the timeout expires. The event may or may not have been stored.
             Unauthorized: If the credentials do not permit publishing this event.
             ReknitError: If the broker rejects the event permanently, for example because it is too large.
         """
         message = encode_event(job, event, source=self.source, id=id, trace=trace)
         until = time.monotonic() + deadline
+        event_log = self.event_log_id
         while True:
             try:
                 return await self._event_log.append(
                     message.subject, message.data, message.headers, expect_last=expect_last, deadline=until
                 )
             except StaleWorld:
-                expected = expect_last or 0
-                if last_skipped := await self._last_of_skipped(message.subject, expected, until):
-                    expect_last = last_skipped
-                elif 0 < expected < self._event_log.first and not isinstance(event, WorldChanged):
-                    expect_last = 0  # The expected event was lost. Only memberships are restored by agents.
-                else:
+                expect_last = await self._last_of_skipped(message.subject, expect_last or 0, until)
+                if not expect_last or self.event_log_id != event_log:
                     raise
 
     async def _last_of_skipped(self, subject: str, after: int, deadline: float) -> int:
         """Return the expected sequence number for retrying a compare-and-set that only skipped messages have blocked.
 
-        Subscribers skip undecodable messages, and the renumbered copies of events that they have seen (see `lost_log`).
-        Without this retry, one such message would block every later compare-and-set. If all messages on `subject` after
-        sequence number `after` are of those kinds, the result is the subject's latest sequence number, and otherwise 0.
+        Subscribers skip undecodable messages, so one of them would block every later compare-and-set. If all messages
+        on `subject` after sequence number `after` are undecodable, the result is the latest one's number, or else 0.
         """
-        latest, copied = 0, after
+        latest = 0
         while (stored := await self._event_log.next(subject, max(after, latest) + 1, deadline)) is not None:
-            if (original := stored.headers.get(COPY_OF, "")).isdecimal():
-                copied = int(original)
-            elif _is_decodable(stored):
+            if _is_decodable(stored):
                 return 0
             latest = stored.seq
-        return latest if copied == after else 0  # The last copy must be that of the expected event.
+        return latest
 
     def post(
         self,
@@ -228,6 +221,10 @@ class Bus:
         Queued events are stored once and in order. They survive broker outages, but not the exit of this process.
         """
         self._outbox.put(encode_event(job, event, source=self.source, id=id, trace=trace))
+
+    def discard_unsent(self) -> None:
+        """Discard the events that `post` has queued. They would otherwise be published to a new event log too."""
+        self._outbox.clear()
 
     async def flush(self, timeout: float) -> bool:
         """Wait until all queued events are stored. Return False if that takes longer than `timeout` seconds."""
@@ -380,10 +377,8 @@ class Bus:
         return subjects(_job(job), areas)
 
     def _received(self, stored: StoredMessage) -> Received | None:
-        if stored.subject == FILLER:
-            return None
         try:
-            return decode_event(stored)
+            return decode_event(stored, self.event_log_id)
         except ReknitError as error:
             self._count_unreadable(stored.subject, error, seq=stored.seq)
             return None
@@ -428,26 +423,18 @@ class Bus:
     async def _check_event_log(self) -> None:
         while True:
             try:
-                state = await self._event_log.ensure(time.monotonic() + 30.0)
+                await self._event_log.ensure(time.monotonic() + 30.0)
             except ReknitError as error:
                 _log.warning("the event log is unavailable after reconnecting", reason=str(error))
                 if not isinstance(error, ControlPlaneUnreachable):
                     return
                 await asyncio.sleep(1.0)
             else:
-                self._update_state(state)
                 return
 
-    def _update_state(self, state: State) -> None:
-        before, self._state = self._state, state
-        if before is None or (before.created, before.mark) == (state.created, state.mark):
-            return
-        # The broker was restarted with an empty store or from a backup.
-        _log.error("the broker's event log was replaced; earlier events are lost", now=state.last)
+    def _restart_subscriptions(self) -> None:
         for follow in self._follows:
             follow.restart()
-        for call in self.on_loss:
-            call()
 
 
 def _is_decodable(stored: StoredMessage) -> bool:

@@ -29,6 +29,7 @@ class Received:
     trace: str  # The W3C `traceparent` of the event, or empty.
     # Unix time at which the broker stored the event, on the broker's clock. All readers see the same value.
     stored: float = 0.0
+    event_log: str = ""  # The incarnation of the event log, within which `seq` is valid.
 
 
 def encode_event(job: str, event: Event, *, source: str, id: str | None, trace: str) -> OutboxMessage:  # noqa: A002
@@ -55,7 +56,7 @@ def encode_event(job: str, event: Event, *, source: str, id: str | None, trace: 
     return OutboxMessage(subject, body, headers)
 
 
-def decode_event(stored: StoredMessage) -> Received:
+def decode_event(stored: StoredMessage, event_log: str = "") -> Received:
     """Decode the event in a stored message.
 
     Raises:
@@ -76,4 +77,5 @@ def decode_event(stored: StoredMessage) -> Received:
         time=parse_timestamp(head.get("ce-time", "")),
         trace=head.get("traceparent", ""),
         stored=stored.time,
+        event_log=event_log,
     )

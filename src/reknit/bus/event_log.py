@@ -1,5 +1,8 @@
 """Creates, appends to and reads the event log, which is the JetStream stream that stores all events.
 
+The name of the stream contains a random *incarnation*. A lost log is never repaired: a client creates a new stream,
+and the broker rejects all appends that expect the old one. Only one stream can store a subject, so all clients agree.
+
 This module works around three behaviors that were observed in nats-server 2.15:
 
 * If a compare-and-set publish is resent after its acknowledgment was lost, the broker rejects it as stale before it
@@ -12,19 +15,23 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
+import secrets
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from reknit.events.subjects import LIVE, STORED_SUBJECTS, STREAM
+from reknit.events.subjects import LIVE, ROOT, STORED_SUBJECTS
 from reknit.runtime import log, msgpack_codec
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
+from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld, Unauthorized
 
 from .connection import Connection, RequestError
 from .jetstream import (
     EXPECT_LAST,
-    IN_USE,
+    SUBJECTS_IN_USE,
+    NO_STREAM,
+    WRONG_STREAM,
     NO_PEERS,
     NOT_FOUND,
     STALE,
@@ -37,7 +44,6 @@ from .jetstream import (
     stream_info,
     unsupported_broker_error,
 )
-from .lost_log import MARK, LostLogState, advance_sequence, next_sequence_start, request_advance, wait_for_copies
 from .replay import PendingReads, is_restricted, replay
 
 MSG_ID = "Nats-Msg-Id"
@@ -48,9 +54,7 @@ _REPLICAS, _AUTO = "reknit-replicas", "auto"
 _DESCRIPTION = "every event of every job, in order"
 _REPLY_TIMEOUT = 5.0
 _FIRST_WAIT, _LONGEST_WAIT = 1.0, 5.0
-_LEADER_SETTLE_TIME = (
-    1.0  # Seconds that a newly elected stream leader may need to report its true last sequence number.
-)
+_LEADER_SETTLE_CHECKS = 10  # A newly elected leader may report an outdated last sequence number for some seconds.
 
 _log = log.get("event_log")
 T = TypeVar("T")
@@ -60,11 +64,8 @@ T = TypeVar("T")
 class State:
     """A snapshot of the event log's metadata."""
 
-    created: str  # Creation time of the stream. It changes if the stream is recreated.
     last: int  # The latest sequence number.
     ahead: float = 0.0  # The broker's Unix time minus the local monotonic clock, in seconds.
-    first: int = 0  # Sequence number of the first event, even if that event has not been published yet.
-    mark: str = ""  # A marker that changes whenever the stream is found to have lost events.
 
 
 class EventLog:
@@ -79,18 +80,19 @@ class EventLog:
         self._connection = connection
         self._wanted = replicas
         self._window = duplicate_window
-        self.first = 0  # Sequence number of the first event. Any earlier events were lost.
+        self.name = ""  # The name of the stream, once it is known.
+        self.on_replaced: list[Callable[[], object]] = []  # Called before anything is read from a new incarnation.
+        self.ahead = 0.0  # The latest value of `State.ahead`.
         self.reads = PendingReads()
-        self._latest = 0  # Highest sequence number seen. New events must get a higher one.
-        self._needs_check = False  # Set after a disconnect, because the broker may have lost its store.
+        self._latest = 0  # The highest sequence number that this client has seen in this incarnation.
+        self._needs_check = True  # Set after a disconnect, because the broker may have lost its store.
         self._served = False
-        self._advance_lock = asyncio.Lock()
-        self._created = ""
+        self._checking = asyncio.Lock()  # A delayed reply must not restore the name of an earlier incarnation.
         self._started = time.monotonic()
-        connection.on_lost.append(self._mark_for_check)
+        connection.on_lost.append(self.mark_for_check)
 
     def note(self, seq: int) -> None:
-        """Record an event log sequence number as used, so that it is not assigned again if the broker loses events."""
+        """Record that the log has reached a sequence number, so that an outdated copy of it can be recognized."""
         self._latest = max(self._latest, seq)
 
     @property
@@ -112,24 +114,23 @@ class EventLog:
         return await self._retry(deadline, self._ensure)
 
     async def _ensure(self) -> State:
+        async with self._checking:
+            return await self._open()
+
+    async def _ensure_if_needed(self) -> None:
+        async with self._checking:
+            if self._needs_check:
+                await self._open()
+
+    async def _open(self) -> State:
         # Do this before the request, during which the connection may break again and more events may arrive.
-        self._needs_check, known = False, self._latest
+        self._needs_check = False
+        known = self._latest
         try:
-            try:
-                found = await self._info()
-            except Refused as refused:
-                if refused.code not in NOT_FOUND:
-                    raise
-                found = await self._create()
-            found = await self._upgrade(found)
+            found = await self._find_stream() or await self._create()
             if await self._has_lost_events(found, known):
-                if is_restricted(self._connection):
-                    await request_advance(self._connection, LostLogState(known, self._created))
-                found = await advance_sequence(
-                    self._connection, found, known, from_backup=found["created"] == self._created
-                )
-            if known and found["created"] != self._created:
-                found = await wait_for_copies(self._connection, found)
+                found = await self._replace()
+            found = await self._upgrade(found)
             self._served = True
             return self._check(found)
         except BaseException as error:
@@ -140,39 +141,44 @@ class EventLog:
                     raise why from error
             raise
 
-    async def handle_advance_request(self, request: bytes) -> bytes:
-        """Handle a request to advance the event log's sequence number after the broker has lost events.
-
-        Clients that lack the permission to modify the event log send this request.
-        The payload is an encoded `LostLogState`.
-        """
-        lost: LostLogState = msgpack_codec.decode(request, LostLogState)
-        async with self._advance_lock:
-            await self._ensure()
-            found = await self._info()
-            if await self._has_lost_events(found, lost.newest):
-                await advance_sequence(
-                    self._connection, found, lost.newest, from_backup=found["created"] == lost.created
-                )
-        return b""
+    async def _find_stream(self) -> dict[str, Any] | None:
+        if self.name and (found := await self._info(self.name)) is not None:
+            return found
+        names = (await self._call("STREAM.NAMES", {"subject": f"{ROOT}.*.job.>"}))["streams"]
+        return await self._info(min(names)) if names else None
 
     async def _has_lost_events(self, found: dict[str, Any], known: int) -> bool:
-        """Return whether the event log has lost events, that is, whether it ends before sequence number `known`."""
-        if int(found["state"]["last_seq"]) >= known:
+        """Return whether the broker has started from an outdated copy of the incarnation that this client knows."""
+        if found["config"]["name"] != self.name or found["state"]["last_seq"] >= known:
             return False
-        if self._connection.clustered:  # A newly elected leader may briefly report a lower number.
-            await asyncio.sleep(_LEADER_SETTLE_TIME)
-            found = await self._info()
-        return int(found["state"]["last_seq"]) < known
+        for _ in range(_LEADER_SETTLE_CHECKS if self._connection.clustered else 0):
+            await asyncio.sleep(1.0)
+            again = await self._info(self.name)
+            if again is not None and again["state"]["last_seq"] >= known:
+                return False
+        return True
 
-    def _mark_for_check(self) -> None:
+    async def _replace(self) -> dict[str, Any]:
+        """Replace an outdated copy of the log, which would assign the numbers of acknowledged events again."""
+        if is_restricted(self._connection):
+            raise RequestError(f"the stream {self.name} has lost events; delete it to start a new event log", "nobody")
+        _log.warning("the broker has lost acknowledged events; starting a new event log", stream=self.name)
+        try:
+            await self._call(f"STREAM.DELETE.{self.name}")
+        except Refused as refused:
+            raise RequestError(f"failed to delete the stream {self.name}: {refused}", "nobody") from refused
+        return await self._create()
+
+    def mark_for_check(self) -> None:
+        """Make the next operation check whether the broker still has the same incarnation of the log."""
         self._needs_check = True
 
     async def _create(self) -> dict[str, Any]:
         if is_restricted(self._connection):
             raise RequestError("the event log does not exist yet; it is created when a service starts", "nobody")
+        name = f"REKNIT-{secrets.token_hex(8)}"
         config = {
-            "name": STREAM,
+            "name": name,
             "description": _DESCRIPTION,
             "subjects": list(STORED_SUBJECTS),
             "storage": "file",
@@ -184,16 +190,17 @@ class EventLog:
             "allow_direct": True,
             "metadata": {_REPLICAS: str(self._wanted) if self._wanted else _AUTO},
         }
-        if self._latest:  # An earlier stream was lost, and its sequence numbers must not be reused.
-            config["first_seq"] = next_sequence_start(self._latest)
         try:
-            return await self._call(f"STREAM.CREATE.{STREAM}", config)
+            try:
+                return await self._call(f"STREAM.CREATE.{name}", config)
+            except Refused as refused:
+                if refused.code != NO_PEERS or self._wanted:
+                    raise
+                return await self._call(f"STREAM.CREATE.{name}", {**config, "num_replicas": 1})  # Raised later.
         except Refused as refused:
-            if refused.code == NO_PEERS and not self._wanted:
-                return await self._call(f"STREAM.CREATE.{STREAM}", {**config, "num_replicas": 1})  # Raised later.
-            if refused.code != IN_USE:
+            if refused.code != SUBJECTS_IN_USE:
                 raise
-            return await self._info()  # Another client created the stream first.
+            raise RequestError("another stream already stores the subjects of the event log", "nobody") from refused
 
     async def _upgrade(self, found: dict[str, Any]) -> dict[str, Any]:
         """Add any missing NATS subjects and replicas to the configuration of an existing event log.
@@ -211,7 +218,7 @@ class EventLog:
             return found
         more = {"subjects": sorted(existing | set(STORED_SUBJECTS)), "num_replicas": max(replicas, self._replicas)}
         try:
-            return await self._call(f"STREAM.UPDATE.{STREAM}", {**config, **more})
+            return await self._call(f"STREAM.UPDATE.{config['name']}", {**config, **more})
         except Refused as refused:
             if existing < set(STORED_SUBJECTS):
                 raise
@@ -230,19 +237,24 @@ class EventLog:
         if missing or republish.get("dest") != f"{LIVE}.>":
             what = f"does not store {', '.join(sorted(missing))}" if missing else f"does not republish to {LIVE}.>"
             raise ReknitError(
-                f"the stream {STREAM} at {self._connection.url} exists, but {what}",
+                f"the stream {config['name']} at {self._connection.url} exists, but {what}",
                 hint="use a broker on which reknit can create this stream itself",
             )
-        ahead = parse_timestamp(str(found.get("ts", ""))) - time.monotonic()
-        state = State(
-            created=str(found["created"]),
-            last=int(found["state"]["last_seq"]),
-            ahead=ahead,
-            first=int(found["state"]["first_seq"]),
-            mark=(config.get("metadata") or {}).get(MARK, ""),
-        )
-        self._latest, self.first, self._created = max(self._latest, state.last), state.first, state.created
+        self.ahead = parse_timestamp(str(found.get("ts", ""))) - time.monotonic()
+        state = State(last=int(found["state"]["last_seq"]), ahead=self.ahead)
+        is_replaced = self.name not in ("", config["name"])
+        self.name = config["name"]
+        self._latest = state.last if is_replaced else max(self._latest, state.last)
+        if is_replaced:
+            _log.debug("the broker has a new event log", stream=self.name)
+            for call_back in self.on_replaced:
+                call_back()
         return state
+
+    async def _expect(self, name: str) -> None:
+        await self._ensure_if_needed()
+        if name != self.name:
+            raise LogReplaced(f"the broker at {self._connection.url} has lost its event log, and has started a new one")
 
     # Appending
 
@@ -260,15 +272,17 @@ class EventLog:
         The message is resent with the same message ID until it is acknowledged. See `Bus.publish` for `expect_last` and
         the exceptions.
         """
-        headers = {**headers, "Nats-Expected-Stream": STREAM}
+        if not self.name:
+            await self.ensure(deadline)
+        name = self.name
+        headers = {**headers, "Nats-Expected-Stream": name}
         if expect_last is not None:
             headers[EXPECT_LAST] = str(expect_last)
         above, first_sent, unsure, wait = self._latest, time.monotonic(), False, _FIRST_WAIT
 
         async def once() -> int:
             nonlocal unsure, wait
-            if self._needs_check:
-                await self._ensure()
+            await self._expect(name)
             age = time.monotonic() - first_sent
             if unsure and expect_last is None and age > 0.75 * self._window:
                 own = await self._find(subject, above + 1, headers[MSG_ID])
@@ -287,6 +301,9 @@ class EventLog:
             try:
                 return int(parse_reply(reply)["seq"])
             except Refused as refused:
+                if refused.code == WRONG_STREAM:
+                    self.mark_for_check()
+                    raise RequestError("the broker has another event log", "nobody") from refused
                 if refused.code not in STALE:
                     raise
                 # An earlier attempt of this call may have succeeded. It would be the next message after `expect_last`.
@@ -296,7 +313,8 @@ class EventLog:
                 raise StaleWorld(f"compare-and-set on {subject} failed: {refused}; expected {expect_last}") from None
 
         seq = await self._retry(deadline, once)
-        self._latest = max(self._latest, seq)
+        if name == self.name:
+            self.note(seq)
         return seq
 
     async def _ensure_soon(self, deadline: float) -> None:
@@ -336,24 +354,32 @@ class EventLog:
     async def read(self, filters: Sequence[str], sink: Callable[[StoredMessage], None], deadline: float) -> None:
         """Call `sink` with each event log message that matches `filters`, in order, resuming after a disconnect."""
         last = 0
+        name = self.name
 
         def note(stored: StoredMessage) -> None:
-            nonlocal last
+            nonlocal last, name
+            name = self.name
             last = stored.seq
             sink(stored)
 
-        await self._retry(deadline, lambda: self.replay(filters, last + 1, note))
+        async def resume() -> None:
+            if last:
+                await self._expect(name)
+            await self.replay(filters, last + 1, note)
+
+        await self._retry(deadline, resume)
 
     async def _get(self, query: dict[str, Any]) -> StoredMessage | None:
+        await self._ensure_if_needed()
         if is_restricted(self._connection):
             got: list[StoredMessage] = []
             only, subject = ("first", query["next_by_subj"]) if "seq" in query else ("last", query["last_by_subj"])
-            async with self.reads.one():
-                await replay(self._connection, STREAM, [subject], query.get("seq", 1), got.append, only=only)
+            async with self._reading():
+                await replay(self._connection, self.name, [subject], query.get("seq", 1), got.append, only=only)
             return got[0] if got else None
         try:
-            async with self.reads.one():
-                found = (await self._call(f"STREAM.MSG.GET.{STREAM}", query))["message"]
+            async with self._reading():
+                found = (await self._call(f"STREAM.MSG.GET.{self.name}", query))["message"]
         except Refused as refused:
             if refused.code in NOT_FOUND:
                 return None
@@ -379,18 +405,38 @@ class EventLog:
         To miss no messages, subscribe to the `live.*` subjects, which carry new messages, before calling this method.
         """
 
-        def note(stored: StoredMessage) -> None:
-            self.note(stored.seq)
-            sink(stored)
+        await self._ensure_if_needed()
+        name = self.name
 
-        async with self.reads.one():
-            await replay(self._connection, STREAM, filters, from_seq, note, headers_only=headers_only)
+        def note(stored: StoredMessage) -> None:
+            if name == self.name:
+                self.note(stored.seq)
+                sink(stored)
+
+        async with self._reading():
+            await replay(self._connection, name, filters, from_seq, note, headers_only=headers_only)
 
     # Internals
 
-    async def _info(self) -> dict[str, Any]:
-        async with self.reads.one():
-            return await stream_info(self._connection, STREAM, timeout=_REPLY_TIMEOUT)
+    @contextlib.asynccontextmanager
+    async def _reading(self) -> AsyncIterator[None]:
+        try:
+            async with self.reads.one():
+                yield
+        except Refused as refused:
+            if refused.code != NO_STREAM:
+                raise
+            self.mark_for_check()
+            raise RequestError("the event log no longer exists", "nobody") from refused
+
+    async def _info(self, name: str) -> dict[str, Any] | None:
+        try:
+            async with self.reads.one():
+                return await stream_info(self._connection, name, timeout=_REPLY_TIMEOUT)
+        except Refused as refused:
+            if refused.code not in NOT_FOUND:
+                raise
+            return None
 
     async def _call(self, operation: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         return await call(self._connection, operation, body, timeout=_REPLY_TIMEOUT)

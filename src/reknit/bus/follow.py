@@ -30,7 +30,6 @@ from reknit.runtime.errors import ReknitError, Unauthorized
 from .connection import Connection, Listener, RequestError
 from .event_log import EventLog
 from .jetstream import StoredMessage, live
-from .lost_log import COPY_OF, FILLER, MAX_COPIED_EVENTS
 
 _BUFFER = 20_000
 """Maximum number of live messages to buffer during a replay. On overflow, they are read from the event log instead."""
@@ -73,10 +72,7 @@ class LogSubscription:
         self._first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
-        self._latest_time = 0.0  # Storage time of the latest delivered event.
-        # The sequence number and ID of each delivered event that may be copied later. A new log reuses low numbers.
-        self._low: set[tuple[str, str | None]] = set()
-        self._known = (0, 0.0)  # Sequence number and time up to which events were delivered before the log was lost.
+        self.caught_up = asyncio.Event()  # Set once the stored events of the current incarnation have been delivered.
         self._foreign = 0
         self._foreign_logged_at = 0.0
 
@@ -118,18 +114,10 @@ class LogSubscription:
         self._read_again.set()
 
     def restart(self) -> None:
-        """Reread the event log from the beginning after it was replaced or restored from a backup.
-
-        Events that were already delivered are skipped. An event counts as new if it has a higher sequence number or a
-        later timestamp than the delivered ones.
-        """
+        """Deliver a new incarnation of the event log from its beginning."""
         self._restarts += 1
-        # Without a delivered event there is no timestamp to compare. If delivery started at the beginning of the log,
-        # every event is new.
-        latest_time = self._latest_time or (float("inf") if self.last else 0.0)
-        self._known = (max(self._known[0], self.last), max(self._known[1], latest_time))
         self.last = self._covered = self._complete = 0
-        self._low.clear()
+        self.caught_up.clear()
         self._delivered.clear()
         self._waiting.clear()
         self.read_again()
@@ -140,6 +128,9 @@ class LogSubscription:
         stored = live(message)
         if stored is None:
             self._warn_foreign(message.subject)
+        elif stored.headers.get("Nats-Stream", self._event_log.name) != self._event_log.name:
+            self._event_log.mark_for_check()
+            self.read_again()
         elif not self._stopped:
             self._event_log.note(stored.seq)
             if len(self._waiting) >= _BUFFER:
@@ -189,15 +180,7 @@ class LogSubscription:
     def _deliver(self, stored: StoredMessage) -> None:
         self._delivered[stored.subject] = stored.seq
         self.last = max(self.last, stored.seq)
-        event_id = stored.headers.get("ce-id")
-        # Ignore a filler's timestamp, because slightly older events may still need to be delivered (see `restart`).
-        if stored.subject == FILLER or (stored.headers.get(COPY_OF), event_id) in self._low:
-            return
-        if stored.seq > self._known[0] or stored.time > self._known[1]:
-            if stored.seq <= MAX_COPIED_EVENTS:
-                self._low.add((str(stored.seq), event_id))
-            self._latest_time = max(self._latest_time, stored.time)
-            self._sink(stored)
+        self._sink(stored)
 
     # Replaying
 
@@ -254,6 +237,7 @@ class LogSubscription:
             self._delivered = {subject: seq for subject, seq in self._delivered.items() if seq > self._covered}
         self._reading = False
         self._drain()
+        self.caught_up.set()
         if not self._first.done():
             self._first.set_result(None)
 

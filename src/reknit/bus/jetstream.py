@@ -22,7 +22,8 @@ EXPECT_LAST = "Nats-Expected-Last-Subject-Sequence"
 STALE = frozenset({10070, 10071, 10164})  # Error codes for a failed compare-and-set.
 NO_STREAM = 10059
 NOT_FOUND = frozenset({10037, NO_STREAM})  # Error codes for a missing message or stream.
-IN_USE = 10058  # A stream with this name exists with a different configuration.
+SUBJECTS_IN_USE = 10065  # Another stream already stores these subjects.
+WRONG_STREAM = 10060  # The message expects another stream than the one that stores its subject.
 NO_JETSTREAM = frozenset({10039, 10076})  # JetStream is not enabled for the account or the broker.
 NO_PEERS = 10005  # The cluster currently has fewer brokers than the requested replicas.
 TRANSIENT = frozenset(  # Error codes of temporary failures whose status is not `NOT_NOW`.
@@ -53,7 +54,7 @@ class Refused(ReknitError):
 async def call(
     connection: Connection, operation: str, body: dict[str, Any] | None = None, *, timeout: float
 ) -> dict[str, Any]:
-    """Send a JetStream API request, such as `STREAM.INFO.REKNIT`, and return the reply.
+    """Send a JetStream API request, such as `STREAM.NAMES`, and return the reply.
 
     Raises:
         Refused: If the broker replies with an error.

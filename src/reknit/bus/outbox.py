@@ -7,7 +7,7 @@ from collections import Counter, deque
 from dataclasses import dataclass
 
 from reknit.runtime import log
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
+from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError
 
 from .connection import Forbidden
 from .event_log import EventLog
@@ -53,6 +53,10 @@ class Outbox:
         self._empty.clear()
         self._not_empty.set()
 
+    def clear(self) -> None:
+        """Discard the events that have not been stored yet."""
+        self._messages.clear()
+
     async def flush(self, timeout: float) -> bool:
         """Wait until all queued events are published. Return False if that takes longer than `timeout` seconds."""
         try:
@@ -71,7 +75,7 @@ class Outbox:
 
     async def _run(self) -> None:
         while True:
-            if not self._messages:
+            while not self._messages:
                 self._empty.set()
                 self._not_empty.clear()
                 await self._not_empty.wait()
@@ -80,6 +84,8 @@ class Outbox:
                 await self._event_log.append(message.subject, message.data, message.headers)
             except Forbidden as error:
                 self._drop(message, "forbidden", str(error))
+            except LogReplaced:
+                continue
             except ControlPlaneUnreachable as error:
                 _log.warning("waiting for the broker", pending=len(self._messages), reason=str(error))
                 await asyncio.sleep(_PAUSE)
@@ -89,7 +95,8 @@ class Outbox:
             except Exception as error:  # noqa: BLE001 - one message must not block the queue
                 _log.error("failed to publish an event", subject=message.subject, exc_info=error)
                 self._drop(message, "refused", str(error))
-            self._messages.popleft()
+            if self._messages and self._messages[0] is message:
+                self._messages.popleft()
 
     def _drop(self, message: OutboxMessage, cause: str, reason: str) -> None:
         self.dropped[cause] += 1

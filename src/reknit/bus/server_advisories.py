@@ -12,7 +12,6 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events.subjects import STREAM
 from reknit.runtime import log
 from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
 
@@ -22,7 +21,7 @@ from .key_login import KeyLogin
 SPREAD = 0.3  # Seconds over which clients spread their replays of the event log after a leader election.
 _ACCOUNT = "REKNIT"
 _SYSTEM = "$SYS.ACCOUNT.{}.DISCONNECT"
-_ELECTED = f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{STREAM}"
+_ELECTED = "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"
 
 _log = log.get("bus")
 

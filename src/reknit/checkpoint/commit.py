@@ -25,7 +25,7 @@ from .manifest import (
     write_manifest,
 )
 from .object_store import ObjectPath
-from .run_record import FENCED, is_fenced
+from .run_record import RunRecords
 from .storage import StoragePath, claim, exists
 
 
@@ -44,8 +44,16 @@ def commit(
     Raises:
         CheckpointError: If a file is missing or has the wrong size, or another event log has taken over the job.
     """
-    if event_log and is_fenced(root, draft.job, draft.run, event_log):
-        raise CheckpointError(FENCED)
+    if not event_log:
+        return _write(root, draft, on_checked)
+    records = RunRecords(root, draft.job)
+    term = records.wait_for_term(draft.run, event_log)
+    manifest = _write(root, msgspec.structs.replace(draft, term=term), on_checked)
+    records.held_term(draft.run, event_log)  # A term that has begun meanwhile may have missed this manifest.
+    return manifest
+
+
+def _write(root: StoragePath, draft: Manifest, on_checked: Callable[[str], None]) -> Manifest:
     path = root / draft.job / draft.directory
     if (path / MANIFEST).exists():
         with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.
@@ -54,7 +62,7 @@ def commit(
     superseded = _superseded(path.parent, draft) if isinstance(path, Path) else set()
     listed = list_manifests(root, draft.job, optional=superseded)
     committed = [item.manifest for item in listed if item.manifest is not None]
-    _check_order(draft, committed)
+    _check_order(draft, [item.manifest for item in listed if item.manifest is not None and not item.foreign])
     number = max((other.number for other in committed), default=0) + 1
     manifest = msgspec.structs.replace(draft, number=number, created=time.time())
     if isinstance(path, ObjectPath):

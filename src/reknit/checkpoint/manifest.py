@@ -23,6 +23,7 @@ import msgspec
 import xxhash
 
 from reknit.events import Part, Terms
+from reknit.run.terms import is_late
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import MALFORMED, CheckpointError, UnsupportedFormat
 from reknit.sampling.sample_order import known_schedule
@@ -32,6 +33,7 @@ from .storage import StoragePath, exists, find_unlisted, is_outage
 FORMAT = 2  # Increase this whenever the code can no longer read existing checkpoints.
 MANIFEST = "manifest.json"
 PIN = "pinned"
+RUN_RECORDS = "run-records"
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
 _DIRECTORY = re.compile(r"step-(\d{8,})-([A-Za-z0-9][A-Za-z0-9_-]*)")
 _FILE = re.compile(r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safetensors|msgpack)")
@@ -78,6 +80,7 @@ class Manifest(Part, frozen=True):
     parts: str = ""
     """Restart mode: where each rank's data is, as JSON. A rank then need not read the index, which is large."""
     after_failure: bool = False  # True if a failing job wrote it from its last snapshot, which may hold the cause.
+    term: int | None = None  # The term in which the checkpoint was committed, or None if the run had none.
     format: int = FORMAT  # Version of the checkpoint format.
 
     @property
@@ -172,7 +175,7 @@ class Listed:
     path: StoragePath  # The checkpoint's directory.
     manifest: Manifest | None  # None if the manifest cannot be read.
     problem: str = ""  # Why the manifest makes the checkpoint unusable, or empty if it is valid.
-    foreign: bool = False  # True if the checkpoint belongs to a different job.
+    foreign: bool = False  # True if the checkpoint belongs to a different job, or was committed after its term.
     pinned: bool = False  # True if the checkpoint is exempt from retention.
 
 
@@ -392,9 +395,24 @@ def _read(path: StoragePath, job: str) -> Listed:
         if is_outage(error):
             raise
         return Listed(path, None, str(error), pinned=pinned)
+    if manifest.term is not None and is_late(manifest.number, _last_number(path.parent, manifest.term)):
+        problem = f"{path.name}: was committed after a later run or broker had taken over the job"
+        return Listed(path, manifest, problem, foreign=True, pinned=pinned)
     foreign = manifest.job != job
     problem = f"{path.name}: belongs to job {manifest.job}" if foreign else ""
     return Listed(path, manifest, problem, foreign=foreign, pinned=pinned)
+
+
+def term_end_path(job_directory: StoragePath, term: int) -> StoragePath:
+    """Return the file in which the next term records the number of a term's last checkpoint."""
+    return job_directory / RUN_RECORDS / f"{term:08d}.end"
+
+
+def _last_number(job_directory: StoragePath, term: int) -> int | None:
+    try:
+        return int(term_end_path(job_directory, term).read_bytes())
+    except (FileNotFoundError, ValueError):  # A damaged file must not hide checkpoints.
+        return None
 
 
 def recency_key(listed: Listed) -> tuple[int, int, int, int, str]:

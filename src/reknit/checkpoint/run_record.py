@@ -1,10 +1,13 @@
-"""Reads and writes the records of a job's runs, ``<checkpoint_dir>/<job>/run-records/00000001.json`` and so on.
+"""Stores the terms of a job next to its checkpoints. `reknit.run.terms` has the rules.
 
-The record with the highest number describes the latest run. Each run creates its own file, so a write that is delayed
-for any length of time cannot replace the record of a later run.
+    <checkpoint_dir>/<job>/run-records/
+        00000002.json           the record of term 2; creating it claims the term
+        00000001.end            the number of the last checkpoint that counts for term 1
+        leases/00000002-<id>    one for each launcher, which renews it and removes it at its exit
+        marks/<run>             shows a node that it shares the directory in which the run has its term
 
-A record also names the event log that controls the run. If a node with an empty broker replaces one that is only cut
-off from the network, the run has two event logs for a while. The newer record then fences the older log.
+A claim creates its record and then lists the checkpoints. A commit writes its manifest and then reads the records. At
+least one of them therefore sees the other, however long either is delayed.
 """
 
 from __future__ import annotations
@@ -13,161 +16,182 @@ import contextlib
 import json
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+import time
 from pathlib import Path
 
 import msgspec
 
 from reknit.events import JobSubmitted
+from reknit.run import terms
 from reknit.run.resume import RunRecord
 from reknit.runtime.atomic_file import DurableFile, make_directory, sync_directory
 from reknit.runtime.errors import CheckpointError
 
-from .deadline import in_thread
-from .manifest import list_manifests
+from .manifest import RUN_RECORDS, list_manifests, term_end_path
 from .object_store import ObjectPath, storage_path
 from .storage import StoragePath, exists
 
-FENCED = "the job continues with another broker, which has replaced this one; do not start this node again"
-"""Why a checkpoint is not committed if `is_fenced` is true."""
-_DIRECTORY = "run-records"
-_FILE = re.compile(r"(\d{8})\.json")
+_RECORD = re.compile(r"(\d{8})\.json")
+_LEASE = re.compile(r"(\d{8})-\w+")
 _TIMEOUT = 15.0  # Seconds for which requests to an object store are retried.
+_CLAIM_PAUSES = (0.1, 0.4, 1.0, 1.5)  # After an outage of the storage, a commit can overtake the launcher's claim.
 
 
-def read_record(spec: JobSubmitted, job: str) -> RunRecord | None:
-    """Read the record of a job's latest run from the checkpoint directory, or return None if there is none.
-
-    Raises:
-        CheckpointError: If the record is damaged or unreadable.
-        StoreUnreachable: If the object store is unreachable.
-    """
-    directory = _job_directory(spec, job)
-    return _read(_path(directory, _latest_number(directory)))
+class Superseded(CheckpointError):
+    """The caller does not hold the job's latest term, so it must neither commit nor delete checkpoints."""
 
 
-async def record_start(
-    spec: JobSubmitted, job: str, latest_run: Callable[[], Awaitable[str]], event_log: str = ""
-) -> None:
-    """Record a submitted run so that it can be resumed later, unless it is already recorded or has been replaced.
+class RunRecords:
+    """The terms and leases of one job. Each method may block, or raise `OSError` or a `ReknitError`."""
 
-    `latest_run` reads the ID of the job's latest run from the event log. It is called after a number has been chosen.
-    A later run can therefore only have that number or a higher one, and in the first case the file cannot be created.
-    A run is recorded again if it has moved to another `event_log`, but not if that log is fenced.
+    def __init__(self, root: StoragePath, job: str) -> None:
+        self._root = root
+        self._job = job
+        self._directory = root / job / RUN_RECORDS
 
-    Raises:
-        CheckpointError: If a record cannot be read or written.
-        StoreUnreachable: If the object store is unreachable.
-    """
-    directory = await in_thread(_job_directory, spec, job)
-    while True:
-        number = await in_thread(_latest_number, directory)
-        with contextlib.suppress(CheckpointError):  # The new record supersedes a damaged one.
-            record = await in_thread(_read, _path(directory, number))
-            if record is not None and record.run == spec.run and (record.completed or record.event_log == event_log):
-                return
-        if await in_thread(is_fenced, directory.parent, job, spec.run, event_log):
-            return
-        if await latest_run() != spec.run:
-            return
+    @classmethod
+    def of(cls, spec: JobSubmitted, job: str) -> RunRecords:
+        """Return the records in a run's checkpoint directory."""
+        return cls(storage_path(spec.checkpoint_dir, timeout=_TIMEOUT), job)
+
+    def latest_term(self) -> int:
+        """Return the number of the latest term, or 0 if none has been claimed."""
+        return max(self._claimed_terms(), default=0)
+
+    def latest(self) -> RunRecord | None:
+        """Return the record of the latest term."""
+        return _read(self._path(self.latest_term()))
+
+    def mark(self, run: str) -> None:
+        """Record, before a run is requested, that its term refers to this directory."""
+        _overwrite(self._directory / "marks" / run, b"")
+
+    def is_marked(self, run: str) -> bool:
+        """Return whether this is the directory that the launcher which requested the run sees."""
+        return exists(self._directory / "marks" / run)
+
+    def standing(self, spec: JobSubmitted, event_log: str) -> terms.Standing:
+        """Return whether a run holds its term, may claim it, or has lost it."""
+        assert spec.term is not None
+        latest_term = self.latest_term()
+        # A new run can follow a damaged record.
+        is_needed = spec.continuation is not None or latest_term >= spec.term
+        return terms.standing(_read(self._path(latest_term)) if is_needed else None, spec, event_log)
+
+    def claim(self, spec: JobSubmitted, event_log: str) -> bool:
+        """Claim a run's term and end all earlier ones. Return False if it is superseded. Each launcher calls this."""
         record = msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
-        if await in_thread(_write, _path(directory, number + 1), record, overwrite=False):
-            return
+        if self.standing(spec, event_log) == "claimable":
+            _write(self._path(record.term), _encode(record), overwrite=False)
+        standing = self.standing(spec, event_log)
+        if standing == "claimable":
+            raise CheckpointError(f"{self._path(record.term)} was written, but is not visible yet")
+        if standing == "superseded":
+            return False
+        for term in self._open_terms(before=record.term):
+            manifests = (listed.manifest for listed in list_manifests(self._root, self._job))
+            last = max((one.number for one in manifests if one is not None and one.term == term), default=0)
+            _write(term_end_path(self._root / self._job, term), b"%d\n" % last, overwrite=False)
+        for term, path in _numbered(self._directory / "leases", _LEASE):
+            if term < record.term:
+                path.unlink(missing_ok=True)
+        return True
+
+    def held_term(self, run: str, event_log: str) -> int | None:
+        """Return the term in which a run may commit and delete now, or None if it has no term in this directory.
+
+        Raises:
+            Superseded: If another run or event log holds the latest term, or the run's claim is incomplete.
+        """
+        if not self.is_marked(run):
+            return None
+        latest = self.latest()
+        if latest is not None and not terms.holds_term(latest, run, event_log):
+            raise Superseded(terms.SUPERSEDED)
+        if latest is None or self._open_terms(before=latest.term):
+            raise Superseded(f"the launcher has not been able to record run {run} in {self._directory} yet")
+        return latest.term
+
+    def wait_for_term(self, run: str, event_log: str) -> int | None:
+        """Like `held_term`, but give a claim that may be in progress a few seconds."""
+        for pause in _CLAIM_PAUSES:
+            with contextlib.suppress(Superseded):
+                return self.held_term(run, event_log)
+            time.sleep(pause)
+        return self.held_term(run, event_log)
+
+    def record_completion(self, run: str, event_log: str) -> None:
+        """Mark the run as completed, unless it has lost its term."""
+        latest = self.latest()
+        if latest is not None and terms.holds_term(latest, run, event_log) and not latest.completed:
+            _write(self._path(latest.term), _encode(msgspec.structs.replace(latest, completed=True)), overwrite=True)
+
+    def renew(self, term: int, holder: str, lease: terms.Lease) -> None:
+        """Create or renew a launcher's lease."""
+        _overwrite(self._lease_path(term, holder), msgspec.json.encode(lease))
+
+    def release(self, term: int, holder: str) -> None:
+        """Remove a launcher's lease."""
+        self._lease_path(term, holder).unlink(missing_ok=True)
+
+    def leases(self, since_term: int) -> dict[str, terms.Lease | None]:
+        """Return the leases of a term and of later ones. A lease that is being written is None."""
+        found: dict[str, terms.Lease | None] = {}
+        for term, path in _numbered(self._directory / "leases", _LEASE):
+            if term < since_term:
+                continue
+            try:
+                found[path.name] = msgspec.json.decode(path.read_bytes(), type=terms.Lease)
+            except FileNotFoundError:
+                continue
+            except msgspec.DecodeError:
+                found[path.name] = None
+        return found
+
+    def _claimed_terms(self) -> list[int]:
+        claimed = sorted(term for term, _ in _numbered(self._directory, _RECORD))
+        # An object store's listing may omit recent writes.
+        while exists(self._path(following := max(claimed, default=0) + 1)):
+            claimed.append(following)
+        return claimed
+
+    def _open_terms(self, *, before: int) -> list[int]:
+        """Return the earlier terms that have no end yet. Terms are ended in ascending order."""
+        found: list[int] = []
+        for term in reversed(self._claimed_terms()):
+            if term >= before:
+                continue
+            if exists(term_end_path(self._root / self._job, term)):
+                break
+            found.insert(0, term)
+        return found
+
+    def _path(self, term: int) -> StoragePath:
+        return self._directory / f"{term:08d}.json"
+
+    def _lease_path(self, term: int, holder: str) -> StoragePath:
+        return self._directory / "leases" / f"{term:08d}-{holder}"
 
 
-def is_fenced(root: StoragePath, job: str, run: str, event_log: str) -> bool:
-    """Return whether another event log has taken over a run, so that `event_log` must commit no more checkpoints.
-
-    If the other log has resumed the run under a new ID, the old one can commit until the new one does, because its
-    nodes may still be saving their last checkpoint. Unrelated runs do not fence each other. An event log that no record
-    of the run names replaces a lost one, and is not fenced.
-
-    Raises:
-        CheckpointError: If the records cannot be read.
-        StoreUnreachable: If the object store is unreachable.
-    """
-    successors = _successors(_undamaged_records(root / job), run, event_log)
-    if not successors:
-        return False
-    return run in successors or any(
-        one.manifest.run in successors for one in list_manifests(root, job) if one.manifest is not None
-    )
-
-
-def _successors(latest_first: Iterable[RunRecord], run: str, event_log: str) -> set[str]:
-    """Return the runs of the same lineage that other event logs have recorded since `event_log` recorded `run`."""
-    later: list[RunRecord] = []
-    for record in latest_first:
-        if record.event_log != event_log:
-            later.append(record)
-        elif record.run == run:
-            return {one.run for one in later if (one.first_run or one.run) == (record.first_run or record.run)}
-    return set()
-
-
-def _undamaged_records(directory: StoragePath) -> Iterator[RunRecord]:
-    """Yield the numbered records of a job that are not damaged, starting with the latest."""
-    for number in range(_latest_number(directory), 0, -1):
-        try:
-            record = _read(_path(directory, number))
-        except CheckpointError as error:
-            if isinstance(error.__cause__, OSError):
-                raise  # The record may be the one that fences the caller.
-            continue
-        if record is not None:
-            yield record
-
-
-def mark_directory(spec: JobSubmitted, job: str) -> None:
-    """Before a multi-node run is submitted, leave an empty file by which other nodes recognize a shared directory."""
-    if (path := _mark(spec, job)) is not None:
-        with contextlib.suppress(OSError):  # `record_start` reports the cause.
-            make_directory(path.parent)
-            path.touch()
-
-
-def is_marked(spec: JobSubmitted, job: str) -> bool:
-    """Return whether this node sees the checkpoint directory that the node which submitted the run sees."""
-    return (path := _mark(spec, job)) is None or path.exists()
-
-
-def _mark(spec: JobSubmitted, job: str) -> Path | None:
-    """Return the path of a run's mark, or None for a single node or an object store, which need none."""
-    directory = _job_directory(spec, job)
-    return directory / _DIRECTORY / f".{spec.run}" if spec.max_nodes > 1 and isinstance(directory, Path) else None
-
-
-def record_completion(spec: JobSubmitted, job: str, event_log: str = "") -> None:
-    """Mark the run as completed, unless another run has been started since, or another event log has taken over."""
-    directory = _job_directory(spec, job)
-    path = _path(directory, _latest_number(directory))
-    record = _read(path)
-    if record is None or record.run != spec.run or record.completed:
-        return
-    if not is_fenced(directory.parent, job, spec.run, event_log):
-        _write(path, msgspec.structs.replace(record, completed=True), overwrite=True)
-
-
-def _job_directory(spec: JobSubmitted, job: str) -> StoragePath:
-    return storage_path(spec.checkpoint_dir, timeout=_TIMEOUT) / job
-
-
-def _path(directory: StoragePath, number: int) -> StoragePath:
-    return directory / _DIRECTORY / f"{number:08d}.json"
-
-
-def _latest_number(directory: StoragePath) -> int:
-    """Return the highest number of a record in a job's checkpoint directory, or 0 if there is no numbered record."""
-    records, number = directory / _DIRECTORY, 0
+def _numbered(directory: StoragePath, pattern: re.Pattern[str]) -> list[tuple[int, StoragePath]]:
     try:
-        with contextlib.suppress(FileNotFoundError):
-            matches = (_FILE.fullmatch(path.name) for path in records.iterdir())
-            number = max((int(match[1]) for match in matches if match), default=0)
-        while exists(_path(directory, number + 1)):  # An object store's listing may omit recent writes.
-            number += 1
+        return [(int(match[1]), path) for path in directory.iterdir() if (match := pattern.fullmatch(path.name))]
+    except FileNotFoundError:
+        return []
     except OSError as error:
-        raise CheckpointError(f"failed to list {records}: {error.strerror or error}") from error
-    return number
+        raise CheckpointError(f"failed to list {directory}: {error.strerror or error}") from error
+
+
+def _overwrite(path: StoragePath, data: bytes) -> None:
+    # NFS shows new contents at the next `open`, whereas it may cache the target of a renamed file for a minute.
+    if isinstance(path, Path):
+        make_directory(path.parent)
+    path.write_bytes(data)
+
+
+def _encode(record: RunRecord) -> bytes:
+    # Unlike msgspec, the json module accepts paths that are not valid UTF-8.
+    return json.dumps(msgspec.structs.asdict(record.redacted()), indent=2).encode() + b"\n"
 
 
 def _read(path: StoragePath) -> RunRecord | None:
@@ -187,10 +211,8 @@ def _read(path: StoragePath) -> RunRecord | None:
         ) from error
 
 
-def _write(path: StoragePath, record: RunRecord, *, overwrite: bool) -> bool:
-    """Write a record atomically. Return False if `overwrite` is false and another launcher has created the file."""
-    # Unlike msgspec, the json module accepts paths that are not valid UTF-8.
-    data = json.dumps(msgspec.structs.asdict(record.redacted()), indent=2).encode() + b"\n"
+def _write(path: StoragePath, data: bytes, *, overwrite: bool) -> bool:
+    """Write a file atomically. Return False if `overwrite` is false and another launcher has created the file."""
     if isinstance(path, ObjectPath):
         if not overwrite:
             return path.create(data)

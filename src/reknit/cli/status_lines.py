@@ -25,6 +25,8 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     ]
     if report["state"] == "unknown":
         lines.append(("note", "the following values are from the event log and may be out of date"))
+    if report["has_lost_events"]:
+        lines.append(("history", "the event log was lost; earlier failures, alerts and ledger records are missing"))
     if report["mode"] != "ring":
         lines += [("mode", "restart"), ("restarts", _restarts(report))]
     if world["generation"] or not report["leases"]:

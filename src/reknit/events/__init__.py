@@ -61,6 +61,7 @@ from .heartbeats import (
 )
 from .job import (
     ChaosRequested,
+    Continuation,
     DrainRequested,
     HostsListed,
     ImportsRecorded,
@@ -73,6 +74,10 @@ from .job import (
     Milestone,
     MilestoneReached,
     ResumeChecked,
+    RunEndRequested,
+    RunRefused,
+    RunRemembered,
+    RunRequested,
 )
 from .lease import (
     FailedShard,

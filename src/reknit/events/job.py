@@ -4,9 +4,18 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .common import Event, GradientDtype, ListedHost, Mode, ReductionMethod
+from .checkpoint import CheckpointCommitted
+from .common import Event, GradientDtype, ListedHost, Mode, Part, ReductionMethod
+from .world import WorldChanged
 
 JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
+
+
+class Continuation(Part, frozen=True):
+    """Describes a run that began in an earlier event log, which is lost."""
+
+    generation_base: int  # New generations are above this number, which the earlier log cannot reach.
+    checkpoint: CheckpointCommitted | None = None  # The latest checkpoint that the earlier log has announced.
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):
@@ -69,6 +78,13 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     """Whether the agents run the gossip protocol. It is `off` for single-node jobs."""
     predict_failures: Literal["suggest", "act"] = "suggest"  # The response to a predicted failure.
     autoscale: str = ""  # The autoscaling goal in the syntax of `--autoscale`, or empty if autoscaling is off.
+    term: int | None = None  # The term in which the run may write the job's checkpoints, or None if it claims none.
+    continuation: Continuation | None = None  # Set if the run continues after the loss of its event log.
+
+    @property
+    def generation_base(self) -> int:
+        """The number above which this event log assigns the run's generations."""
+        return 0 if self.continuation is None else self.continuation.generation_base
 
     @property
     def ring_stuck_after(self) -> float:
@@ -114,6 +130,37 @@ class JobStopRequested(Event, frozen=True, tag="job.stop"):
     reason: str = ""
     at_once: bool = False
     missing_nodes: bool = False  # Ring mode: the run has had too few nodes for `join_timeout` seconds, and will fail.
+
+
+class RunRequested(Event, frozen=True, tag="job.requested"):
+    """A launcher's request to open a new run. It is void once any other run has been opened."""
+
+    spec: JobSubmitted
+    after: int  # Sequence number of the latest `job.submitted` that the launcher has read, or 0 if there is none.
+
+
+class RunRemembered(Event, frozen=True, tag="job.remembered"):
+    """Everything that a launcher knows about its run. It registers this with each new event log."""
+
+    spec: JobSubmitted
+    world: WorldChanged | None = None  # The latest membership. In restart mode, the latest one that started ranks.
+    checkpoint: CheckpointCommitted | None = None
+    requests: tuple[JobScaled | HostsListed | JobStopRequested, ...] = ()  # The latest of each type.
+
+
+class RunRefused(Event, frozen=True, tag="job.refused"):
+    """The membership service does not continue a remembered run, because a later run has replaced it."""
+
+    run: str
+    reason: str
+
+
+class RunEndRequested(Event, frozen=True, tag="job.end"):
+    """A request to end a run without waiting for its workers."""
+
+    run: str
+    outcome: Literal["failed", "stopped"]
+    reason: str
 
 
 class JobInexact(Event, frozen=True, tag="job.inexact"):
@@ -189,4 +236,4 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     root_worker: str = ""  # If the run failed, the worker on which the failure originated.
     missing_nodes: bool = False  # Whether the run failed because it had too few nodes for `join_timeout` seconds.
     unattributed: bool = False  # The ranks have failed, but the evidence identifies no `root_worker`.
-    successor: str = ""  # If the run was submitted to a broker that had lost the events of an active run, that run.
+    withdrawn: bool = False  # The run never started, and its nodes join the run that other nodes remember.

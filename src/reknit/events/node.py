@@ -21,7 +21,7 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
     gossip: str = ""  # `host:port` of the agent's gossip socket, or empty if gossip is off.
     identity: str = ""  # The scheduler's ID for the run that this node was started for, or empty if unknown.
     capacity: int = 0  # Number of workers that the node's CPUs or accelerators can support, or 0 if unknown.
-    again: int = 0  # If republished after the event log was lost, the original sequence number. Otherwise 0.
+    again: bool = False  # Whether a running agent registers with a new event log, so that its workers still exist.
     probe: str = ""  # `host:port` of the node's bandwidth probe, or empty if it has none.
     liveness: str = ""  # Restart mode: `host:port` that accepts connections for as long as the agent's process exists.
 

@@ -9,9 +9,6 @@ from reknit.runtime.errors import UsageError
 from . import AREAS, Event, kind_of
 
 ROOT = "reknit"
-STREAM = "REKNIT"
-STRIDE = 1_000_000
-"""After the broker loses events, sequence numbers continue at a multiple of this value, so that all clients agree."""
 LIVE = "live"  # The broker republishes each event under `live.<subject>` after storing it.
 MAX_NAME = 64
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")

@@ -14,7 +14,7 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     previous `world.changed` event, so each generation has exactly one successor.
     """
 
-    generation: int  # Number of this membership. It increases by one with each membership change.
+    generation: int  # Number of this membership. It increases with each membership change.
     run: str  # ID of the run that this membership belongs to.
     status: Literal["running", "paused", "finished"]
     """Whether the members train (`running`), wait for more workers (`paused`), or have ended the run (`finished`)."""

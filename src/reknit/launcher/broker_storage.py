@@ -214,16 +214,17 @@ class LogCopy:
         """Copy what has changed since the last update. Raise `OSError` at the first failure."""
         versions = self._current_versions()
         removed = self._versions.keys() - versions.keys()
-        if any(name.stem == "meta" for name in removed):
+        has_new_log = any(name.stem == "meta" for name in versions.keys() - self._versions.keys())
+        if any(name.stem == "meta" for name in removed) and not has_new_log:
             raise OSError(errno.ENOENT, f"another program has deleted files in {self.source}")
-        for name, version in versions.items():
-            if self._versions.get(name) != version:
-                self._copy_file(name)
-                self._versions[name] = version
         for name in removed:
             (self._destination / name).unlink(missing_ok=True)
             self._contents.pop(name, None)
             del self._versions[name]
+        for name, version in versions.items():
+            if self._versions.get(name) != version:
+                self._copy_file(name)
+                self._versions[name] = version
 
     def _current_versions(self) -> dict[Path, tuple[int, int]]:
         versions = {}

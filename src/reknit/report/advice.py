@@ -26,7 +26,7 @@ def advise(report: dict[str, Any], incidents: Sequence[dict[str, Any]], *, node_
     advice = []
     if report["has_lost_events"]:
         advice.append(
-            "This report is incomplete, because the broker has lost its event log. It omits that outage, and may omit "
+            "This report is incomplete, because the broker has lost its event log. It omits that outage and "
             "everything before it. A separate control plane with a persistent disk keeps the history."
         )
     if differing := [incident["number"] for incident in incidents if incident["resume"] == "differs"]:

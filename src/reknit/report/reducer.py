@@ -3,7 +3,7 @@
 status, timeline = Status(job), Timeline()
 for r in await bus.backlog(job=job):
     status = reknit.status.reducer.apply_event(status, r.event, now=0.0)
-    timeline = apply_event(timeline, r.event, status, r.stored, r.source)
+    timeline = apply_event(timeline, r.event, status, r.stored)
 summarize(timeline, status)  # From report.summary.
 """
 
@@ -19,7 +19,7 @@ from .incident import FAILURES, Incident
 from .timeline import Timeline
 
 
-def apply_event(timeline: Timeline, event: Event, status: Status, at: float, source: str = "") -> Timeline:
+def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
     """Return the timeline after one event.
 
     Args:
@@ -27,7 +27,6 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float, sou
         event: The next event of the job.
         status: The status of the job after the event.
         at: The Unix time at which the broker stored the event.
-        source: The publisher of the event. An agent publishes a submission only to restore a lost event log.
     """
     if isinstance(event, JobSubmitted) and status.spec is event:
         timeline = _submitted(timeline, event, at)
@@ -37,7 +36,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float, sou
         timeline = _finished(timeline, event, status, at)
     else:
         timeline = (ring_mode if status.mode == "ring" else restart_mode).apply_event(timeline, event, status, at)
-    if isinstance(event, JobSubmitted) and source.startswith("agent/"):
+    if isinstance(event, JobSubmitted) and event.continuation is not None:
         timeline = dataclasses.replace(timeline, has_lost_events=True)
     # Services and users also publish events about a job that has no nodes.
     is_external = isinstance(event, Alert | AlertSilenced) or (isinstance(event, AgentLeft) and event.arrival > 0)

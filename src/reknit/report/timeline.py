@@ -30,7 +30,7 @@ class Timeline:
     latest: float = 0.0  # The time of the latest event from the job's own processes.
     ended: float | None = None
     counts_steps: bool = False  # False until a script in restart mode uses `State`.
-    has_lost_events: bool = False  # Whether the event log was lost, and the agents have restored the run.
+    has_lost_events: bool = False  # Whether the event log was lost, so that the start of the run is missing.
     attempt: Attempt | None = None
     reached: int = 0  # Ring mode: the highest number of committed steps.
     progress_at: float | None = None  # The end of the latest step that an event has reported.

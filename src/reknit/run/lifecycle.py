@@ -2,7 +2,7 @@
 
 Losing nodes does not end a run. A run ends when its last step is committed, when it fails, or when a user stops it.
 Until then, the same command resumes it from its latest checkpoint. A new node thus needs only the event log to decide
-whether to start a run, join one, or exit because the run has ended. See docs/design/membership.md.
+whether to start a run, join one, or exit because the run has ended. See docs/design/runs.md.
 
 Only ring mode continues an interrupted run under the same ID. In the other modes, a new run replaces a run that all
 launchers have left. The module `resume` decides from which checkpoints a new run starts.
@@ -180,11 +180,12 @@ class JoiningNode:
     # The scheduler-assigned run ID, or empty. If it equals a run's own ID, the node never starts a later run.
     identity: str = ""
     rendezvous: bool = False  # The node found the broker through torchrun's rendezvous flags.
+    hosts_broker: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StartDecision:
-    """The decision that a node starts a new run by publishing the job submission `spec`.
+    """The decision that a node requests a new run with the job submission `spec`.
 
     `expect_last` is the sequence number of the previous submission, which prevents two nodes from both starting a run.
     """
@@ -221,7 +222,7 @@ def decide_join(
 ) -> StartDecision | JoinDecision | ExitDecision:
     """Decide whether a node starts a new run, joins the run in progress, or exits because its run has ended.
 
-    ``alive`` holds the node names that are in use. ``attended`` is False if no launcher takes part in the current run.
+    ``alive`` holds the node names that are in use. ``attended`` is False if all launchers have abandoned the run.
 
     Raises:
         Unauthorized: If the node's secret does not match the job's.
@@ -246,7 +247,7 @@ def decide_join(
             if late
             else StartDecision(submitted, run_state.seq, obeyed=obeyed and not completed)
         )
-    if not ring and not attended:
+    if not attended:
         return StartDecision(submitted, run_state.seq, obeyed=obeyed, gives_up=spec.run)
     if spec.secret_check and spec.secret_check != submitted.secret_check:
         raise Unauthorized(
@@ -257,6 +258,8 @@ def decide_join(
     if ring and has_resume_option and run_state.parts and not alive:
         return StartDecision(submitted, run_state.seq, gives_up=spec.run)
     like_torchrun = joining.rendezvous and not ring and submitted.mode != "ring"
+    if _replaces_host_of_other_job(spec, joining):
+        raise _conflict_error(job, run_state, submitted, alive or ("other nodes",))
     if not same and not like_torchrun:
         raise _conflict_error(job, run_state, submitted, alive)
     interrupted = ring and (run_state.phase == "interrupted" or (not alive and bool(run_state.parts)))
@@ -269,16 +272,10 @@ def decide_join(
     return JoinDecision(spec, node, interrupted, wanted if newer else 0)
 
 
-def check_adoption(job: str, run_state: RunState, joining: JoiningNode) -> None:
-    """Check that a node whose own run has given way to an older, active run may join that run.
-
-    Raises:
-        UsageError: If the older run has another script or mode.
-    """
-    assert run_state.spec is not None
-    spec, submitted = run_state.spec, joining.spec
-    if spec.mode != submitted.mode or _base(spec.script) != _base(submitted.script):
-        raise _conflict_error(job, run_state, submitted, run_state.nodes or ("other nodes",))
+def _replaces_host_of_other_job(spec: JobSubmitted, joining: JoiningNode) -> bool:
+    """Return whether the survivors of a run have found the broker of a node that was started for another script."""
+    is_replacement = joining.hosts_broker and spec.continuation is not None
+    return is_replacement and _base(spec.script) != _base(joining.spec.script)
 
 
 def _was_cut_off(run_state: RunState, node: str) -> bool:

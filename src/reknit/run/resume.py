@@ -35,12 +35,13 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     resume_run: str = ""
     first_run: str = ""
     completed: bool = False  # Whether the run has completed.
-    event_log: str = ""  # The `Bus.event_log_id` of the launcher that wrote the record.
+    term: int = 0
+    event_log: str = ""  # The incarnation of the event log that controls the run in this term.
 
     @classmethod
     def of(cls, spec: JobSubmitted) -> RunRecord:
         """Create the record to store next to the checkpoints for a newly submitted run."""
-        return msgspec.convert(spec, cls, from_attributes=True)
+        return msgspec.convert(msgspec.structs.replace(spec, term=spec.term or 0), cls, from_attributes=True)
 
     def redacted(self) -> RunRecord:
         """Return the record with a hash in place of the script's arguments, which may contain secrets.
@@ -77,9 +78,11 @@ def _hash_args(args: tuple[str, ...], salt: str) -> str:
 def is_outdated(run_state: RunState, record: RunRecord | None) -> bool:
     """Return whether the checkpoint directory records a different latest run than the event log does.
 
-    This happens if a launcher with another event log has started a run in the meantime.
+    This happens if a launcher with another event log has started or continued a run in the meantime.
     """
-    return record is not None and record.run != run_state.run
+    if record is None or run_state.spec is None:
+        return record is not None
+    return record.run != run_state.run or record.term > (run_state.spec.term or 0)
 
 
 def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | None:

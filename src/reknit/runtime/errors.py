@@ -70,6 +70,10 @@ class ControlPlaneUnreachable(ReknitError):
     exit_code = 75
 
 
+class LogReplaced(ControlPlaneUnreachable):
+    """An operation was meant for an event log that the broker has lost."""
+
+
 EXTERNAL_EXIT_CODES = frozenset({ControlPlaneUnreachable.exit_code, 128 + signal.SIGTERM})
 """The exit codes of a ring worker that could not reach the broker, must resume, or received SIGTERM before registering.
 

@@ -6,7 +6,7 @@ each user's public key, name or job.
 
 from __future__ import annotations
 
-from reknit.events.subjects import DATA, LIVE, ROOT, STREAM, root_of, service_subject
+from reknit.events.subjects import DATA, LIVE, ROOT, root_of, service_subject
 
 JOB_OF_USER = "{{tag(job)}}"
 _INBOX = "_INBOX.{{subject()}}.>"
@@ -29,14 +29,12 @@ _EVENTS = {
     # The launcher and CLI commands that use a node's credentials file also have this role.
     "agent": {
         "checkpoint": "requested committed failed",  # `reknit.State` commits its checkpoints itself.
-        "job": "submitted imports hosts scaled drain stop chaos milestone resume_checked finished",
+        "job": "requested remembered end imports hosts scaled drain stop chaos milestone resume_checked",
         "monitor": "silenced",
         "node": "joined ready resizing prepared unhealthy left",
         "reduction": "joined left selected",  # Reduction servers have this role too.
         "work": "requeued",
-        # Agents republish the membership and its workers if the event log was lost.
-        "worker": "started dying exited leaving stuck registered caught_up",
-        "world": "changed",
+        "worker": "started dying exited leaving stuck",
     },
     "reader": {},
 }
@@ -46,26 +44,27 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
     """Return the subjects that a role may publish to and subscribe to. Services have access to all jobs."""
     if role == "system":
         return [_INBOX, "$SYS.REQ.SERVER.PING"], [_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"]
-    subscribe = [_INBOX, f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{STREAM}"]
-    publish = [_INBOX, f"{_API}.STREAM.INFO.{STREAM}", f"{_API}.CONSUMER.DELETE.{STREAM}.*"]  # Names are random.
+    subscribe = [_INBOX, f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"]
+    publish = [_INBOX, f"{_API}.STREAM.INFO.*", f"{_API}.CONSUMER.DELETE.*.*"]  # Names are random.
+    publish += [f"{_API}.STREAM.NAMES"]
     publish += ["$JS.FC.>"]  # Flow control for push consumers.
     if role == "service":
         both = [f"{ROOT}.>", service_subject("*", "*"), "$SRV.>"]
-        publish += [f"{_API}.STREAM.{operation}.{STREAM}" for operation in ("CREATE", "UPDATE", "PURGE", "MSG.GET")]
-        publish += [f"{_API}.CONSUMER.{operation}.{STREAM}.>" for operation in ("CREATE", "MSG.NEXT")]
+        publish += [f"{_API}.STREAM.{operation}.*" for operation in ("CREATE", "UPDATE", "DELETE", "MSG.GET")]
+        publish += [f"{_API}.CONSUMER.{operation}.*.>" for operation in ("CREATE", "MSG.NEXT")]
         return [*publish, *both, f"{DATA}.>", "_INBOX.>"], [*subscribe, *both, f"{LIVE}.>"]
     subscribe += [f"{LIVE}.*.{job}.>"]
-    publish += [f"{_API}.CONSUMER.CREATE.{STREAM}.*.*.{job}.>"]  # The broker enforces this as the consumer's filter.
+    publish += [f"{_API}.CONSUMER.CREATE.*.*.*.{job}.>"]  # The broker enforces this as the consumer's filter.
     publish += [
         f"{root_of(area)}.{job}.{area}.{what}" for area, kinds in _EVENTS[role].items() for what in kinds.split()
     ]
-    heartbeats, lift = f"{ROOT}.{job}.heartbeat.", service_subject("log", "lift")
+    heartbeats = f"{ROOT}.{job}.heartbeat."
     if role == "worker":
-        return [*publish, heartbeats + "{{name()}}", lift], subscribe
+        return [*publish, heartbeats + "{{name()}}"], subscribe
     subscribe += [heartbeats + "*"]
     publish += ["$SRV.PING", *(service_subject(name, "ping") for name in _SERVICES)]
     if role == "reader":
         return [*publish, service_subject(f"run-{job}", "*")], subscribe
     # Allow inboxes instead of NATS `allow_responses`, which lets a client publish anywhere by sending itself a request.
     served = [service_subject(f"{name}-{job}", "*") for name in ("run", "agent", "output")]
-    return [*publish, *served, heartbeats + "{{name()}}", lift, "_INBOX.>"], [*subscribe, *served]
+    return [*publish, *served, heartbeats + "{{name()}}", "_INBOX.>"], [*subscribe, *served]

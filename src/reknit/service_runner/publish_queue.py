@@ -8,7 +8,7 @@ import time
 from reknit.bus.bus import Bus
 from reknit.events import kind_of
 from reknit.runtime import log, telemetry
-from reknit.runtime.errors import ControlPlaneUnreachable, StaleWorld, Unauthorized
+from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, StaleWorld, Unauthorized
 
 from .reducer_types import Publication, TraceStart
 
@@ -44,6 +44,13 @@ class PublishQueue:
         self._queue.put_nowait((job, out, trace, reason, until))
         return True
 
+    def clear(self) -> None:
+        """Discard the events that are waiting, because they were derived from an event log that is lost."""
+        self.pending.clear()
+        while not self._queue.empty():
+            self._queue.get_nowait()
+            self._queue.task_done()
+
     async def run(self) -> None:
         """Publish queued events until the task is canceled."""
         while True:
@@ -54,6 +61,8 @@ class PublishQueue:
                 if deadline <= 0.0:
                     raise ControlPlaneUnreachable("the event could not be published before its deadline")
                 await self._publish(job, out, trace, reason, deadline)
+            except LogReplaced:
+                self._log.debug("dropped a decision about an event log that is lost", job=job, kind=kind)
             except StaleWorld as error:
                 self._log.debug(
                     "compare-and-set conflict: another instance published first", job=job, kind=kind, reason=str(error)

@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from reknit.bus.bus import Bus, Received
+from reknit.bus.follow import LogSubscription
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.events import AnyHeartbeat, JobFinished, JobSubmitted
 from reknit.run import lifecycle
@@ -227,7 +228,9 @@ class Runner(Generic[S]):
             await self._drain()
 
     async def _subscribe(self) -> None:
-        await self._bus.follow(self._on_event)
+        self._bus.on_new_log.append(self._forget_jobs)
+        subscription = await self._bus.follow(self._on_event)
+        self._bus.on_new_log.append(lambda: self._tasks.start(self._resume_after_replay(subscription)))
         self._live = True
         if self._service.heartbeats and self._service.quiet_tick < math.inf:
             await self._subscribe_heartbeats()
@@ -235,6 +238,22 @@ class Runner(Generic[S]):
             self._tasks.start(self._subscribe_heartbeats_when_busy())
         if self._service.disconnects and not await self._bus.disconnects(self._on_disconnect):
             self._log.warning("NATS disconnect advisories are unavailable; failure detection will not use them")
+
+    def _forget_jobs(self) -> None:
+        """Discard everything that was derived from an earlier event log."""
+        self._log.info("the broker has a new event log; reading it from the start")
+        self._live = False
+        self._schedule_tick(math.inf)
+        self._publications.clear()
+        for job in self._jobs.values():
+            if job.worker is not None:
+                job.worker.cancel()
+        self._jobs.clear()
+
+    async def _resume_after_replay(self, subscription: LogSubscription) -> None:
+        await subscription.caught_up.wait()
+        self._live = True
+        self._tick()
 
     async def _subscribe_heartbeats(self) -> None:
         await self._bus.subscribe_heartbeats(lambda job, heartbeat: self._dispatch(self._local_input(job, heartbeat)))

@@ -49,6 +49,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "run": status.run,
         "script": spec.script if spec else "",
         "mode": status.mode,
+        "has_lost_events": spec is not None and spec.continuation is not None,
         "state": status.state,
         "outcome": end.outcome if end else "",
         "reason": _reason(status),

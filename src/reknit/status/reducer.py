@@ -209,8 +209,12 @@ def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> S
 
 
 def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
+    saving = CheckpointStatus()
+    if event.continuation is not None and event.continuation.checkpoint is not None:
+        saving = _saving(saving, event.continuation.checkpoint, now)
     return Status(
         status.job,
+        saving=saving,
         run=event.run,
         spec=event,
         mode=event.mode,

@@ -29,7 +29,7 @@ from reknit.events import (
 )
 from reknit.runtime.errors import MISSING_NODES_EXIT_CODE
 
-from . import exits, health, membership, ranks, resize, saving, shutdown
+from . import exits, health, membership, ranks, registration, resize, saving, shutdown
 from .devices import lease_device
 from .frozen_process import update_stall
 from .state import (
@@ -47,6 +47,7 @@ from .state import (
     Input,
     Post,
     Preloaded,
+    Registered,
     Report,
     RestartRequested,
     SaveEnded,
@@ -125,6 +126,8 @@ def _dispatch(state: State, trigger: Input) -> Decision:  # noqa: C901, PLR0912 
             decision = exits.on_fork_failed(state, trigger)
         case Signaled():
             decision = _on_signal(state, trigger)
+        case Registered():
+            decision = registration.on_registered(state, trigger)
         case StartupCompleted():
             decision = Decision(replace(state, mode="running") if state.mode == "starting" else state)
     return decision
@@ -255,14 +258,7 @@ def _on_forked(state: State, trigger: Forked) -> Decision:
         address=trigger.address,
         rank=-1,
     )
-    started = WorkerStarted(
-        worker=record.worker,
-        incarnation=record.incarnation,
-        node=state.node,
-        pid=record.pid,
-        attempt=record.attempt - 1,
-    )
-    first: tuple[Action, ...] = (Post(started, f"started/{record.worker}/{record.incarnation}"),)
+    first = (registration.started(state, record),)
     state = state.with_record(record)
     if state.skip_grace:
         return shutdown.kill(state, record, trigger.now, state.why).onto(first)

@@ -242,6 +242,14 @@ class EventReceived:
 
 
 @dataclass(frozen=True, slots=True)
+class Registered:
+    """Reducer input: a new event log has continued the run, and has stored this agent's `node.joined`."""
+
+    seq: int
+    now: float
+
+
+@dataclass(frozen=True, slots=True)
 class StartupCompleted:
     """Reducer input: the agent has caught up with the event log, so workers may start."""
 
@@ -387,6 +395,7 @@ class Signaled:
 
 Input = (
     EventReceived
+    | Registered
     | StartupCompleted
     | Forked
     | ForkFailed

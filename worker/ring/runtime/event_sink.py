@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
-from reknit.events import CheckpointFailed, CheckpointWritten, Event, StepsCommitted, WorkerCaughtUp, WorkerRegistered
+from reknit.events import CheckpointFailed, CheckpointWritten, Event, StepsCommitted, WorkerCaughtUp, WorkerFinished, WorkerLeaving, WorkerRegistered
 from reknit.runtime import telemetry
 from reknit.runtime.errors import ControlPlaneUnreachable
 
@@ -27,11 +27,8 @@ class EventSink:
     def post(self, event: Event, *, trace: str = "") -> None:
         """Publish an event durably and in order, as soon as the broker is reachable. This does not block."""
 
-    def mark_admitted(self, incarnation: int) -> None:
-        """Record that an incarnation of this worker has become a member, which answers its request to join."""
-
-    def repeat_join_request(self) -> None:
-        """Publish this worker's request to join again, if it still waits for admission."""
+    def register_again(self, caught_up: WorkerCaughtUp | None) -> None:
+        """Register this worker's state with a new event log. A member that holds the state passes `caught_up`."""
 
     def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:  # noqa: ARG002 - It is discarded.
         """Publish a record of committed steps, and call `stored` (on any thread) once the broker has stored it."""
@@ -63,8 +60,8 @@ class BusEventSink(EventSink):
         self._bus, self._job, self._worker, self._run = bus, context.job, context.worker, context.run
         self._join_trace = context.trace  # The trace of this worker's join, which ends with its first commit.
         self._join_start, self._registered = join_start, False
-        self._join_request: list[WorkerRegistered | WorkerCaughtUp] = []  # Empty unless the worker awaits admission.
-        self._join_lock = threading.Lock()
+        self._registration: dict[type[Event], Event] = {}  # The events that describe the current incarnation.
+        self._registration_lock = threading.Lock()
         self._checkpoint_trace = "", ""
         self._records: queue.SimpleQueue[tuple[StepsCommitted, Callable[[], None]] | None] = queue.SimpleQueue()
         self._closed = False
@@ -78,15 +75,15 @@ class BusEventSink(EventSink):
 
     def post(self, event: Event, *, trace: str = "") -> None:
         """Queue an event for publishing, and add it to the trace of the worker's join or of a checkpoint."""
+        with self._registration_lock:
+            if isinstance(event, WorkerRegistered):
+                self._registration.clear()
+            if isinstance(event, WorkerRegistered | WorkerCaughtUp | WorkerLeaving | WorkerFinished):
+                self._registration[type(event)] = event
         match event:
             case WorkerRegistered():
                 trace = self._start_join_trace()
-                with self._join_lock:
-                    self._join_request = [event]
             case WorkerCaughtUp(seconds=seconds):
-                with self._join_lock:
-                    if self._join_request:
-                        self._join_request[1:] = [event]
                 trace = self._join_trace
                 now = time.time_ns()
                 synced = now - int(seconds * 1e9)
@@ -96,15 +93,12 @@ class BusEventSink(EventSink):
                 trace = self._trace_write(event)
         self._bus.post(self._job, event, trace=trace)
 
-    def mark_admitted(self, incarnation: int) -> None:
-        """Record that an incarnation of this worker has become a member, which answers its request to join."""
-        with self._join_lock:
-            self._join_request = [event for event in self._join_request if event.incarnation != incarnation]
-
-    def repeat_join_request(self) -> None:
-        """Publish this worker's request to join again, if it still waits for admission."""
-        with self._join_lock:  # A newer event must not overtake these.
-            for event in self._join_request:
+    def register_again(self, caught_up: WorkerCaughtUp | None) -> None:
+        """Register this worker's state with a new event log. A member that holds the state passes `caught_up`."""
+        with self._registration_lock:  # A newer event must not overtake these.
+            if caught_up is not None:
+                self._registration[WorkerCaughtUp] = caught_up
+            for event in self._registration.values():
                 self._bus.post(self._job, event, trace=self._join_trace)
 
     def trace_checkpoint(self, checkpoint: str, trace: str) -> None:

@@ -18,6 +18,7 @@ from reknit.events import (
     JobUnverified,
     Member,
     ShardsPlanned,
+    WorkerCaughtUp,
     WorkerRefused,
     WorldChanged,
     heartbeats,
@@ -83,8 +84,7 @@ class JobEventListener:
             case WorkerRefused() if (event.worker, event.incarnation) == (driver.worker, driver.state.incarnation):
                 driver.send(ev.Failed(RefusedByJob(event.reason)))
             case AgentJoined() if event.again and (event.run, event.node) == (driver.context.run, driver.context.node):
-                # The agent has restored a lost event log, but only with the registrations of members.
-                driver.sink.repeat_join_request()
+                driver.sink.register_again(self._caught_up())
             case ChaosRequested():
                 self._faults.on_request(event)
             case JobUnverified():
@@ -96,11 +96,15 @@ class JobEventListener:
             case _:
                 pass
 
+    def _caught_up(self) -> WorkerCaughtUp | None:
+        worker = self._driver.worker
+        state = self._driver.state
+        if worker not in self._members or state.step <= 0:
+            return None
+        return WorkerCaughtUp(worker=worker, incarnation=state.incarnation, generation=self.generation, step=state.step)
+
     def _on_membership(self, world: WorldChanged, trace: str) -> None:
-        for member in world.members:
-            if member.worker == self._driver.worker:
-                self._driver.sink.mark_admitted(member.incarnation)
-        if world.status == "running":
+        if world.status == "running" and world.run == self._driver.context.run and world.generation >= self.generation:
             # A replacement has the name of the dead worker, but it must not inherit its role as the main process.
             worker, incarnation = self._driver.worker, self._driver.state.incarnation
             members = tuple(m.worker for m in world.members if m.worker != worker or m.incarnation == incarnation)

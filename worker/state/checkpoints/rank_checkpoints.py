@@ -38,7 +38,7 @@ from reknit.checkpoint.manifest import (
 )
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import metric_of
-from reknit.checkpoint.run_record import is_fenced
+from reknit.checkpoint.run_record import RunRecords
 from reknit.checkpoint.storage import StoragePath, exists, is_address
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import RunContext
@@ -577,8 +577,7 @@ class Checkpoints:
         for path in (root / job).iterdir():
             step, checkpoint = parse_directory(path.name) or (0, "")
             if run_of(checkpoint) == run and step < before_step and not exists(path / MANIFEST):
-                if is_fenced(root, job, run, self.event_log):
-                    return  # The nodes that have taken over may be writing these files.
+                RunRecords(root, job).held_term(run, self.event_log)
                 remove_leftover_files(path, frozenset())
                 (path / MANIFEST).unlink(missing_ok=True)  # See `_withdraw_if_incomplete`.
                 remove_directory(path)

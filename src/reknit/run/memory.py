@@ -1,0 +1,37 @@
+"""What a launcher remembers of its run, so that a new event log can continue the run. All functions are pure."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reknit.events import (
+    CheckpointCommitted,
+    Event,
+    HostsListed,
+    JobScaled,
+    JobStopRequested,
+    JobSubmitted,
+    RunRemembered,
+    WorldChanged,
+)
+
+
+def remember(memory: RunRemembered, event: Event) -> RunRemembered:
+    """Apply the run's `job.submitted`, or an event that follows it."""
+    match event:
+        case JobSubmitted(run=memory.spec.run):
+            inherited = None if event.continuation is None else event.continuation.checkpoint
+            return replace(memory, spec=event, checkpoint=inherited)
+        case WorldChanged(run=memory.spec.run) if event.mode == "ring" or event.status == "running":
+            return replace(memory, world=event) if event.generation > generation_of(memory) else memory
+        case CheckpointCommitted():
+            return replace(memory, checkpoint=event)
+        case JobScaled() | HostsListed() | JobStopRequested():
+            other_types = (request for request in memory.requests if type(request) is not type(event))
+            return replace(memory, requests=(*other_types, event))
+    return memory
+
+
+def generation_of(memory: RunRemembered) -> int:
+    """Return the generation of the remembered membership, or 0 if the run has had none."""
+    return 0 if memory.world is None else memory.world.generation

@@ -1,0 +1,97 @@
+"""The rules by which one run at a time owns a job's checkpoints. All functions are pure.
+
+A *term* is the period in which one run, controlled by one event log, may commit and delete checkpoints. Leases keep a
+new submission away from a term that is alive. Safety does not depend on them. See docs/design/runs.md.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Literal
+
+import msgspec
+
+from reknit.events import JobSubmitted
+
+from .resume import RunRecord
+
+RENEW_SECONDS = 5.0
+EXPIRY_SECONDS = 30.0
+SUPERSEDED = "the job continues with another broker or as a later run, which has taken over its checkpoints"
+
+LeaseState = Literal["running", "disconnected", "stopping"]
+Standing = Literal["held", "claimable", "superseded"]
+
+
+def holds_term(latest: RunRecord | None, run: str, event_log: str) -> bool:
+    """Return whether a run may commit and delete checkpoints, given the job's latest record."""
+    return latest is not None and latest.run == run and latest.event_log == event_log
+
+
+def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> Standing:
+    """Return whether a run holds its term, may claim it, or has lost it, given the job's latest record."""
+    assert spec.term is not None
+    if latest is None:
+        return "claimable"
+    if holds_term(latest, spec.run, event_log):
+        return "held"
+    if latest.term >= spec.term:
+        return "superseded"
+    if spec.continuation is None:
+        return "claimable"  # The launcher has read the records and the leases before it requested the run.
+    # A continuation is opened without reading the storage, where another submission may have taken over.
+    follows_own_term = latest.run == spec.run and not latest.completed
+    follows_withdrawn_run = latest.event_log == event_log
+    return "claimable" if follows_own_term or follows_withdrawn_run else "superseded"
+
+
+def is_late(number: int, last_of_term: int | None) -> bool:
+    """Return whether readers ignore a checkpoint, given the last number of its term, or None if that is still open."""
+    return last_of_term is not None and number > last_of_term
+
+
+class Lease(msgspec.Struct, frozen=True, kw_only=True):
+    """One launcher's evidence that it still takes part in a term."""
+
+    node: str
+    renewals: int
+    state: LeaseState
+    broker: str  # A hash of the address at which the launcher expects its broker.
+    # The remaining fields let a process on the same machine prove that the launcher has died.
+    machine: str | None = None
+    pid: int = 0
+    started: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class LeaseWatch:
+    """What a new submission has observed of the leases. All times are on the observer's own clock."""
+
+    leases: Mapping[str, Lease | None] = dataclasses.field(default_factory=dict)  # None if a file is incomplete.
+    unchanged_seconds: float = 0.0
+    read_at: float | None = None
+    alive: Lease | None = None  # A lease that was renewed since the previous reading, and is not stopping.
+
+    def after(self, leases: Mapping[str, Lease | None], now: float) -> LeaseWatch:
+        """Apply one successful reading of all leases of the latest term."""
+        changed = {name: lease for name, lease in leases.items() if (name, lease) not in self.leases.items()}
+        # The outage that has interrupted the readings may have prevented the renewals too.
+        if changed or self.read_at is None or now - self.read_at > RENEW_SECONDS:
+            renewed = (lease for name, lease in changed.items() if lease is not None and name in self.leases)
+            alive = next((lease for lease in renewed if lease.state != "stopping"), None)
+            return LeaseWatch(leases, 0.0, now, alive)
+        return LeaseWatch(leases, self.unchanged_seconds + now - self.read_at, now)
+
+    def verdict(self, broker: str, *, awaits_survivors: bool) -> Literal["free", "wait", "refuse"]:
+        """Decide whether a submission that uses `broker` may request the next term."""
+        if self.read_at is None:
+            return "wait"
+        if not self.leases or self.unchanged_seconds >= EXPIRY_SECONDS:
+            return "free"
+        if self.alive is None:
+            return "wait"
+        known = [lease for lease in self.leases.values() if lease is not None]
+        # This node may replace the one that ran their broker. They then continue their run here, and it joins them.
+        may_arrive = any(lease.broker == broker or lease.state == "disconnected" for lease in known)
+        return "wait" if may_arrive and awaits_survivors else "refuse"

@@ -1,0 +1,32 @@
+"""Registers the state of a running agent with a new event log, using the events of an ordinary start."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from reknit.events import WorkerStarted
+
+from .state import Decision, Post, Registered, State, WorkerRecord
+
+
+def started(state: State, record: WorkerRecord) -> Post:
+    """Return the action that announces a worker's process."""
+    event = WorkerStarted(
+        worker=record.worker,
+        incarnation=record.incarnation,
+        node=state.node,
+        pid=record.pid,
+        attempt=record.attempt - 1,
+    )
+    return Post(event, f"started/{record.worker}/{record.incarnation}/{state.joined}")
+
+
+def on_registered(state: State, registered: Registered) -> Decision:
+    """Announce the node's processes, its readiness and its health."""
+    state = replace(state, joined=registered.seq)
+    if not state.attempt:
+        state = replace(state, announced=())
+    if state.health is not None and state.health.retry_at is not None:
+        state = replace(state, health=replace(state.health, retry_at=registered.now))
+    running = [record for record in state.records if record.living and record.phase != "forking"]
+    return Decision(state, tuple(started(state, record) for record in running))
