@@ -82,13 +82,14 @@ from .decision.state import (
 )
 from .forkserver import Forkserver
 from .gossip_transport import GossipTransport
+from .group_saver import GroupSaver
 from .health_check import HealthCheck
 from .node_resources import available_memory, measure_resources, worker_capacity
 from .orphans import OrphanKiller
 from .output import Console, SeenTracebacks
 from .ranks import RankProcess, Ranks
 from .ring_saver import RingSaver
-from .savers import Savers
+from .saver import Saver
 from .snapshot_store import SnapshotStore
 from .standbys import Host, Role, Standbys
 from .tracing import TracingPublisher
@@ -123,7 +124,6 @@ class Agent:
         self._state_directory_problem: str | None = None
         self._resources = measure_resources((), context.memory_bytes)
         self._snapshots = SnapshotStore(context)
-        self._ring_saver = RingSaver(context, self._snapshots, self._fork_saver)
         self._liveness_locks = LivenessLocks(self._report)
         self._publisher = TracingPublisher(context.node, context.run)
         self._deaths, self._bandwidth = DeathNotices(context), Bandwidth(context)
@@ -137,7 +137,7 @@ class Agent:
         self._event_cache = EventCache(context.run)
         self._has_lost_event_log = False
         self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
-        self._savers = Savers(context, self._snapshots, self._ranks, self._fork_saver, self._post)
+        self._saver = self._create_saver()
         self._liveness: asyncio.Server | None = None
         self._store: ForkServerProcess | None = None
         self._store_start: asyncio.Task[None] | None = None
@@ -315,7 +315,7 @@ class Agent:
         self._event_cache = cache_event(self._event_cache, event)
         if isinstance(event, AgentJoined) and event.run == self._context.run and event.gossip:
             self._gossip.meet([split(event.gossip)])
-        self._ring_saver.on_event(event)
+        self._saver.on_event(event)
         self._standbys.on_event(event)
         self._bandwidth.on_event(event)
         self._ranks.on_event(event)
@@ -332,7 +332,7 @@ class Agent:
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
         if isinstance(heartbeat, WorkerHeartbeat) and (running := self._running.get(heartbeat.worker)) is not None:
             running.step = max(running.step, heartbeat.step)
-            self._ring_saver.on_heartbeat(heartbeat, time.monotonic())
+            self._saver.on_heartbeat(heartbeat, time.monotonic())
 
     def _forward_signal(self, number: int) -> None:
         """Forward a signal to each worker whose training script has installed a handler for it."""
@@ -363,7 +363,7 @@ class Agent:
             samples = {
                 w: sample for w, r in self._running.items() if (sample := procfs.sample(r.handle.pid)) is not None
             }
-            if (changed := self._ring_saver.poll(self._running, time.monotonic())) is not None:
+            if (changed := self._saver.poll(self._running, time.monotonic())) is not None:
                 self._dispatch(changed)
             self._dispatch(Ticked(time.monotonic(), samples, bus.connected, self._ring_step()))
             if count % round(_MEASURE_DISK_SECONDS / interval) == 1:
@@ -526,13 +526,17 @@ class Agent:
         request = agent_channel.StopRequested(state.mode != "running", record.deadline, state.saving.checkpoint_seconds)
         self._ranks.stop(worker, state.stop_signal, request, graceful=state.healthy)
 
+    def _create_saver(self) -> Saver:
+        common = self._context, self._snapshots, self._fork_saver, self._post
+        if self._context.mode != "ring":
+            return GroupSaver(*common, ranks=self._ranks)
+        return RingSaver(
+            *common, known=lambda: self._event_cache, event_log=lambda: self._bus.event_log_id if self._bus else ""
+        )
+
     async def _save_snapshot(self, action: SaveSnapshot) -> None:
         try:
-            if self._context.mode == "ring" and self._bus is not None:
-                event_log = self._bus.event_log_id
-                problem = await self._ring_saver.save(self._event_cache, event_log, after_failure=action.after_failure)
-            else:
-                problem = await self._savers.save(after_failure=action.after_failure)
+            problem = await self._saver.save(after_failure=action.after_failure)
         except OSError as error:
             problem = str(error)
         if problem is not None:
@@ -673,7 +677,7 @@ class Agent:
             threads=self._threads,
             sources=self._forkserver.sources,
             trace=self._publisher.startup_trace(action.worker) if incarnation and self._context.mode == "ring" else "",
-            memory=self._snapshots.ring_paths(),
+            memory=self._snapshots.shared_paths(),
         )
 
     async def _fork_standby(self, worker: str, role: Role, plan: StandbyPlan) -> ForkedProcess:

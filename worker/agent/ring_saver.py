@@ -2,33 +2,40 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Awaitable, Callable, Collection
-from multiprocessing.process import BaseProcess
+from collections.abc import Callable, Collection
 
-from reknit.config.child_process_env import RunContext
+from reknit.config.child_process_env import AgentContext
 from reknit.events import Event, WorkerHeartbeat
-from reknit.runtime.background_tasks import readable
-from reknit.worker.ring.training import saver_process
+from reknit.worker.state.save_requests import RingSave
 
 from .decision.broker_outage import EventCache
 from .decision.ring_snapshot import SavedState, are_workers_saving, note_heartbeat, observe, would_lose_steps
-from .decision.state import SnapshotsChanged
+from .decision.state import Post, SnapshotsChanged
+from .saver import ForkSaver, Saver
 from .snapshot_store import SnapshotStore
 
 
-class RingSaver:
-    """Tracks whether the node's snapshot is needed, and starts the process that writes it as a checkpoint."""
+class RingSaver(Saver):
+    """Runs this node's saver in ring mode, if neither a checkpoint nor another node has the steps of its snapshot.
+
+    Args:
+        known: Returns what the agent knows about the run.
+        event_log: Returns the ID of the event log, which fences the commit.
+    """
 
     def __init__(
         self,
-        context: RunContext,
+        context: AgentContext,
         snapshots: SnapshotStore,
-        fork: Callable[[Callable[[], None]], Awaitable[BaseProcess]],
+        fork: ForkSaver,
+        post: Callable[[Post], None],
+        *,
+        known: Callable[[], EventCache],
+        event_log: Callable[[], str],
     ) -> None:
-        self._context = context
-        self._snapshots = snapshots
-        self._fork = fork
+        super().__init__(context, snapshots, fork, post)
+        self._known = known
+        self._event_log = event_log
         self._saved = SavedState()
         self._reported: tuple[int, bool] | None = None
 
@@ -49,30 +56,28 @@ class RingSaver:
         self._reported = step, are_saving
         return SnapshotsChanged(now, are_saving)
 
-    async def save(self, known: EventCache, event_log: str, *, after_failure: bool) -> str | None:
-        """Save the snapshot if it is still needed. Return a problem that the saver could not print itself."""
+    async def _try_to_save(self, *, after_failure: bool) -> str | None:
+        if not self._may_need_save(after_failure=after_failure):
+            return None
+        known = self._known()
         context = self._context
         terms = next((worker.terms for worker in known.registered.values() if worker.node == context.node), None)
         if not context.checkpoint_dir or known.world is None or terms is None:
             return None
         if not would_lose_steps(self._saved, self._snapshot_step(), known.world, context.node):
             return None
-        request = saver_process.SaveRequest(
+        request = RingSave(
             context=context,
-            memory=self._snapshots.ring_paths(),
+            memory=self._snapshots.shared_paths(),
             terms=terms,
             generation=known.world.generation,
             restored=self._saved.restored,
             done=self._saved.done,
-            event_log=event_log,
+            event_log=self._event_log(),
             after_failure=after_failure,
         )
-        try:
-            process = await self._fork(functools.partial(saver_process.main, request))
-        except EOFError as error:
-            return str(error)
-        await readable(process.sentinel)
-        return f"the saver exited with code {process.exitcode}" if process.exitcode else None
+        return await self._run_process(request, after_failure=after_failure)
 
     def _snapshot_step(self) -> int:
-        return self._snapshots.heartbeat_fields()["copied"]
+        latest = self._snapshots.latest()
+        return 0 if latest is None else latest.step

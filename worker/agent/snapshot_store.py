@@ -42,7 +42,6 @@ class SnapshotStore:
     def __init__(self, context: RunContext) -> None:
         self._context = context
         self._files: dict[str, int] = {}
-        self._ring_files: list[int] = []
         self._lock = threading.Lock()
         self._saved: SnapshotId | None = None
         self._saved_after_failure = False
@@ -73,11 +72,11 @@ class SnapshotStore:
         with self._lock:
             return {name: _path(descriptor) for name, descriptor in self._files.items()}
 
-    def latest(self) -> SnapshotId | None:
-        """Return the latest snapshot of restart mode of which this node holds a part."""
+    def latest(self) -> Part | None:
+        """Return a header of the latest snapshot of which this node holds a part."""
         with self._lock:
-            parts = [header.read(descriptor, Part) for descriptor in self._files.values()]
-        return max((part.snapshot for part in parts if part is not None), default=None)
+            parts = [header.read(descriptor) for descriptor in self._files.values()]
+        return max(filter(None, parts), key=lambda part: part.snapshot, default=None)
 
     def mark_saved(self, snapshot: SnapshotId | None, *, after_failure: bool = False) -> None:
         """Record the latest snapshot that needs no further checkpoint, or with None that all of them may."""
@@ -89,23 +88,28 @@ class SnapshotStore:
         if (latest := self.latest()) is None:
             return False
         # After a failure, the checkpoint at the end of a loop does not suffice, because the last step must be repeated.
-        return latest != self._saved or (after_failure and not self._saved_after_failure)
+        return latest.snapshot != self._saved or (after_failure and not self._saved_after_failure)
 
-    def ring_paths(self) -> tuple[str, ...]:
-        """Return the paths at which this node's ring workers can open their two snapshot files."""
-        if not self._ring_files:
+    def shared_paths(self) -> tuple[str, ...]:
+        """Return the paths of the files that all workers of this node share, which exist only in ring mode."""
+        if self._context.mode != "ring":
+            return ()
+        if not self._files:
             with contextlib.suppress(OSError):  # Without memfd support there are no in-memory snapshots.
-                self._ring_files = [memfd.create("reknit-snapshot") for _ in range(2)]
-        return tuple(map(_path, self._ring_files))
+                self._files = {f"shared-{number}": memfd.create("reknit-snapshot") for number in header.FILE_NUMBERS}
+        return tuple(self.paths().values())
 
     def heartbeat_fields(self) -> SnapshotMetrics:
-        """Return the step and the memory of ring mode's latest snapshot, and the parts of restart mode's snapshots."""
-        headers = [header.read(file, header.RingHeader) for file in self._ring_files]
-        owners = {header.owner_of(name) for name in self.paths()}
+        """Return the step of the latest snapshot, the memory of all files, and the ranks whose parts they hold."""
+        # In restart mode, the parts on one node do not show that a snapshot is complete, so the ranks report its step.
+        latest = self.latest() if self._context.mode == "ring" else None
+        with self._lock:
+            owners = {header.owner_of(name) for name in self._files}
+            size = header.allocated_bytes(self._files.values())
         return SnapshotMetrics(
             snapshot_parts=tuple(owner for owner in owners if owner is not None),
-            copied=max((one.step for one in headers if one is not None), default=-1),
-            copied_bytes=512 * sum(os.fstat(file).st_blocks for file in self._ring_files),
+            copied=-1 if latest is None else latest.step,
+            copied_bytes=size,
         )
 
     def hold(self, name: str, descriptor: int) -> None:

@@ -28,18 +28,6 @@ def total_memory(root: Path = ROOT, own: Path = OWN) -> int:
     return min(limits)
 
 
-def largest_resident_state(total: int, setting_mib: int = 0) -> int:
-    """Return the size in bytes of the largest training state of which a node keeps copies between checkpoints.
-
-    A node keeps three copies: two in-memory snapshots, and at most one more in its workers' checkpoint buffers.
-
-    Args:
-        total: The node's memory in bytes. The copies may use a tenth of it.
-        setting_mib: The value of ``--snapshot-memory``, which replaces that tenth unless it is 0.
-    """
-    return (setting_mib * 2**20 or total // 10) // 3
-
-
 def _available_in_cgroups(root: Path, own: Path) -> Iterator[int]:
     """Yield the bytes available under each cgroup memory limit. Reclaimable page cache counts as available."""
     for directory, limit, used, files in _groups(root, own):

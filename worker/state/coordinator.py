@@ -36,11 +36,12 @@ from .initial_state import initialize
 from .items import Items
 from .keep_best import KeepBest
 from .milestones import Milestones
+from .restore_order import restore_order
 from .saved import SavedState, Source
 from .snapshots.buffers import SnapshotMemory
 from .snapshots.contents import PartContents
-from .snapshots.parts import Copy, Part, complete_snapshots, resume_order
-from .snapshots.replicated import MemorySnapshots
+from .snapshots.parts import Copy, Part, choose, complete_snapshots
+from .snapshots.replicated import ReplicatedSnapshots
 from .verification.resume_check import ResumeCheck
 
 Locate = Callable[[], tuple[bytes, Any]]
@@ -90,7 +91,7 @@ class Coordinator:
         is_set = checkpoints != CheckpointSchedule()
         self._intervals = schedule.Intervals(snapshot_every, checkpoints if is_set else RESTART_MODE_SCHEDULE)
         self._generation, self._snapshot_count = attached.generation, 0
-        self._memory = MemorySnapshots(self.group, agent, attached, self._context)
+        self._memory = ReplicatedSnapshots(self.group, agent, attached, self._context)
         agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
         self._checkpoints = Checkpoints(
             self.group, agent, self._context, attached.event_log, announced=attached.latest_checkpoint
@@ -141,17 +142,8 @@ class Coordinator:
 
     def find_saved(self) -> SavedState | None:
         """Return the state to resume from, or ``None`` if the run starts from the beginning."""
-        complete = complete_snapshots(self._memory.copies)
-        for snapshot in resume_order(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps)):
-            # A checkpoint after the end of a loop does not take precedence over the snapshot before its last step.
-            if self._checkpoints.has_newer(complete[max(complete)][0].part):
-                break
-            part = complete[snapshot][0].part
-            if part.is_result and part.planned and part.previous in complete and not self._is_saved(part.step):
-                continue  # A Trainer that resumed after its last step would not write the final checkpoint again.
-            if (saved := self._from_memory(complete[snapshot])) is not None:
-                return saved
-            del complete[snapshot]
+        if (saved := self._find_snapshot()) is not None:
+            return saved
         found = self._checkpoints.open_latest(self._read)
         if found is None and self._announced_checkpoint is not None:
             # The mount point of a file system that is not mounted looks like an empty directory.
@@ -284,6 +276,19 @@ class Coordinator:
                 "the training loop was left early, so reknit's latest checkpoint may be older than the final weights"
             )
         self._checkpoints.wait_before_exit(exit_code)
+
+    def _find_snapshot(self) -> SavedState | None:
+        """Read the first intact snapshot that takes precedence over the checkpoints."""
+        if not (complete := complete_snapshots(self._memory.copies)):
+            return None
+        preferred = choose(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps))
+        headers = [copies[0].part for copies in complete.values()]
+        for part in restore_order(headers, self._checkpoints.latest_position(), preferred=preferred):
+            if part.is_result and part.planned and part.previous in complete and not self._is_saved(part.step):
+                continue  # A Trainer that resumed after its last step would not write the final checkpoint again.
+            if (saved := self._from_memory(complete[part.snapshot])) is not None:
+                return saved
+        return None
 
     def _is_saved(self, step: int) -> bool:
         """Return whether the checkpoint directory or the event log has a checkpoint with at least this step."""

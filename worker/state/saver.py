@@ -6,14 +6,18 @@ The ranks may still be running.
 
 from __future__ import annotations
 
+import datetime
 import functools
+import os
 import secrets
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
+import torch.distributed as dist
 
 from reknit.checkpoint.policy import metric_of
+from reknit.config.address import split
 from reknit.config.child_process_env import AgentContext
 from reknit.runtime.errors import CheckpointError
 from reknit.runtime.large_buffers import Buffer
@@ -21,14 +25,36 @@ from reknit.worker.process import agent_channel
 
 from .checkpoints.rank_checkpoints import Checkpoints
 from .group import Group
+from .restore_order import is_superseded
+from .save_requests import GroupSave
 from .saved import Source, first_intact, has_checksum, read_description
 from .snapshots.contents import WrittenPart
 from .snapshots.parts import Part, assign_writers, complete_snapshots
-from .snapshots.replicated import MemorySnapshots
+from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.staging import pieces_of
 
+_RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)  # With `--preload off`, a node may have to import torch first.
 
-def save_latest_snapshot(
+
+def save_with_group(request: GroupSave, agent: socket.socket) -> None:
+    """Join the other savers, and write this node's share of the checkpoint."""
+    group = request.group
+    size = len(group.nodes)
+    os.environ.update(WORLD_SIZE=str(size), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+    if size > 1:
+        store = dist.TCPStore(  # type: ignore[attr-defined]
+            *split(group.store),
+            is_master=request.listener is not None,
+            timeout=_RENDEZVOUS_TIMEOUT,
+            wait_for_workers=False,
+            master_listen_fd=None if request.listener is None else request.listener.detach(),
+        )
+        rank = group.nodes.index(request.context.node)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=_RENDEZVOUS_TIMEOUT)
+    _save_latest_snapshot(request.context, agent, request.attached, after_failure=group.after_failure)
+
+
+def _save_latest_snapshot(
     context: AgentContext, agent: socket.socket, attached: agent_channel.Attached, *, after_failure: bool
 ) -> None:
     """Write the latest complete snapshot as a checkpoint, unless a checkpoint already has it. This is collective.
@@ -37,7 +63,7 @@ def save_latest_snapshot(
         CheckpointError: If no snapshot is complete and intact, or the checkpoint cannot be written.
     """
     group = Group()
-    memory = MemorySnapshots(group, agent, attached, context)
+    memory = ReplicatedSnapshots(group, agent, attached, context)
     checkpoints = Checkpoints(
         group, agent, context, attached.event_log, announced=attached.latest_checkpoint, local_ranks=context.nproc
     )
@@ -51,9 +77,9 @@ def save_latest_snapshot(
     repeats_last_step = latest.loop_ended and after_failure
     outdated = latest if repeats_last_step else msgspec.structs.replace(latest, step=latest.step - 1)
     # The listing may be stale, and the previous snapshot must not be committed on top of the job's result.
-    is_announced = attached.latest_checkpoint == (latest.snapshot[0], latest.step)
+    is_announced = attached.latest_checkpoint == (latest.generation, latest.step)
     has_result = latest.loop_ended and not after_failure and is_announced
-    if checkpoints.has_newer(outdated) or group.maximum([has_result])[0]:
+    if is_superseded(outdated, checkpoints.latest_position()) or group.maximum([has_result])[0]:
         return
     part, written = _read_first_intact(headers, memory, group, context.node)
     attempt = group.all_gather(secrets.randbits(20), int)[0]
@@ -62,7 +88,7 @@ def save_latest_snapshot(
     if not checkpoints.is_written_within(None):
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
     is_unchanged = group.is_true_on_all(memory.is_unchanged(part.snapshot))
-    if checkpoints.has_newer(latest):
+    if is_superseded(latest, checkpoints.latest_position()):
         return  # The ranks have saved a later step in the meantime, and a resume uses the last commit.
     if not is_unchanged:
         raise CheckpointError(f"the ranks have overwritten the snapshot of step {part.step}")
@@ -74,7 +100,7 @@ def save_latest_snapshot(
 
 
 def _read_first_intact(
-    headers: list[Part], memory: MemorySnapshots, group: Group, node: str
+    headers: list[Part], memory: ReplicatedSnapshots, group: Group, node: str
 ) -> tuple[Part, list[WrittenPart]]:
     """Return a header of the first snapshot that is intact on all nodes, and the parts that this node writes."""
     for part in headers:

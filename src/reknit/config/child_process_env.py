@@ -78,7 +78,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     keep_best: str = ""  # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.
     checkpoint_keep: int = 3  # Number of object store checkpoints to keep in the node's local cache.
     upload_limit: float = 0.0  # Upload bandwidth limit per node in MiB/s. 0 means no limit.
-    snapshot_memory: int = 0  # MiB per node for snapshots. 0 selects the default of the mode.
+    snapshot_memory: int = 0  # MiB per node for snapshots. 0 derives the budget from the free memory.
     resume: bool = False
     """Whether the run may start from a checkpoint of an earlier run if no worker holds the training state."""
     resume_run: str = ""  # Last run of the resumed lineage. Empty selects the run of the job's latest checkpoint.

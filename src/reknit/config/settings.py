@@ -385,8 +385,7 @@ class NodeSettings:
     snapshot_memory: NonNegativeInt = _setting(
         0,
         "Host memory in MiB that this node may use for snapshots, which need three times its share of the training "
-        "state and of the replicas. If they need more, only checkpoints are saved. 0 uses 80% of the free memory in "
-        "restart mode, and 10% of the memory in ring mode.",
+        "state and of the replicas. If they need more, only checkpoints are saved. 0 uses 80% of the free memory.",
         modes=BOTH,
         metavar="MIB",
     )

@@ -276,7 +276,7 @@ def _restored(event: CheckpointRestored, committed: int) -> tuple[str, Color] | 
             "yellow" if skipped else "cyan",
         )
     if event.memory:
-        return f"resumed at step {event.step} from an in-memory snapshot that {event.worker} loaded", "cyan"
+        return f"resumed at step {event.step} from an in-memory snapshot that {event.worker} loaded{skipped}", "cyan"
     if event.step:
         return f"resumed at step {event.step} from a state that the script loaded", "cyan"
     if not skipped and not committed:

@@ -12,7 +12,6 @@ import pytest
 from reknit.checkpoint.manifest import list_manifests
 from reknit.worker.state.snapshots import header
 from reknit.worker.state.snapshots.file import DATA
-from reknit.worker.state.snapshots.parts import Part
 from support.agents import until
 from support.job_events import JobEvents
 from support.launcher_comparison import Outcome, reknit_run, result_line, run, run_in_sequence, start, torchrun
@@ -45,7 +44,7 @@ def damage(pid: int, steps: set[int]) -> None:
     damaged = set()
     for link in files.values():
         with link.open("r+b") as file:
-            if (part := header.read(file.fileno(), Part)) is not None and part.step in steps:
+            if (part := header.read(file.fileno())) is not None and part.step in steps:
                 os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, DATA + 1000)[0] ^ 1]), DATA + 1000)
                 damaged.add(part.step)
     assert damaged == steps

@@ -31,7 +31,7 @@ torch.manual_seed(1 + rank)
 state = reknit.State(model=model, optimizer=optimizer, snapshot_every=4)
 for step in state.loop(range(1, 21)):
     if step == 11 and os.environ.get("WAIT"):
-        next(one for one in gc.get_objects() if type(one).__name__ == "MemorySnapshots").wait_for_replication()
+        next(one for one in gc.get_objects() if type(one).__name__ == "ReplicatedSnapshots").wait_for_replication()
         Path(f"waiting-{rank}").touch()
         while not Path("continue").exists():
             time.sleep(0.05)

@@ -66,9 +66,9 @@ from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.snapshots.buffers import Snapshot
 
+from .background_snapshots import BackgroundSnapshots
 from .digest import OptimizerDigest, Tensors, WeightsDigest
 from .flat_state import views, weights_are_finite
-from .memory_snapshots import MemorySnapshots
 from .snapshotter import Snapshotter
 from .tracked import Tracked
 
@@ -113,7 +113,7 @@ class Checkpointer:
         done: int = 0,
     ) -> None:
         context = driver.context
-        self.memory = MemorySnapshots(context, tracked, export_ledger, export_script)
+        self.memory = BackgroundSnapshots(context, tracked, export_ledger, export_script)
         self.checkpoint_step = self._changed_at = self._torn_at = -1
         self.stall_seconds = 0.0
         self._digests = digests

@@ -1,6 +1,6 @@
 """Restores the training state when no running worker has it.
 
-The sources are, in order of preference: the latest in-memory snapshot, the latest checkpoint, the state from
+The sources are, in order of preference: the snapshots of ``restore_order``, the checkpoints, the state from
 ``--init-from``, and the initial state created by the script. One worker restores the state, and the other workers copy
 it from that worker.
 """
@@ -28,11 +28,12 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.initial_state import initialize
-from reknit.worker.state.snapshots.header import RingHeader
+from reknit.worker.state.restore_order import position_in, restore_order
+from reknit.worker.state.snapshots.parts import Part
 
 from . import serialization
+from .background_snapshots import BackgroundSnapshots
 from .flat_buffer import FlatLayout
-from .memory_snapshots import MemorySnapshots
 from .tracked import Tracked
 
 _STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other workers may have the state.
@@ -64,7 +65,7 @@ class Restorer:
         flat: FlatLayout,
         schedule: SampleSchedule,
         *,
-        memory_snapshots: MemorySnapshots,
+        memory_snapshots: BackgroundSnapshots,
         bus: BusThread | None,
         done: int,
     ) -> None:
@@ -87,10 +88,10 @@ class Restorer:
         try:
             saved = self._latest_checkpoint()
         except StoreUnreachable:
-            snapshot = self._latest_snapshot(None)
-            return snapshot.step if snapshot is not None else 0
-        if (snapshot := self._latest_snapshot(saved)) is not None:
-            return snapshot.step
+            snapshots = self._usable_snapshots(None)
+            return snapshots[0].step if snapshots else 0
+        if snapshots := self._usable_snapshots(saved):
+            return snapshots[0].step
         return saved.step if saved is not None else -1
 
     def _last_restore(self) -> CheckpointRestored | None:
@@ -108,24 +109,16 @@ class Restorer:
         lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
         return next((item.manifest for item in lineage if item.manifest is not None), None)
 
-    def _latest_snapshot(self, saved: Manifest | None) -> RingHeader | None:
-        """Return the latest in-memory snapshot, or None if it was rolled back or the checkpoint ``saved`` is newer."""
-        snapshot = self._memory_snapshots.latest()
-        if snapshot is None:
-            return None
+    def _usable_snapshots(self, saved: Manifest | None) -> list[Part]:
+        """Return the snapshots on this node that take precedence over the checkpoint ``saved``, in order."""
+        if not (headers := self._memory_snapshots.headers()):
+            return []
         try:
             last = self._last_restore()
         except ControlPlaneUnreachable:  # The run may have resumed from another state in the meantime.
-            return None
-        if not is_in_lineage(last, snapshot):
-            return None
-        newer = (
-            saved is not None
-            and saved.run == snapshot.run
-            and is_in_lineage(last, saved)
-            and saved.step > snapshot.step
-        )
-        return None if newer else snapshot
+            return []
+        run = self._driver.context.run
+        return restore_order(headers, position_in(run, saved), restored=position_in(run, last))
 
     def restore(self, position: int, ledger: LedgerQueue) -> tuple[int, int]:
         """Restore the latest valid training state, and return its step count and the rolling hash of its steps.
@@ -153,12 +146,12 @@ class Restorer:
             saved, store_error = self._latest_checkpoint(), ""
         except StoreUnreachable as error:  # A memory snapshot is sufficient. Without one, this worker waits below.
             saved, store_error = None, str(error)
-        snapshot = self._latest_snapshot(saved)
-        if snapshot is not None and snapshot.step >= done:
+        snapshots = [part for part in self._usable_snapshots(saved) if part.step >= done]
+        for part in snapshots:
             try:
-                return self._restore_snapshot(ledger)
+                return self._restore_snapshot(part, ledger, skipped)
             except LookupError as error:
-                skipped = (str(error),)
+                skipped += (str(error),)
         if context.checkpoint_dir:
             found, more_skipped = self._wait_for_checkpoint(store_error)
             skipped += more_skipped
@@ -237,10 +230,11 @@ class Restorer:
                 "--init-from",
             )
 
-    def _restore_snapshot(self, ledger: LedgerQueue) -> tuple[int, int]:
+    def _restore_snapshot(self, part: Part, ledger: LedgerQueue, skipped: tuple[str, ...]) -> tuple[int, int]:
         """Load the memory snapshot, or raise a ``LookupError`` that explains why it is unusable."""
         context, driver = self._driver.context, self._driver
-        snapshot, self.script, records = self._memory_snapshots.load()
+        snapshot, records = self._memory_snapshots.load(part)
+        self.script = snapshot.script
         self._flat.commit_buffers()
         ledger.merge(records)  # The previous workers may have died before they published these records.
         announcement = CheckpointRestored(
@@ -250,6 +244,7 @@ class Restorer:
             worker=context.worker,
             generation=driver.state.generation,
             chain=snapshot.chain,
+            skipped=skipped,
             memory=True,
         )
         driver.send(ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement))
@@ -305,11 +300,3 @@ def wait_for_latest_state(
             _log.warning("failed to restore the latest checkpoint; retrying", error=str(error), hint=error.hint)
             on_error(str(error))
         time.sleep(_RETRY_PAUSE)
-
-
-def is_in_lineage(last: CheckpointRestored | None, state: RingHeader | Manifest) -> bool:
-    """Return whether a checkpoint or snapshot is still valid after the run's most recent restore.
-
-    A restore invalidates all steps after the restored step that were committed before the restore.
-    """
-    return last is None or last.run != state.run or state.generation >= last.generation or state.step <= last.step

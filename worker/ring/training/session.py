@@ -19,7 +19,6 @@ from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.failure import Left, failure
-from reknit.worker.process.memory import largest_resident_state, total_memory
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.pool import ServerPool
@@ -38,9 +37,11 @@ from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from reknit.worker.ring.runtime.ring_thread import RingThread
 from reknit.worker.ring.runtime.step_timeline import Timeline
 from reknit.worker.state.api import State, items_for_ring
+from reknit.worker.state.snapshots.store import memory_budget
 
 from . import serialization
 from .accumulation import Accumulation
+from .background_snapshots import host_copies
 from .checkpointing import Checkpointer
 from .evaluation import Evaluator
 from .fault_injection import FaultInjector
@@ -186,7 +187,7 @@ class Session:
         script_state = ScriptState(batches)
         flat = FlatLayout(tracked, slots=schedule.slots, gradient_dtype=context.gradient_dtype)
         digests = StateDigests(tracked, flat)
-        snapshotter = Snapshotter(tracked, warm_up_to=largest_resident_state(total_memory(), context.snapshot_memory))
+        snapshotter = Snapshotter(tracked, warm_up_to=memory_budget(context.snapshot_memory) // host_copies(context))
 
         # The ring protocol.
         transport = TransportChoice(context.transport, [parameter for _, parameter in tracked.trained()])

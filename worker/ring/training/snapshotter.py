@@ -45,7 +45,7 @@ class Snapshotter:
     Args:
         spill: The directory to use if memory is short. Defaults to the system's temporary directory.
         warm_up_to: The size in bytes of the largest state for which a buffer is kept between snapshots.
-        memory: Returns a new buffer for the given number of bytes. Defaults to anonymous memory.
+        allocate: Returns the buffer for a snapshot of the given number of bytes, instead of anonymous memory.
     """
 
     def __init__(
@@ -54,11 +54,11 @@ class Snapshotter:
         *,
         spill: Path | None = None,
         warm_up_to: int = 0,
-        memory: Callable[[int], SnapshotMemory] | None = None,
+        allocate: Callable[[int], memoryview] | None = None,
     ) -> None:
         self._tracked = tracked
         self._spill = spill
-        self._new = memory or (lambda _size: SnapshotMemory(spill))
+        self._allocate = allocate
         self._warm_up_to = warm_up_to
         self._idle: list[SnapshotMemory] = []
         self._ready: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
@@ -144,16 +144,18 @@ class Snapshotter:
             self._running.pop().join()
 
     def _reserve(self, size: int, *, for_joining_workers: bool) -> memoryview:
+        if self._allocate is not None:
+            return self._allocate(size)
         if not for_joining_workers and self._preparing is not None:
             self._preparing.join()
-        memory = self._take_ready(size) if for_joining_workers else self._take(size)
+        memory = self._take_ready(size) if for_joining_workers else self._take()
         array = memory.reserve(size)
         # Each view keeps the array alive, so a snapshot that is still being sent is never overwritten.
         weakref.finalize(array, SnapshotMemory.drop if for_joining_workers else self._keep, memory).atexit = False
         return array.data
 
     def _touch(self, size: int) -> None:
-        memory = self._take(size)
+        memory = self._take()
         try:
             memory.reserve(size)
         except StateError as error:
@@ -161,9 +163,9 @@ class Snapshotter:
             return
         self._keep(memory)
 
-    def _take(self, size: int) -> SnapshotMemory:
+    def _take(self) -> SnapshotMemory:
         with self._lock:
-            return self._idle.pop() if self._idle else self._new(size)
+            return self._idle.pop() if self._idle else SnapshotMemory(self._spill)
 
     def _take_ready(self, size: int) -> SnapshotMemory:
         with self._lock:

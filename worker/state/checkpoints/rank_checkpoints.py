@@ -49,6 +49,7 @@ from reknit.worker.process import agent_channel
 from reknit.worker.state import schedule
 from reknit.worker.state.description import Description
 from reknit.worker.state.group import Group
+from reknit.worker.state.restore_order import Position
 from reknit.worker.state.saved import SavedState, Source
 from reknit.worker.state.schedule import Wait
 from reknit.worker.state.snapshots.buffers import Snapshot
@@ -139,7 +140,7 @@ class Checkpoints:
         return manifest
 
     def latest_step_and_age(self) -> tuple[int, float]:
-        """Return the step of the checkpoint that :meth:`has_newer` found, and the seconds since its commit.
+        """Return the step of the checkpoint that :meth:`latest_position` found, and the seconds since its commit.
 
         Without a checkpoint, the step is 0 and the age is infinite.
         """
@@ -148,11 +149,8 @@ class Checkpoints:
         step, age = self._group.maximum(ours if self._group.rank == 0 else (0, 0.0))
         return int(step), age
 
-    def has_newer(self, part: Part) -> bool:
-        """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale.
-
-        If the storage is unavailable, the event log decides.
-        """
+    def latest_position(self) -> Position | None:
+        """Return the position of this run's latest checkpoint. If the storage is unavailable, the event log decides."""
         context = self._context
         position = None
         if self._group.rank == 0:
@@ -163,8 +161,8 @@ class Checkpoints:
                 position = self._announced
             if self._listed is not None and self._listed.run == context.run:
                 position = self._listed.generation, self._listed.step
-        newer = position is not None and position > (part.snapshot[0], part.step)
-        return bool(self._group.maximum([newer])[0])
+        agreed: Position | None = self._group.all_gather(position, Position | None)[0]
+        return agreed
 
     def open_latest(self, read: Callable[[Source], SavedState]) -> tuple[Manifest, SavedState] | None:
         """Return the latest checkpoint that all ranks can read, or ``None`` if there is no checkpoint at all.

@@ -15,7 +15,6 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-import msgspec
 import numpy as np
 import torch
 
@@ -23,7 +22,7 @@ from reknit.runtime import log
 from reknit.runtime.large_buffers import Buffer
 
 from . import header
-from .parts import StepDigests
+from .parts import Part, StepDigests
 
 _JOURNAL = header.SIZE
 DATA = _JOURNAL + 64 * 1024
@@ -75,11 +74,11 @@ class SnapshotFile:
         """Mark the file as holding no valid snapshot. This must precede any change of its data."""
         header.write(self.descriptor, None)
 
-    def seal(self, value: msgspec.Struct, step: int) -> None:
-        """Write the header of the snapshot after ``step``, which marks the data as complete."""
+    def seal(self, part: Part) -> None:
+        """Write the header, which marks the data as complete."""
         self._records = 0
-        _COUNTS.pack_into(self._map, _JOURNAL, step, 0)
-        header.write(self.descriptor, value)
+        _COUNTS.pack_into(self._map, _JOURNAL, part.step, 0)
+        header.write(self.descriptor, part)
 
     def release(self) -> None:
         """Invalidate the snapshot and free the pages. The file keeps its size, so mappings remain valid."""

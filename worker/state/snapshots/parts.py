@@ -28,7 +28,7 @@ class Slice(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
-    """The header of one rank's part of a snapshot."""
+    """The header of one rank's part of a snapshot. A snapshot of ring mode has a single part."""
 
     step: int
     rank: int
@@ -46,6 +46,11 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     loop_ended: bool = False  # An outermost loop had run to its end.
     is_result: bool = False  # The checkpoint at the end of an outermost loop is written from this snapshot.
     evaluation: float | None = None  # The value of the metric of `--keep-best` for this state.
+
+    @property
+    def generation(self) -> int:
+        """The membership generation in which the snapshot was taken."""
+        return self.snapshot[0]
 
 
 class StepDigests(NamedTuple):
@@ -127,13 +132,3 @@ def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fi
     cheap = brief or part.step - previous.step == 1
     verifiable = any(copy.digests for copy in latest)
     return previous.snapshot if part.loop_ended or (cheap and not verifiable) else part.snapshot
-
-
-def resume_order(
-    complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fixed_interval: bool
-) -> list[SnapshotId]:
-    """Return the snapshots in the order in which a resume tries them, in case the preferred one is damaged."""
-    if not complete:
-        return []
-    preferred = choose(complete, world_size, fixed_interval=fixed_interval)
-    return [preferred, *sorted(complete.keys() - {preferred}, reverse=True)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import dataclasses
 import os
 import socket
 import time
@@ -18,17 +17,15 @@ from reknit.config.labels import LEVELS
 from reknit.runtime import memfd
 from reknit.runtime.errors import ReknitError
 from reknit.worker.process import agent_channel
-from reknit.worker.process.memory import free_memory
 from reknit.worker.state.group import Group, report
 
 from . import header, transfer
 from .contents import PartContents, Stored, WrittenPart
 from .file import SnapshotFile, read_journal
 from .memory_source import MemorySource
-from .parts import Copy, Part, SnapshotId, StepDigests
+from .parts import Copy, SnapshotId, StepDigests
 from .placement import COPIES, Node, place_replicas
-
-_USABLE_MEMORY = 0.8  # The fraction of the free memory that snapshots may take, unless --snapshot-memory is set.
+from .store import FilePair, describe_shortage, memory_budget
 
 
 class _Inventory(msgspec.Struct, frozen=True):
@@ -40,17 +37,7 @@ class _Inventory(msgspec.Struct, frozen=True):
     location: tuple[str, ...]
 
 
-@dataclasses.dataclass(slots=True)
-class _NamedFile:
-    """One of the two files between which a rank alternates."""
-
-    name: str
-    file: SnapshotFile
-    stored: Stored = frozenset()
-    snapshot: SnapshotId | None = None
-
-
-class MemorySnapshots:
+class ReplicatedSnapshots:
     """Writes one rank's state snapshots to shared memory, and replicates them to another node.
 
     The constructor and :meth:`prepare` are collective. Each rank alternates between two files. It overwrites snapshot
@@ -68,7 +55,7 @@ class MemorySnapshots:
         for name, path in attached.files.items():
             with suppress(OSError):  # A replica that was still arriving has replaced the file.
                 descriptor = self._inherited[name] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-                if (part := header.read(descriptor, Part)) is not None:
+                if (part := header.read(descriptor)) is not None:
                     last_step, digests = read_journal(descriptor)
                     found.append(
                         Copy(
@@ -90,7 +77,9 @@ class MemorySnapshots:
         """The snapshot copies from before the restart that the current nodes hold in memory."""
         self.latest: SnapshotId | None = None
         """The snapshot that was last written or resumed from."""
-        self._files: list[_NamedFile] = []
+        self._pair = FilePair()
+        self._stored: dict[int, Stored] = {}  # The contents of each file, by number.
+        self._latest_file: SnapshotFile | None = None
         self._budget: int | None = None
         self._peer: _Inventory | None = None
         self._background = ThreadPoolExecutor(1, "reknit-replicate")
@@ -110,7 +99,7 @@ class MemorySnapshots:
     def is_unchanged(self, snapshot: SnapshotId) -> bool:
         """Return whether no rank has begun to overwrite this node's :attr:`copies` of a snapshot."""
         ours = (copy for copy in self.copies if (copy.node, copy.part.snapshot) == (self._context.node, snapshot))
-        return all(header.read(self._inherited[copy.name], Part) == copy.part for copy in ours)
+        return all(header.read(self._inherited[copy.name]) == copy.part for copy in ours)
 
     def source(self, snapshot: SnapshotId) -> MemorySource:
         """Return a reader for a complete snapshot."""
@@ -137,11 +126,8 @@ class MemorySnapshots:
         self._peer = next((one for one in self._inventories if one.node == holder), None)
         for node in nodes:
             if (needed := placement.needed[node.name]) > (budget := node.budget):
-                self._group.report(
-                    f"warning: snapshots need {needed >> 20} MiB of memory on node {node.name}, but only "
-                    f"{budget >> 20} MiB are available (see --snapshot-memory), so a failure costs all steps since the "
-                    "latest checkpoint"
-                )
+                shortage = describe_shortage(node.name, needed, budget)
+                self._group.report(f"warning: {shortage}, so a failure costs all steps since the latest checkpoint")
                 self._release_inherited()
                 self._release_older_file()
                 self._report_replication(None)
@@ -156,22 +142,24 @@ class MemorySnapshots:
             in_use: The snapshots that must not be overwritten, because checkpoints are being written from them.
         """
         start_time = time.monotonic()
-        target = self._next_file(in_use)
-        target.file.invalidate()
-        buffer = target.file.allocate(contents.part.size, pin_for=contents.pinning_device)
+        number = self._next_file(in_use)
+        file = self._pair.files[number]
+        file.invalidate()
+        buffer = file.allocate(contents.part.size, pin_for=contents.pinning_device)
         self.allocation_seconds = time.monotonic() - start_time
-        written, target.stored = contents.write(buffer, target.stored)
-        target.file.seal(written.part, written.part.step)
-        self.latest = target.snapshot = written.part.snapshot
+        written, self._stored[number] = contents.write(buffer, self._stored[number])
+        file.seal(written.part)
+        self.latest = written.part.snapshot
+        self._latest_file = file
         if self._peer is not None:
-            data = target.file.metadata(), buffer.data
-            self._replication = self._background.submit(self._replicate, self._peer, target.name, data)
+            data = file.metadata(), buffer.data
+            self._replication = self._background.submit(self._replicate, self._peer, self._file_name(number), data)
         return written
 
     def record(self, step: int, digests: StepDigests | None) -> None:
         """Record a completed step and its digests in the latest snapshot's file, to verify a later resume."""
-        if self._files:
-            self._files[0].file.record(step, digests)
+        if self._latest_file is not None:
+            self._latest_file.record(step, digests)
 
     def wait_for_replication(self) -> None:
         """Wait until this rank's latest snapshot has been copied to another node."""
@@ -181,25 +169,28 @@ class MemorySnapshots:
     def _memory_budget(self) -> int:
         """Return the bytes that this node's snapshots may take. It is measured before the first one is allocated."""
         if self._budget is None:
-            held = sum(512 * os.fstat(descriptor).st_blocks for descriptor in self._inherited.values())
-            self._budget = self._context.snapshot_memory * 2**20 or int(_USABLE_MEMORY * (free_memory() + held))
+            self._budget = memory_budget(self._context.snapshot_memory, self._inherited.values())
         return self._budget
 
-    def _next_file(self, in_use: Collection[SnapshotId]) -> _NamedFile:
-        """Return the file for the next snapshot, and release obsolete files from before the restart."""
-        if len(self._files) < 2:
+    def _next_file(self, in_use: Collection[SnapshotId]) -> int:
+        """Return the number of the file for the next snapshot, and release obsolete files from before the restart."""
+        number = self._pair.next_number()
+        older = self._pair.headers().get(number)
+        if older is None:
             self._release_inherited()
-            name = header.file_name(self._generation, self._group.rank, len(self._files))
-            self._files.append(self._create_file(name))
-        elif self._files[1].snapshot in in_use:
-            self._files[1] = self._create_file(self._files[1].name)  # The writer keeps the old pages alive.
-        self._files.reverse()
-        return self._files[0]
+        if older is None or older.snapshot in in_use:  # The checkpoint writer keeps the old pages alive.
+            self._create_file(number)
+        return number
 
-    def _create_file(self, name: str) -> _NamedFile:
+    def _create_file(self, number: int) -> None:
+        name = self._file_name(number)
         file = SnapshotFile(memfd.create(f"reknit-snapshot-{name}"))
         agent_channel.send(self._agent, agent_channel.HoldFile(name), [file.descriptor])
-        return _NamedFile(name, file)
+        self._pair.files[number] = file
+        self._stored[number] = frozenset()
+
+    def _file_name(self, number: int) -> str:
+        return header.file_name(self._generation, self._group.rank, number)
 
     def _close_inherited(self) -> None:
         while self._inherited:
@@ -216,8 +207,9 @@ class MemorySnapshots:
 
     def _release_older_file(self) -> None:
         """Release the older of this rank's files. The latest snapshot remains useful until the next checkpoint."""
-        if len(self._files) == 2:
-            agent_channel.send(self._agent, agent_channel.ReleaseFile(self._files.pop().name))
+        number = self._pair.next_number()
+        if self._pair.files.pop(number, None) is not None:
+            agent_channel.send(self._agent, agent_channel.ReleaseFile(self._file_name(number)))
 
     def _nodes(self, gathered: Sequence[tuple[int, bool, int]]) -> list[Node]:
         """Combine each rank's part size, leaving flag and memory budget by node."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import fcntl
+import itertools
+import os
 import subprocess
 import sys
 import time
@@ -10,120 +11,120 @@ from pathlib import Path
 
 import pytest
 
-from reknit.runtime.errors import StateError
+from reknit.checkpoint.tensor_layout import Layout
+from reknit.runtime.errors import CheckpointError
 from reknit.worker.agent.snapshot_store import SnapshotStore
-from reknit.worker.ring.training.memory_file import MemoryFile, latest, open_files, read_lock
+from reknit.worker.ring.training.snapshot_contents import read, seal
+from reknit.worker.state.snapshots import store
+from reknit.worker.state.snapshots.buffers import Snapshot
+from reknit.worker.state.snapshots.file import SnapshotFile
+from reknit.worker.state.snapshots.store import FilePair, memory_budget
 from support.ring.exchange import context
 
-SIZE = 3_000_001
-WRITER = """
-import sys
-from reknit.worker.ring.training.memory_file import latest, open_files
-files, size, step = open_files(sys.argv[1:3]), int(sys.argv[3]), int(sys.argv[4])
-while True:
-    step += 1
-    file = next(file for file in files if file is not latest(files))
-    file.reserve(size)[:] = step % 251
-    file.seal(run="r", step=step, chain=step, generation=1, size=size, rest=str(step).encode())
-    print(step, flush=True)
-"""
+SIZE = 3_000_000
 
 
-def put(file: MemoryFile, step: int, generation: int = 1, size: int = SIZE) -> None:
-    file.reserve(size)[:] = step
-    file.seal(run="r", step=step, chain=7, generation=generation, size=size, rest=b"rest")
+def put(pair: FilePair, step: int, generation: int = 1) -> SnapshotFile:
+    file = pair.files[pair.next_number()]
+    file.invalidate()
+    data = file.allocate(SIZE)
+    data[:] = step % 251
+    seal(file, Snapshot(step, 7, generation, Layout(), data.data), str(step).encode())
+    return file
 
 
-def test_sealed_snapshot_is_readable_by_other_openers() -> None:
-    memory = SnapshotStore(context("w"))
+@pytest.fixture
+def memory() -> SnapshotStore:
+    return SnapshotStore(context("w"))
+
+
+@pytest.fixture
+def pair(memory: SnapshotStore) -> FilePair:
+    return FilePair(memory.shared_paths())
+
+
+def test_any_writer_overwrites_the_older_snapshot(memory: SnapshotStore) -> None:
     assert memory.heartbeat_fields() == {"copied": -1, "copied_bytes": 0, "snapshot_parts": ()}
-    one, two = open_files(memory.ring_paths())
-    assert latest((one, two)) is None
-    put(one, 3)
-    put(two, 5)
-    assert latest((one, two)) is two
-    put(one, 4, generation=2)  # The run resumed from an older state.
-    later = latest(open_files(memory.ring_paths()))
-    assert later is not None
-    sealed, state, rest = later.read()
-    assert (sealed.run, sealed.step, sealed.chain, sealed.generation, rest) == ("r", 4, 7, 2, b"rest")
-    assert bytes(state) == bytes([4]) * SIZE
-    figures = memory.heartbeat_fields()
-    assert figures["copied"] == 5
-    assert 2 * SIZE <= figures["copied_bytes"] < 3 * SIZE
+    written = []
+    for generation, step in [(1, 3), (1, 9), (2, 4), (2, 5)]:  # The run resumes from an older state.
+        pair = FilePair(memory.shared_paths())
+        put(pair, step, generation)
+        written.append(step)
+        assert {part.step for part in pair.headers().values()} == set(written[-2:])
+        assert memory.heartbeat_fields()["copied"] == step
+    assert 2 * SIZE <= memory.heartbeat_fields()["copied_bytes"] < 3 * SIZE
 
 
-def test_prepare_preserves_existing_snapshot() -> None:
-    file, _ = open_files(SnapshotStore(context("w")).ring_paths())
-    put(file, 9)
-    file.prepare(2 * SIZE)
-    assert bytes(file.read()[1]) == bytes([9]) * SIZE
+@pytest.mark.parametrize("copy", [False, True])
+def test_snapshot_is_readable_after_its_file_has_grown(memory: SnapshotStore, pair: FilePair, copy: bool) -> None:
+    put(pair, 9, generation=2).allocate(2 * SIZE)
+    snapshot, ledger = read(FilePair(memory.shared_paths()), memory.latest(), copy=copy)
+    assert (snapshot.step, snapshot.chain, snapshot.generation, ledger) == (9, 7, 2, b"9")
+    assert bytes(snapshot.memory) == bytes([9]) * SIZE
 
 
-def test_release_frees_the_memory() -> None:
-    memory = SnapshotStore(context("w"))
-    file, _ = open_files(memory.ring_paths())
-    put(file, 9)
-    file.release()
-    assert file.sealed() is None
+def test_release_frees_the_memory(memory: SnapshotStore, pair: FilePair) -> None:
+    put(pair, 9)
+    pair.release()
+    assert memory.latest() is None
     assert memory.heartbeat_fields()["copied_bytes"] < SIZE
 
 
-def test_corrupted_snapshot_is_detected() -> None:
-    file, _ = open_files(SnapshotStore(context("w")).ring_paths())
-    put(file, 3)
-    sealed = file.sealed()
-    file.reserve(SIZE)[77] = 3 ^ 1
-    assert sealed is not None
-    assert file.sealed() is None, "an unsealed snapshot must be ignored"
-    with pytest.raises(StateError, match="no snapshot"):
-        file.read()
-    put(file, 3)
-    file._file.allocate(SIZE)[77] = 3 ^ 1
-    with pytest.raises(StateError, match=r"step 3 .* corrupted"):
-        file.read()
+@pytest.mark.parametrize("offset", [77, SIZE + 3], ids=["state", "description"])
+def test_damaged_snapshot_is_detected(memory: SnapshotStore, pair: FilePair, offset: int) -> None:
+    put(pair, 3).allocate(offset + 1)[offset] ^= 1
+    part = memory.latest()
+    with pytest.raises(CheckpointError, match="step 3 is damaged"):
+        read(pair, part)
+    pair.invalidate()
+    with pytest.raises(CheckpointError, match="overwritten"):
+        read(pair, part)
 
 
-def test_write_lock_excludes_readers_and_other_writers() -> None:
-    paths = SnapshotStore(context("w")).ring_paths()
-    one, other = open_files(paths), open_files(paths)
-    with read_lock(one) as held:
-        assert held
-        assert not other[0].lock(fcntl.LOCK_EX)
-    assert other[0].lock(fcntl.LOCK_EX)
-    assert not one[0].lock(fcntl.LOCK_EX)
-    with read_lock(one) as held:
-        assert not held
+def test_write_lock_excludes_readers_and_other_writers(memory: SnapshotStore, pair: FilePair) -> None:
+    other = FilePair(memory.shared_paths())
+    with pair.locked_for_reading() as is_locked:
+        assert is_locked
+        assert not other.lock_for_writing()
+    assert other.lock_for_writing()
+    with pair.locked_for_reading() as is_locked:
+        assert not is_locked
+    assert not pair.lock_for_writing()
 
 
-def test_insufficient_memory_raises_and_keeps_previous_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    one, two = open_files(SnapshotStore(context("w")).ring_paths())
-    put(one, 3)
-    monkeypatch.setattr("reknit.worker.ring.training.memory_file.free_memory", lambda: 2 * SIZE)
-    with pytest.raises(StateError, match="MiB are free"):
-        two.reserve(SIZE + 8192)
-    assert latest((one, two)) is one
+def test_budget_counts_existing_snapshots_as_free(pair: FilePair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "free_memory", lambda: 10 * SIZE)
+    held = [put(pair, 3).descriptor]
+    assert memory_budget(0) == 8 * SIZE
+    assert memory_budget(0, held) >= 8.8 * SIZE
+    assert memory_budget(5, held) == 5 * 2**20
 
 
 def test_no_files_are_opened_when_agent_has_exited() -> None:
-    assert open_files(("/proc/1/fd/99999", "/proc/1/fd/99998")) == ()
+    assert not FilePair(("/proc/1/fd/99999", "/proc/1/fd/99998")).files
 
 
 @pytest.mark.slow
 def test_killed_writer_leaves_latest_complete_snapshot(tmp_path: Path) -> None:
     memory, step = SnapshotStore(context("w")), 0
+    env = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     for turn in range(3):
-        command = [sys.executable, "-c", WRITER, *memory.ring_paths(), str(SIZE), str(step)]
-        with (tmp_path / f"{turn}").open("w") as out, subprocess.Popen(command, stdout=out) as writer:
+        command = [sys.executable, __file__, str(step), *memory.shared_paths()]
+        with (tmp_path / f"{turn}").open("w") as out, subprocess.Popen(command, stdout=out, env=env) as writer:
             deadline = time.monotonic() + 60
             while (tmp_path / f"{turn}").stat().st_size < 20 + turn and time.monotonic() < deadline:
                 time.sleep(0.001 + turn / 3000)
             writer.kill()
         sealed_steps = [int(line) for line in (tmp_path / f"{turn}").read_text().split()]
-        file = latest(open_files(memory.ring_paths()))
-        assert file is not None
-        sealed, state, rest = file.read()
+        sealed, rest = read(FilePair(memory.shared_paths()), memory.latest())
         assert sealed.step in (sealed_steps[-1], sealed_steps[-1] + 1)
-        assert bytes(state) == bytes([sealed.step % 251]) * SIZE
+        assert bytes(sealed.memory) == bytes([sealed.step % 251]) * SIZE
         assert rest == str(sealed.step).encode()
         step = sealed.step
+
+
+if __name__ == "__main__":
+    shared = FilePair(sys.argv[2:])
+    for number in itertools.count(int(sys.argv[1]) + 1):
+        put(shared, number)
+        os.write(1, b"%d\n" % number)

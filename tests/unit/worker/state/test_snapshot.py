@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from reknit.runtime.errors import StateError
-from reknit.worker.process.memory import free_memory, largest_resident_state, total_memory
+from reknit.worker.process.memory import free_memory, total_memory
 from reknit.worker.ring.training import snapshotter as module
 from reknit.worker.ring.training.serialization import load
 from reknit.worker.ring.training.snapshotter import Snapshotter
@@ -231,13 +231,6 @@ def test_future_fails_without_memory_or_disk_and_next_snapshot_works(
 
 def test_free_memory_is_plausible() -> None:
     assert 0 < free_memory() < 1 << 50
-
-
-@pytest.mark.parametrize(
-    ("total_gib", "setting_mib", "kept"), [(24, 0, False), (32, 0, True), (24, 3072, True), (512, 1, False)]
-)
-def test_copies_of_one_gib_are_kept_only_within_the_budget(total_gib: int, setting_mib: int, kept: bool) -> None:
-    assert (largest_resident_state(total_gib * 2**30, setting_mib) >= 2**30) is kept
 
 
 def test_total_memory_is_limited_by_parent_cgroup(tmp_path: Path) -> None:

@@ -10,11 +10,9 @@ import asyncio
 import dataclasses
 import functools
 import socket
-import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from multiprocessing.context import ForkServerProcess
 
 import msgspec
 
@@ -22,20 +20,16 @@ from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
 from reknit.links.peer_connection import SILENCE
 from reknit.runtime import msgpack_codec
-from reknit.runtime.background_tasks import readable
 from reknit.runtime.errors import ReknitError
-from reknit.worker.process import agent_channel
-from reknit.worker.restart import saver_process
-from reknit.worker.restart.saver_process import SaverGroup
+from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.snapshots import transfer
 
 from .decision.state import Post
 from .ranks import Ranks
+from .saver import ForkSaver, Saver
 from .snapshot_store import SnapshotStore
 
 _REPLY_TIMEOUT = 2.0  # Seconds after which the nodes save without an unresponsive one.
-_RETRY_PAUSES = (1.0, 3.0, 8.0)
-_RETRY_WINDOW = 90.0  # A save that fails after more seconds than this has already waited out an outage.
 
 
 class _Probe(msgspec.Struct, frozen=True, tag=True):
@@ -61,58 +55,36 @@ _Reply = int | None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Saver:
+class _RunningSaver:
     """This node's saver. The result of its task is the reason for its failure, if any."""
 
     leader: str
     task: asyncio.Task[str | None]
 
 
-class Savers:
-    """Runs this node's saver, at the request of this agent or of another one.
-
-    Args:
-        context: The agent's configuration.
-        snapshots: The node's snapshots.
-        ranks: The node's ranks.
-        fork: Runs a function in a new process that has imported torch.
-        post: Publishes an event.
-    """
+class GroupSaver(Saver):
+    """Runs this node's saver in restart mode, at the request of this agent or of another one."""
 
     def __init__(
         self,
         context: AgentContext,
         snapshots: SnapshotStore,
-        ranks: Ranks,
-        fork: Callable[[Callable[[], None]], Awaitable[ForkServerProcess]],
+        fork: ForkSaver,
         post: Callable[[Post], None],
+        *,
+        ranks: Ranks,
     ) -> None:
-        self._context = context
-        self._snapshots = snapshots
+        super().__init__(context, snapshots, fork, post)
         self._ranks = ranks
-        self._fork = fork
-        self._post = post
         self._loop = asyncio.get_running_loop()
-        self._saver: _Saver | None = None  # None unless it is running.
-        self._retry_pauses = list(_RETRY_PAUSES)
-        self._has_given_up = False
+        self._saver: _RunningSaver | None = None  # None unless it is running.
         self._leading = asyncio.Lock()
         snapshots.on_request = self._on_request
 
-    async def save(self, *, after_failure: bool) -> str | None:
-        """Make sure that a checkpoint has the latest complete snapshot. Returns the reason if that has failed."""
-        started_at = time.monotonic()
-        await self._wait_for_saver()
-        while not self._has_given_up and self._snapshots.is_unsaved(after_failure=after_failure):
-            if (problem := await self._try_to_save(after_failure=after_failure)) is None:
-                break
-            if not self._retry_pauses or time.monotonic() - started_at > _RETRY_WINDOW:
-                self._has_given_up = True
-                return problem
-            await asyncio.sleep(self._retry_pauses.pop(0))
-        return None
-
     async def _try_to_save(self, *, after_failure: bool) -> str | None:
+        await self._wait_for_saver()
+        if not self._may_need_save(after_failure=after_failure):
+            return None
         peers = self._snapshots.peers
         generations = await self._request_all(peers.addresses, _Probe())
         if any(generation > peers.generation for generation in generations.values()):
@@ -176,7 +148,7 @@ class Savers:
                 if self._saver is not None and self._saver.leader < group.nodes[0]:
                     return None
                 self._start(group, None)
-        return latest[0]
+        return latest.generation
 
     async def _lead(self, request: _Lead) -> bool:
         """Start a saver on each of the requested nodes, and return whether all of them have accepted."""
@@ -197,7 +169,7 @@ class Savers:
             self._saver.task.cancel()
         task = asyncio.create_task(self._run(group, listener))
         task.add_done_callback(self._on_ended)
-        self._saver = _Saver(group.nodes[0], task)
+        self._saver = _RunningSaver(group.nodes[0], task)
         self._ranks.announce_saver("running")
         return task
 
@@ -208,31 +180,5 @@ class Savers:
             self._ranks.announce_saver("succeeded" if has_succeeded else "failed")
 
     async def _run(self, group: SaverGroup, listener: socket.socket | None) -> str | None:
-        latest = self._snapshots.latest()
-        ours, theirs = agent_channel.pair()
-        main = functools.partial(saver_process.main, self._context, group, self._ranks.attachment(), theirs, listener)
-        process = None
-        try:
-            with theirs:
-                process = await self._fork(main)
-            problem = await self._receive_result(ours)
-        except EOFError:
-            return "the saver process exited unexpectedly"
-        except OSError as error:
-            return f"failed to start the saver process: {error}"
-        finally:
-            ours.close()
-            if process is not None:
-                process.kill()
-        if problem is None:
-            self._snapshots.mark_saved(latest, after_failure=group.after_failure)
-        return problem
-
-    async def _receive_result(self, channel: socket.socket) -> str | None:
-        while True:
-            await readable(channel)
-            match agent_channel.receive(channel)[0]:
-                case agent_channel.CheckpointEnded(event=event):
-                    self._post(Post(event, f"{event.checkpoint}-ended"))
-                case agent_channel.SaverEnded(problem=problem):
-                    return problem
+        request = GroupSave(self._context, group, self._ranks.attachment(), listener)
+        return await self._run_process(request, after_failure=group.after_failure)

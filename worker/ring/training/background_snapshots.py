@@ -8,27 +8,25 @@ the next step, and becomes valid when that step is committed, which confirms tha
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
 
 from reknit.checkpoint.policy import snapshot_interval
-from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import WorkerContext
-from reknit.runtime import log, msgpack_codec
-from reknit.runtime.errors import StateError
+from reknit.runtime import log
+from reknit.runtime.errors import CheckpointError, StateError
 from reknit.worker.process.cpu_priority import lower_thread_priority
-from reknit.worker.process.memory import largest_resident_state, total_memory
 from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.state.snapshots.buffers import Snapshot
-from reknit.worker.state.snapshots.file import pinning_device
-from reknit.worker.state.snapshots.header import RingHeader
+from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
+from reknit.worker.state.snapshots.parts import Part
+from reknit.worker.state.snapshots.placement import COPIES
+from reknit.worker.state.snapshots.store import FilePair, describe_shortage, memory_budget
 
-from . import memory_file, serialization
+from . import serialization, snapshot_contents
 from .flat_state import weights_are_finite
-from .memory_file import MemoryFile
 from .snapshotter import Snapshotter
 from .tracked import Tracked
 
@@ -37,8 +35,16 @@ _LOCK_RETRY_SECONDS = 0.1
 _log = log.get("checkpoint")
 
 
-class MemorySnapshots:
-    """Saves snapshots of the training state in the node's memory, and loads the latest one after a restart.
+def host_copies(context: WorkerContext) -> int:
+    """Return the number of copies of the state that must fit into the node's budget for snapshots."""
+    if context.snapshot_memory:
+        return COPIES
+    # The default budget is most of the free memory, from which each worker takes a copy to join or to serve a join.
+    return COPIES + context.nproc_per_node
+
+
+class BackgroundSnapshots:
+    """Copies the training state into the node's snapshot files during a step, and loads it after a restart.
 
     Args:
         context: This worker's configuration.
@@ -55,26 +61,30 @@ class MemorySnapshots:
         export_ledger: Callable[[], bytes],
         export_script: Callable[[], bytes],
     ) -> None:
-        self._run, self._tracked = context.run, tracked
-        self._export_ledger, self._export_script = export_ledger, export_script
-        self._files = memory_file.open_files(context.memory, pinning_device(tracked.items.parameters()))
-        self._max_size = largest_resident_state(total_memory(), context.snapshot_memory)
-        self._snapshotter = Snapshotter(tracked, memory=self._select_file)
+        self._context = context
+        self._tracked = tracked
+        self._export_ledger = export_ledger
+        self._export_script = export_script
+        self._pair = FilePair(context.memory)
+        self._pin_for = pinning_device(tracked.items.parameters())
+        self._checked_size = 0  # The largest state that has fit into the budget.
+        self._snapshotter = Snapshotter(tracked, allocate=self._allocate)
         self._preparing: threading.Thread | None = None
         self._pending: tuple[int, Future[Snapshot], bytes] | None = None
         self._lock = threading.Lock()  # Held while a snapshot is sealed or discarded.
-        self._target: MemoryFile | None = None
+        self._target: SnapshotFile | None = None
         self._started_at = self._stall = self._next_at = 0.0
 
     def begin(self, step: int, last: Committed) -> None:
         """Start a snapshot of the state before ``step`` if one is due. ``last`` is the preceding step."""
-        if not self._files or self._pending is not None or time.monotonic() < self._next_at or not self._is_prepared():
+        is_due = self._pending is None and time.monotonic() >= self._next_at
+        if not self._pair.files or not is_due or not self._is_prepared():
             return
         self._started_at, cpu_start = time.monotonic(), time.thread_time()
         try:
             future = self._snapshotter.begin(step, chain=last.chain, generation=last.generation)
         except StateError:  # The state is not serializable, which `SerializabilityCheck` reports.
-            self._files = ()
+            self._pair = FilePair()
             return
         self._pending = step, future, self._export_script()
         self._stall = time.thread_time() - cpu_start
@@ -109,77 +119,78 @@ class MemorySnapshots:
         """Invalidate all snapshots on this node."""
         with self._lock:  # This also cancels a snapshot that is being sealed.
             self._pending = None
-            for file in self._files:
-                file.clear()
+            self._pair.invalidate()
 
-    def latest(self) -> RingHeader | None:
-        """Return the metadata of this run's latest in-memory snapshot on this node, or None if there is none."""
-        file = memory_file.latest(self._files)
-        sealed = file.sealed() if file is not None else None
-        return sealed if sealed is not None and sealed.run == self._run else None
+    def headers(self) -> list[Part]:
+        """Return the headers of the snapshots on this node."""
+        return list(self._pair.headers().values())
 
-    def load(self) -> tuple[RingHeader, bytes, bytes]:
-        """Load the latest in-memory snapshot, and return its metadata, ``ScriptState`` and sample ledger records.
+    def load(self, part: Part) -> tuple[Snapshot, bytes]:
+        """Load a snapshot into the tracked objects, and return it with its sample ledger records.
 
         Raises:
-            LookupError: If there is no usable snapshot. The tracked objects are then unchanged.
+            LookupError: If the snapshot is unusable. The tracked objects are then unchanged.
             StateError: If the snapshot does not match the tracked objects.
         """
-        file = memory_file.latest(self._files)
-        # The worker that takes snapshots holds the lock permanently. Acquiring it again would release it afterwards.
-        lock = contextlib.nullcontext(True) if self._preparing is not None else memory_file.read_lock(self._files)
-        with lock as is_locked:
-            if file is None or not is_locked:
-                raise LookupError("the snapshot in the node's memory is being replaced")
+        is_writer = self._preparing is not None
+        with contextlib.nullcontext(True) if is_writer else self._pair.locked_for_reading() as is_locked:
+            if not is_locked:
+                raise LookupError(f"the snapshot of step {part.step} in the node's memory is being replaced")
             try:
-                sealed, memory, rest = file.read()
-            except (StateError, OSError) as error:
+                snapshot, ledger = self._read(part)
+            except (CheckpointError, OSError) as error:
+                if (file := self._pair.find(part)) is not None:
+                    file.invalidate()  # The next snapshot would otherwise overwrite the intact one.
                 raise LookupError(str(error)) from error
-            encoded, script, ledger = msgpack_codec.unpack(rest)
-            layout = Layout.decode(encoded)
-            if not weights_are_finite(layout, memory, {name for name, _ in self._tracked.parameters()}):
-                raise LookupError(
-                    f"the snapshot of step {sealed.step} in the node's memory contains NaN or Inf weights"
-                )
             try:
-                serialization.load(self._tracked, layout, memory)
+                serialization.load(self._tracked, snapshot.layout, snapshot.memory)
             except StateError:  # The next worker then resumes from a checkpoint.
                 self.clear()
                 raise
-            return sealed, script, ledger
+            return snapshot, ledger
+
+    def _read(self, part: Part) -> tuple[Snapshot, bytes]:
+        snapshot, ledger = snapshot_contents.read(self._pair, part)
+        if not weights_are_finite(snapshot.layout, snapshot.memory, {name for name, _ in self._tracked.parameters()}):
+            raise CheckpointError(f"the snapshot of step {part.step} in the node's memory contains NaN or Inf weights")
+        return snapshot, ledger
 
     def _is_prepared(self) -> bool:
         """Return whether this worker takes the node's snapshots and has finished allocating their memory."""
         if self._preparing is None:
-            if not self._files[0].lock(fcntl.LOCK_EX):
+            if not self._pair.lock_for_writing():
                 self._next_at = time.monotonic() + _LOCK_RETRY_SECONDS
                 return False
             size = self._snapshotter.measure()
             self._preparing = threading.Thread(target=self._prepare, args=(size,), name="snapshot-memory", daemon=True)
             self._preparing.start()
-        return not self._preparing.is_alive() and bool(self._files)
+        return not self._preparing.is_alive() and bool(self._pair.files)
 
     def _prepare(self, size: int) -> None:
         lower_thread_priority()
         try:
             self._check_size(size)
-            for file in self._files:
-                file.prepare(size)
+            for file in self._pair.files.values():
+                file.allocate(size, pin_for=self._pin_for)
         except (StateError, OSError) as error:
             self._disable(error)
 
     def _check_size(self, size: int) -> None:
-        if size > self._max_size:
-            raise StateError(
-                f"the training state has {size >> 20} MiB, but the memory budget for snapshots allows at most "
-                f"{self._max_size >> 20} MiB; set --snapshot-memory to more than three times the size of the state"
-            )
+        if size <= self._checked_size:
+            return
+        context = self._context
+        needed = host_copies(context) * size
+        budget = memory_budget(context.snapshot_memory, [file.descriptor for file in self._pair.files.values()])
+        if needed > budget:
+            raise StateError(describe_shortage(context.node, needed, budget))
+        self._checked_size = size
 
-    def _select_file(self, size: int) -> MemoryFile:
-        """Return the in-memory file to use for the next snapshot, so that the latest snapshot is not overwritten."""
+    def _allocate(self, size: int) -> memoryview:
+        """Invalidate the older snapshot, and return its memory."""
         self._check_size(size)  # The state grows when an optimizer takes its first step.
-        self._target = next(file for file in self._files if file is not memory_file.latest(self._files))
-        return self._target
+        self._target = self._pair.files[self._pair.next_number()]
+        self._target.invalidate()
+        return self._target.allocate(size, pin_for=self._pin_for).data
 
     def _seal(self, copying: Future[Snapshot], script: bytes, check: Callable[[Snapshot], str]) -> None:
         lower_thread_priority()
@@ -187,18 +198,12 @@ class MemorySnapshots:
             snapshot = copying.result()
             if problem := check(snapshot):
                 _log.debug("skipped an in-memory snapshot", step=snapshot.step, reason=problem)
-            rest = msgpack_codec.pack([snapshot.layout.encode(), script, self._export_ledger()])
+            snapshot.script = script
+            ledger = self._export_ledger()
             with self._lock:
                 if self._pending is not None and self._pending[1] is copying and self._target is not None:
                     if not problem:
-                        self._target.seal(
-                            run=self._run,
-                            step=snapshot.step,
-                            chain=snapshot.chain,
-                            generation=snapshot.generation,
-                            size=snapshot.layout.total,
-                            rest=rest,
-                        )
+                        snapshot_contents.seal(self._target, snapshot, ledger)
                     # This thread handles only this snapshot. Its CPU time delays training if no CPU is idle.
                     cost = self._stall + snapshot.seconds + time.thread_time()
                     self._next_at = self._started_at + snapshot_interval(cost)
@@ -208,7 +213,4 @@ class MemorySnapshots:
 
     def _disable(self, error: Exception) -> None:
         _log.warning("in-memory snapshots are disabled", reason=str(error))
-        files, self._files = self._files, ()
-        for file in files:
-            with contextlib.suppress(OSError):
-                file.release()
+        self._pair.release()

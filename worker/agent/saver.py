@@ -1,0 +1,107 @@
+"""Runs the process that writes the latest snapshot as a checkpoint, so that the snapshot outlives the agents.
+
+``decision/saving.py`` decides when to save. See "Saving without the script" in docs/design/state.md.
+"""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import functools
+import socket
+import time
+from collections.abc import Awaitable, Callable, Collection
+from multiprocessing.context import ForkServerProcess
+
+from reknit.config.child_process_env import AgentContext
+from reknit.events import Event, WorkerHeartbeat
+from reknit.runtime.background_tasks import readable
+from reknit.worker.process import agent_channel
+from reknit.worker.state.save_requests import SaveRequest
+
+from . import saver_process
+from .decision.state import Post, SnapshotsChanged
+from .snapshot_store import SnapshotStore
+
+_RETRY_PAUSES = (1.0, 3.0, 8.0)
+_RETRY_WINDOW = 90.0  # A save that fails after more seconds than this has already waited out an outage.
+
+ForkSaver = Callable[[Callable[[], None]], Awaitable[ForkServerProcess]]
+
+
+class Saver(abc.ABC):
+    """Starts this node's saver process, and retries it. A subclass determines which nodes write.
+
+    Args:
+        context: The agent's configuration.
+        snapshots: The node's snapshots.
+        fork: Runs a function in a new process that has imported torch.
+        post: Publishes an event.
+    """
+
+    def __init__(
+        self, context: AgentContext, snapshots: SnapshotStore, fork: ForkSaver, post: Callable[[Post], None]
+    ) -> None:
+        self._context = context
+        self._snapshots = snapshots
+        self._fork = fork
+        self._post = post
+        self._retry_pauses = list(_RETRY_PAUSES)
+        self._has_given_up = False
+
+    def on_event(self, event: Event) -> None:  # noqa: B027
+        """Observe an event. Ranks report their saves to the agent directly, so only ring mode needs observations."""
+
+    def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:  # noqa: B027
+        """Observe a heartbeat of a local worker."""
+
+    def poll(self, workers: Collection[str], now: float) -> SnapshotsChanged | None:  # noqa: ARG002
+        """Return the input for the reducer that follows from the observations, if any."""
+        return None
+
+    async def save(self, *, after_failure: bool) -> str | None:
+        """Make sure that a checkpoint has the latest complete snapshot. Returns the reason if that has failed."""
+        started_at = time.monotonic()
+        while (problem := await self._try_to_save(after_failure=after_failure)) is not None:
+            if not self._retry_pauses or time.monotonic() - started_at > _RETRY_WINDOW:
+                self._has_given_up = True
+                return problem
+            await asyncio.sleep(self._retry_pauses.pop(0))
+        return None
+
+    @abc.abstractmethod
+    async def _try_to_save(self, *, after_failure: bool) -> str | None:
+        """Make one attempt if a save is needed, and return the reason for its failure."""
+
+    def _may_need_save(self, *, after_failure: bool) -> bool:
+        return not self._has_given_up and self._snapshots.is_unsaved(after_failure=after_failure)
+
+    async def _run_process(self, request: SaveRequest, *, after_failure: bool) -> str | None:
+        """Run a saver process, and return the reason for its failure. A cancellation kills the process."""
+        latest = self._snapshots.latest()
+        ours, theirs = agent_channel.pair()
+        process = None
+        try:
+            with theirs:
+                process = await self._fork(functools.partial(saver_process.main, request, theirs))
+            problem = await self._receive_result(ours)
+        except EOFError:
+            return "the saver process exited unexpectedly"
+        except OSError as error:
+            return f"failed to start the saver process: {error}"
+        finally:
+            ours.close()
+            if process is not None:
+                process.kill()
+        if problem is None and latest is not None:
+            self._snapshots.mark_saved(latest.snapshot, after_failure=after_failure)
+        return problem
+
+    async def _receive_result(self, channel: socket.socket) -> str | None:
+        while True:
+            await readable(channel)
+            match agent_channel.receive(channel)[0]:
+                case agent_channel.CheckpointEnded(event=event):
+                    self._post(Post(event, f"{event.checkpoint}-ended"))
+                case agent_channel.SaverEnded(problem=problem):
+                    return problem

@@ -1,0 +1,63 @@
+"""Chooses between the snapshots and the checkpoints of a run, in both modes. All functions are pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from reknit.checkpoint.manifest import Manifest
+from reknit.events import CheckpointRestored
+
+from .snapshots.parts import Part, SnapshotId
+
+
+class Position(NamedTuple):
+    """A point in the history of a run. The generation is compared first, because a restore can reduce the step."""
+
+    generation: int
+    step: int
+
+
+def position_in(run: str, state: Manifest | CheckpointRestored | None) -> Position | None:
+    """Return the position of a checkpoint or a restore, or None unless it belongs to ``run``."""
+    if state is None or state.run != run:
+        return None
+    return Position(state.generation, state.step)
+
+
+def is_superseded(snapshot: Part, checkpoint: Position | None) -> bool:
+    """Return whether a checkpoint is newer than a snapshot."""
+    return checkpoint is not None and checkpoint > _position(snapshot)
+
+
+def restore_order(
+    snapshots: Iterable[Part],
+    checkpoint: Position | None,
+    *,
+    restored: Position | None = None,
+    preferred: SnapshotId | None = None,
+) -> list[Part]:
+    """Return the snapshots to try, in order. If none of them is intact, the run resumes from its checkpoints.
+
+    Args:
+        snapshots: One header of each complete snapshot.
+        checkpoint: The run's latest checkpoint.
+        restored: The run's latest restore, if it is known.
+        preferred: An earlier snapshot that replaces the latest one, because the steps between them should run again.
+    """
+    if checkpoint is not None and _is_abandoned(checkpoint, restored):
+        checkpoint = None
+    valid = [part for part in snapshots if not _is_abandoned(_position(part), restored)]
+    if all(is_superseded(part, checkpoint) for part in valid):
+        return []
+    usable = [part for part in valid if part.snapshot == preferred or not is_superseded(part, checkpoint)]
+    return sorted(usable, key=lambda part: (part.snapshot == preferred, part.snapshot), reverse=True)
+
+
+def _position(snapshot: Part) -> Position:
+    return Position(snapshot.generation, snapshot.step)
+
+
+def _is_abandoned(state: Position, restored: Position | None) -> bool:
+    """Return whether the run has since returned to an earlier step."""
+    return restored is not None and state.generation < restored.generation and state.step > restored.step
