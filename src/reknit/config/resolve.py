@@ -37,7 +37,6 @@ INTERNAL_ENV = (
     "REKNIT_TRACE_JOB",
     "REKNIT_PRELOAD_MODULES",
     "REKNIT_NODES_CURRENT",
-    "REKNIT_INSTANCE",
 )
 """Environment variables that reknit uses internally to configure its child processes."""
 

@@ -505,12 +505,6 @@ class ControlSettings:
         "Number of brokers in a NATS cluster that store each event. 0 uses 3 if the cluster has at least 3 brokers.",
         modes=BOTH,
     )
-    standby: bool = _setting(
-        False,
-        "Run a second instance of the membership service, so that worker failures are still handled immediately "
-        "if one instance is down.",
-        modes=BOTH,
-    )
     port: Port = _setting(
         0, "Port of the broker, if this command starts one. 0 selects a free port.", modes=BOTH, metavar="PORT"
     )

@@ -1,11 +1,7 @@
 """Starts, finds and supervises the NATS broker and the services for a launcher (a `reknit run` process).
 
-A job's event log is always stored where the job's first run created it: in the data directory of `reknit up`, or in the
-job's directory. In the latter case, one launcher runs the broker. The other launchers on the machine monitor the
-directory's lock and start the broker if that launcher exits.
-
-If a service that another launcher started stops responding, this launcher starts its own instance. Two instances of a
-service can safely run at the same time.
+The process that starts a broker also runs the four services: one launcher of the job in an embedded control plane, or
+`reknit up`. Every other launcher only connects, and reports the services that do not respond.
 """
 
 from __future__ import annotations
@@ -13,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import math
 import signal
 import sys
 import time
@@ -33,8 +28,7 @@ from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.background_writer import BackgroundWriter
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 from reknit.security.dashboard_token import TOKEN_FILE
-from reknit.security.key_file import read_key
-from reknit.service_runner.service import INSTANCE, JOB, PING
+from reknit.service_runner.service import JOB, PING
 
 from . import broker_lookup, output
 from .dashboard_url import read_token, with_token
@@ -43,23 +37,22 @@ from .job_reader import ping_all
 from .process_supervisor import ProcessSupervisor, module
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
-STANDBY = "membership-standby"
-"""Name of the second instance of the membership service, which `--standby` starts."""
 DASHBOARD_PORT_FILE = "monitor.port"
-EXTERNAL_SERVICE_TIMEOUT = 3.0  # Seconds without a reply from an external service before a local one is started.
 MAX_MISSED_PINGS = 10
-"""Consecutive pings without a reply after which a local service that has replied before is killed and restarted.
+"""Consecutive pings without a reply after which a service is restarted, or reported if it is external.
 
 A duration would also count the time for which the launcher itself was blocked or suspended.
 """
 _STOP_TIMEOUT = 30.0  # Seconds for stopping the broker, copying its last events and releasing its lock.
 PING_INTERVAL = 1.0
-_HEALTHY_PING_INTERVAL = 3.0  # Replaces `PING_INTERVAL` while all services are local and have replied to the last ping.
+_HEALTHY_PING_INTERVAL = 3.0  # Replaces `PING_INTERVAL` while all services have replied to the last ping.
 _PING_TIMEOUT = 0.8
 _MAX_RETRY_PAUSE = 5.0
 _RESTART_MODE_BROKER_PING_INTERVAL = 5
 """Seconds between the broker's pings. Only ring mode needs the disconnect of an unresponsive client as evidence."""
 _JOIN_TIMEOUT = 10.0  # Seconds to wait for a broker that another process runs.
+_NOTICE_DELAY = 5.0  # Seconds of waiting for an external membership service after which a warning is printed.
+_START_SERVICES_HINT = f"use the broker of `reknit up`, or run `reknit service NAME` for each of {', '.join(SERVICES)}"
 _TRACES = "REKNIT_TRACE_DIR"
 _TOKEN_FILE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a variable name
 
@@ -68,8 +61,6 @@ Notify = Callable[[str, bool], None]  # Receives a message, and whether it is a 
 
 @dataclasses.dataclass(slots=True)
 class _Service:
-    last_reply: float
-    ours: bool = False
     has_replied: bool = False
     missed_pings: int = 0
 
@@ -84,20 +75,19 @@ class ControlPlane:
         supervisor: ProcessSupervisor,
         notify: Notify,
         *,
-        standby: bool = False,
         restart_mode_only: bool = False,
     ) -> None:
         self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
         self.directory = directory  # The directory with the broker's store; None for an external broker.
         self.ours = False  # Whether this process runs the broker.
+        self._is_external = False
         self._logs = logs
         self._supervisor = supervisor
         self._notify = notify
         self._broker: Broker | None = None
         self._endpoint: Endpoint | None = None
         self._lock = contextlib.ExitStack()
-        self._names = (*SERVICES, STANDBY) if standby else SERVICES
-        self._services = {name: _Service(time.monotonic()) for name in self._names}
+        self._services = {name: _Service() for name in SERVICES}
         self._host = loopback()
         self._port = 0
         self._credentials: Credentials | None = None
@@ -133,7 +123,7 @@ class ControlPlane:
         The message is empty unless this launcher runs the monitor service. Each call refreshes it in the background.
         """
         is_reading = self._dashboard_read is not None and not self._dashboard_read.done()
-        if self._services["monitor"].ours and not is_reading:
+        if self.ours and not is_reading:
             self._dashboard_read = state_files.writer.call(self._read_dashboard)
         return self._dashboard
 
@@ -142,13 +132,14 @@ class ControlPlane:
 
     def use(self, endpoint: Endpoint) -> None:
         """Select an existing NATS broker instead of starting one."""
+        self._is_external = True
         self._endpoint = endpoint
 
     def configure(self, endpoint: Endpoint, host: str, port: int, credentials: Credentials) -> None:
         """Set the broker's address and credentials in advance, so that they are the same whichever node starts it."""
         self._endpoint, self._host, self._port, self._credentials = endpoint, host, port, credentials
 
-    def own(self, holder: str, *, host: str = "", port: int = 0, wait_for_reader: bool = True) -> bool:
+    def own(self, holder: str, *, host: str = "", port: int = 0) -> bool:
         """Start the local NATS broker. Return False if another process already runs it.
 
         Call this on the main thread, because the kernel kills the broker when the thread that started it exits.
@@ -156,11 +147,7 @@ class ControlPlane:
         assert self.directory is not None
         self._host = host or self._host
         # A read-only command releases the lock quickly, so wait for it.
-        timeout = (
-            broker_lookup.READER_TIMEOUT
-            if wait_for_reader and self.directory.holder().startswith(broker_lookup.READ)
-            else 0.3
-        )
+        timeout = broker_lookup.READER_TIMEOUT if self.directory.holder().startswith(broker_lookup.READ) else 0.3
         if not self._lock.enter_context(self.directory.control(holder, wait=timeout)):
             self._lock.close()
             return False
@@ -203,33 +190,33 @@ class ControlPlane:
 
     # ---------------------------------------------------------------------------------------------------- services
 
-    async def serve(self, bus: Bus) -> None:
-        """Start the control plane services. If another process runs the broker, start only the unresponsive ones."""
-        if self._is_guest:
-            return
-        responding = set() if self.ours else await self._ping_services(bus)
-        for name in self._names:
-            if name not in responding:
+    async def serve(self) -> None:
+        """Start the services if this process runs the broker."""
+        if self.ours:
+            for name in SERVICES:
                 await self._start(name)
 
-    @property
-    def _is_guest(self) -> bool:
-        """Whether another launcher hosts the rendezvous, and therefore runs the broker and all services."""
-        return self._credentials is not None and not self.ours
+    async def require_membership_service(self, bus: Bus, timeout: float | None) -> None:
+        """Wait for the membership service of an external control plane, which may start later than this node.
 
-    @property
-    def _may_serve(self) -> bool:
-        return not self.endpoint.key or read_key(self.endpoint.key).role == "service"
+        Raises:
+            ControlPlaneUnreachable: If the service does not reply within `timeout` seconds.
+        """
+        problem = f"no membership service is responding on the broker {self.endpoint.url}"
+        started = time.monotonic()
+        has_warned = False
+        while not await ping_all(bus, {"membership": ("membership", PING)}, _HEALTHY_PING_INTERVAL):
+            if not bus.connected:
+                return  # The next request waits for the broker, and reports it as the cause.
+            waited = time.monotonic() - started
+            if timeout is not None and waited >= timeout:
+                raise ControlPlaneUnreachable(problem, hint=_START_SERVICES_HINT)
+            if waited >= _NOTICE_DELAY and not has_warned:
+                self._notify(f"waiting, because {problem}; {_START_SERVICES_HINT}", True)
+                has_warned = True
+            await asyncio.sleep(PING_INTERVAL)
 
     async def _start(self, name: str) -> None:
-        if self._supervisor.is_supervised(name):
-            return
-        state = self._services[name]
-        if not self._may_serve:
-            state.last_reply = math.inf  # Do not warn again until the service has replied.
-            self._notify(f"the {name} service is not responding, and this node's credentials may not start it", True)
-            return
-        state.ours, state.has_replied, state.last_reply = True, False, time.monotonic()
         env = {child_process_env.ENDPOINT: child_process_env.to_env(self.endpoint), _TRACES: str(self._logs.traces)}
         if isinstance(self.directory, JobDirectory):  # The job's own broker serves no other jobs.
             env[JOB] = self.directory.name
@@ -238,8 +225,7 @@ class ControlPlane:
             env[MONITOR_PORT_FILE] = str(self._dashboard_port_file)
             env[_TOKEN_FILE] = str(self._logs.path / TOKEN_FILE)
             env["REKNIT_HOME"] = str(self._logs.home)  # The monitor reads the workers' log files from there.
-        kind, _, env[INSTANCE] = name.partition("-")
-        await self._supervisor.start(module(name, f"reknit.services.{kind}", env, self._logs.logs / f"{name}.log"))
+        await self._supervisor.start(module(name, f"reknit.services.{name}", env, self._logs.logs / f"{name}.log"))
 
     def _remove_dashboard_files(self) -> None:
         self._dashboard_port_file.unlink(missing_ok=True)
@@ -248,15 +234,15 @@ class ControlPlane:
             (self._logs.path / TOKEN_FILE).unlink(missing_ok=True)
 
     async def _ping_services(self, bus: Bus) -> set[str]:
-        return await ping_all(bus, {name: (name, PING) for name in self._names}, _PING_TIMEOUT)
+        return await ping_all(bus, {name: (name, PING) for name in SERVICES}, _PING_TIMEOUT)
 
     async def wait_for_services(self, bus: Bus, within: float) -> list[str]:
         """Wait up to `within` seconds for all services to reply. Return the names of those that did not."""
         deadline = time.monotonic() + within
-        missing = list(self._names)
+        missing = list(SERVICES)
         while missing and time.monotonic() < deadline:
             responding = await self._ping_services(bus)
-            missing = [name for name in self._names if name not in responding]
+            missing = [name for name in SERVICES if name not in responding]
         return missing
 
     # ------------------------------------------------------------------------------------------------------- watch
@@ -266,6 +252,8 @@ class ControlPlane:
 
         `on_broker_restart` is called each time a new broker process starts.
         """
+        if not (self.ours or self._is_external):
+            return  # Another launcher of this job supervises them.
         async with Tasks() as tasks:
             if self.endpoint.key:
                 tasks.start(self._reload_certificates())
@@ -300,9 +288,7 @@ class ControlPlane:
                 if time.monotonic() - checked_at >= PING_INTERVAL:
                     checked_at = time.monotonic()
                     await self._check_storage()
-                if await self._watch_broker(bus):
-                    # The services exited together with the launcher that ran the broker.
-                    await self.serve(bus)
+                self._restart_broker_if_exited()
                 if self._broker_pid != known_pid:
                     known_pid = self._broker_pid
                     on_broker_restart()
@@ -311,32 +297,18 @@ class ControlPlane:
                 self._notify(f"failed to restart the broker: {error}", True)
                 await asyncio.sleep(pause)
                 pause = min(_MAX_RETRY_PAUSE, pause * 2)
-            are_healthy = all(
-                one.ours and one.has_replied and one.last_reply > pinged_at for one in self._services.values()
-            )
+            are_healthy = all(one.has_replied and not one.missed_pings for one in self._services.values())
             interval = _HEALTHY_PING_INTERVAL if are_healthy else PING_INTERVAL
-            if time.monotonic() - pinged_at >= interval and bus.connected and not self._is_guest:
+            if time.monotonic() - pinged_at >= interval and bus.connected:
                 pinged_at = time.monotonic()
                 await self._watch_services(bus)
 
-    async def _watch_broker(self, bus: Bus) -> bool:
-        """Restart the broker if it has exited. Return True if this launcher took over from one that ran it before."""
-        if self.directory is None:
-            return False
-        if self.ours and self._broker is not None:
-            if not self._broker.alive:
-                self._notify("the broker exited; restarting it while training continues", True)
-                broker_lookup.wait_for_store(self.directory.store)
-                self._broker.start()
-            return False
-        directory = self.directory
-        if directory.name == "up" or bus.connected:
-            return False
-        is_controlled = await asyncio.wrap_future(state_files.writer.call(lambda: directory.controlled))
-        if is_controlled or not self.own("run", wait_for_reader=False):
-            return False
-        self._notify("the launcher that ran the broker has exited; this launcher now runs it", False)
-        return True
+    def _restart_broker_if_exited(self) -> None:
+        if self._broker is not None and not self._broker.alive:
+            assert self.directory is not None
+            self._notify("the broker exited; restarting it while training continues", True)
+            broker_lookup.wait_for_store(self.directory.store)
+            self._broker.start()
 
     async def _check_storage(self) -> None:
         """Maintain the local broker's storage, restart the broker after a failed write, and report each change once."""
@@ -361,28 +333,22 @@ class ControlPlane:
 
     async def _watch_services(self, bus: Bus) -> None:
         responding = await self._ping_services(bus)
-        now = time.monotonic()
-        if not bus.connected:
-            responding = set(
-                self._names
-            )  # Without a broker connection, missing replies do not mean that services failed.
         for name, state in self._services.items():
-            state.missed_pings = 0 if name in responding else state.missed_pings + 1
             if name in responding:
-                state.last_reply, state.has_replied = now, True
-            elif not state.ours and now - state.last_reply >= EXTERNAL_SERVICE_TIMEOUT:
-                if self._may_serve:
-                    elapsed = f"{now - state.last_reply:.0f} s"
-                    self._notify(f"the {name} service has not responded for {elapsed}; starting a local instance", True)
-                await self._start(name)
-            elif (
-                state.ours
-                and state.has_replied
-                and state.missed_pings >= MAX_MISSED_PINGS
-                and self._supervisor.pid(name)
-            ):
+                state.has_replied = True
+            if name in responding or not bus.connected:  # A service cannot reply without the broker.
+                state.missed_pings = 0
+                continue
+            state.missed_pings += 1
+            if not self.ours:
+                if state.missed_pings == MAX_MISSED_PINGS:
+                    self._notify(
+                        f"the {name} service is not responding; check that `reknit up` or `reknit service {name}` runs",
+                        True,
+                    )
+            elif state.has_replied and state.missed_pings >= MAX_MISSED_PINGS and self._supervisor.pid(name):
                 self._notify(f"the {name} service is not responding; restarting it", True)
-                state.last_reply, state.has_replied = now, False
+                state.has_replied = False
                 self._supervisor.signal(name, signal.SIGKILL)
 
     # --------------------------------------------------------------------------------------------------------- end

@@ -156,7 +156,6 @@ class Launch:
             directory,
             self._supervisor,
             self._notify,
-            standby=plane_at.standby,
             restart_mode_only=order.spec.mode != "ring",
         )
         hosts = order.hosts
@@ -210,6 +209,8 @@ class Launch:
             await self._hosts.check()
         await check_transport(self._order.spec.transport, self._node)
         bus = self._bus = await self._connect()
+        if self._at.endpoint is not None:
+            await self._plane.require_membership_service(bus, self._spec.join_timeout or None)
         entry = await enter(
             bus, self._order, self._directory, self._claims, self._screen, hosts_broker=self._plane.ours
         )
@@ -234,7 +235,7 @@ class Launch:
         await bus.follow(self._observer.on_event, job=self._order.job)
         self._observer.live = True
         await self._observer.subscribe_heartbeats(bus)
-        await self._plane.serve(bus)
+        await self._plane.serve()
         await self._start_reduction_servers()
         self._background.start(self._plane.watch(bus, self._record_processes))
         if self._hosts is not None:
@@ -401,9 +402,10 @@ class Launch:
                 self._supervisor.kill()
             if bus.connected:
                 connected_at = time.monotonic()
-            meeting = self._at.meeting if self._spec.mode != "ring" else None
-            if meeting is not None and time.monotonic() - connected_at > meeting.rendezvous.timeout:
-                self._give_up_on_broker(meeting.rendezvous.timeout)
+            needs_embedded_broker = self._at.endpoint is None and self._spec.mode != "ring"
+            timeout = self._order.spec.join_timeout
+            if needs_embedded_broker and 0 < timeout < time.monotonic() - connected_at:
+                self._give_up_on_broker(timeout)
             if self._fatal and not self._supervisor.stopping():
                 self._supervisor.signal(AGENT, signal.SIGTERM)
                 stop_requested_at = stop_requested_at or time.monotonic()
@@ -488,6 +490,8 @@ class Launch:
             limit = f"they have {self._order.here.grace:g} s to save and exit; pressing Ctrl-C now kills them"
             self._notify(f"{self._stop_reason}: stopping the ranks on this node ({limit}){rest}", False)
         elif len(others) >= self._spec.min_nodes:
+            if self._plane.ours:
+                self._notify("this node runs the broker, so no other node can join until it is started again", True)
             self._notify(
                 f"{self._stop_reason}: draining this node; training continues on {', '.join(others)} ({within})", False
             )
@@ -616,7 +620,7 @@ class Launch:
         deadline = time.monotonic() + (max(self._order.here.grace, _LINGER) if may_be_saving else _LINGER)
         while time.monotonic() < deadline and (others := await self._others(bus)):
             if outcome == "drained" and not self._observer.all_leaving(others):
-                return  # The other nodes continue, and one of them takes over the broker.
+                return  # The other nodes wait for a replacement of this node.
             await asyncio.sleep(_POLL_INTERVAL)
 
     async def _wait_for_checkpoint(self) -> None:

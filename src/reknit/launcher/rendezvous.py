@@ -141,7 +141,6 @@ async def _start_broker(meeting: RendezvousRole, plane: ControlPlane) -> None:
                 f"failed to start the broker at {at}: {error}",
                 hint="set --rdzv-endpoint or --master-port to a free port",
             ) from None
-        plane.directory = None  # The event log is in another state directory, so this launcher cannot take over.
 
 
 async def _wait_for_broker(at: Rendezvous, job: str) -> str:

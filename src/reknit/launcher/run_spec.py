@@ -81,7 +81,6 @@ class ControlPlaneLocation:
     directory: JobDirectory | None = None  # Without an endpoint, the directory whose broker is used or started.
     host: str = ""  # Listen address, if this launcher starts the broker.
     port: int = 0  # Listen port; 0 selects one automatically.
-    standby: bool = False  # Whether to run a second membership service.
     meeting: RendezvousRole | None = None  # Set if the nodes meet through torchrun's rendezvous flags.
 
 
@@ -270,24 +269,20 @@ def locate_control_plane(
     """
     standalone = settings.torchrun.standalone
     if meeting is not None:
-        return ControlPlaneLocation(
-            directory=directory if meeting.may_host else None, standby=settings.control.standby, meeting=meeting
-        )
+        return ControlPlaneLocation(directory=directory if meeting.may_host else None, meeting=meeting)
     if settings.control.nats:
         if standalone:
             raise UsageError("--standalone cannot be combined with --nats", hint="remove one of the two flags")
         given = broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
-        return ControlPlaneLocation(given, standby=settings.control.standby)
-    own = ControlPlaneLocation(
-        directory=directory, host=settings.node.host, port=settings.control.port, standby=settings.control.standby
-    )
+        return ControlPlaneLocation(given)
+    own = ControlPlaneLocation(directory=directory, host=settings.node.host, port=settings.control.port)
     if directory.controlled and not directory.holder().startswith(broker_lookup.READ):
         return own  # Another launcher on this machine already runs the job's broker.
     up = home.up.endpoint() if home.up.controlled else None
     if standalone or up is None or broker_lookup.store_directory(home, directory) == directory:
         _warn_of_loopback(settings)
         return own
-    return ControlPlaneLocation(up, standby=settings.control.standby)
+    return ControlPlaneLocation(up)
 
 
 def _warn_of_loopback(settings: Settings) -> None:

@@ -23,7 +23,7 @@ from reknit.runtime.non_utf8_text import from_json, to_json
 from reknit.runtime.telemetry import environment
 
 from . import broker_lookup, output, process_supervisor
-from .control_plane import DASHBOARD_PORT_FILE, SERVICES, STANDBY, ControlPlane, read_dashboard_message
+from .control_plane import DASHBOARD_PORT_FILE, SERVICES, ControlPlane, read_dashboard_message
 from .local_addresses import check_host
 
 _STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
@@ -69,7 +69,6 @@ def _background(directory: ControlDirectory, host: str, control_settings: Contro
     command = [sys.executable, "-P", "-m", "reknit.cli", "up", "--foreground"]
     command += ["--host", host] if host else []
     command += ["--port", str(control_settings.port)] if control_settings.port else []
-    command += ["--standby"] if control_settings.standby else ["--no-standby"]
     directory.endpoint_file.unlink(missing_ok=True)
     log = directory.logs / "up.log"
     with log.open("ab") as out:
@@ -88,9 +87,8 @@ def _background(directory: ControlDirectory, host: str, control_settings: Contro
         found = read_up_file(directory)
         if found is not None and found.supervisor.pid == process.pid:
             endpoint = directory.endpoint()
-            services = (*SERVICES, STANDBY) if control_settings.standby else SERVICES
             output.note(
-                f"started the broker at {endpoint.url if endpoint else '?'} and the services {', '.join(services)}"
+                f"started the broker at {endpoint.url if endpoint else '?'} and the services {', '.join(SERVICES)}"
             )
             dashboard, available = read_dashboard_message(directory, endpoint)
             if dashboard:
@@ -120,7 +118,6 @@ class _Supervisor:
             directory,
             self._supervisor,
             lambda text, _warning: self._note(text),
-            standby=control_settings.standby,
         )
         self._code = 0
         self._up = False
@@ -134,7 +131,7 @@ class _Supervisor:
             if not self._plane.own("up", host=self._host, port=self._port):
                 raise UsageError(f"another process already runs the broker: {self._directory.holder()}")
             bus = await Bus.connect(self._plane.endpoint, source="up")
-            await self._plane.serve(bus)
+            await self._plane.serve()
             missing = await self._ready(bus)
             if missing and not self._stop.is_set():
                 raise ControlPlaneUnreachable(

@@ -11,7 +11,7 @@ from reknit.events.subjects import DATA, LIVE, ROOT, STREAM, root_of, service_su
 JOB_OF_USER = "{{tag(job)}}"
 _INBOX = "_INBOX.{{subject()}}.>"
 _API = "$JS.API"
-_SERVICES = ("membership", "membership-standby", "shards", "checkpoint", "monitor")
+_SERVICES = ("membership", "shards", "checkpoint", "monitor")
 
 _EVENTS = {
     "worker": {

@@ -55,7 +55,6 @@ __all__ = [
 ]
 
 PING = "ping"
-INSTANCE = "REKNIT_INSTANCE"
 JOB = "REKNIT_TRACE_JOB"
 """Name of the environment variable that holds the job name for tracing, if a service serves only one job."""
 _CONNECT_TIMEOUT = 60.0
@@ -112,11 +111,11 @@ async def run_service(service: Service[S]) -> None:
     """Connect to the broker in `REKNIT_ENDPOINT`, and run a service until SIGTERM or SIGINT.
 
     The service replies to `ping` requests with a JSON object that has the keys service, pid, ready, seq, jobs and
-    errors. If `REKNIT_INSTANCE` is set, it replies as `<name>-<instance>`, so that instances can be queried separately.
+    errors.
     """
     name = service.name
     log.setup(name)
-    telemetry.setup(f"reknit-{name}", instance=instance_name(name), job=os.environ.get(JOB, ""))
+    telemetry.setup(f"reknit-{name}", instance=name, job=os.environ.get(JOB, ""))
     gc.set_threshold(*_GC_THRESHOLDS)
     ended = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -134,12 +133,6 @@ async def run_service(service: Service[S]) -> None:
     finally:
         await bus.close()
         telemetry.flush()
-
-
-def instance_name(name: str) -> str:
-    """Return the name under which this instance serves requests: `<name>` or `<name>-<REKNIT_INSTANCE>`."""
-    instance = os.environ.get(INSTANCE, "")
-    return f"{name}-{instance}" if instance else name
 
 
 def run_process(name: str, service: Coroutine[Any, Any, None]) -> None:
@@ -210,7 +203,7 @@ class Runner(Generic[S]):
 
     async def run(self, ended: asyncio.Event) -> None:
         """Run the service until `ended` is set, then wait briefly for queued events and actions to complete."""
-        await self._bus.serve(instance_name(self._service.name), PING, self._reply_to_ping)
+        await self._bus.serve(self._service.name, PING, self._reply_to_ping)
         async with self._tasks:
             self._tasks.start(self._publications.run())
             starting, ending = self._tasks.start(self._subscribe()), self._tasks.start(ended.wait())

@@ -97,7 +97,7 @@ def test_sigterm_during_startup_leaves_no_process(sandbox: Sandbox) -> None:
     sandbox.assert_no_processes()
 
 
-def test_second_launcher_joins_and_takes_over_the_control_plane_when_the_first_leaves(sandbox: Sandbox) -> None:
+def test_second_launcher_joins_the_control_plane_of_the_first(sandbox: Sandbox) -> None:
     sandbox.script("s.py", GATED_RING)
     command = ("run", "--ring", "--job", "j", "--nnodes", "1:2")
     first = sandbox.start(*command, "--node", "a", "s.py")
@@ -109,12 +109,21 @@ def test_second_launcher_joins_and_takes_over_the_control_plane_when_the_first_l
     assert len(sandbox.pids("nats-server")) == 1
     assert "--nnodes" in sandbox.call(*command, "--node", "c", "s.py", code=2).shown
 
-    first.signal(signal.SIGTERM)
-    assert first.wait(TIMEOUT) == 143, first.shown
-    poll(lambda: sandbox.pids("nats-server") and len(sandbox.pids("reknit.services.")) == 4, "a new control plane")
+    assert len(sandbox.pids("reknit.services.")) == 4
     sandbox.open("gate")
-    assert second.wait() == 0, second.shown
+    assert [first.wait(TIMEOUT), second.wait(TIMEOUT)] == [0, 0], first.shown + second.shown
     sandbox.assert_no_processes()
+
+
+def test_second_launcher_gives_up_when_the_launcher_with_the_broker_does_not_return(sandbox: Sandbox) -> None:
+    sandbox.script("s.py", GATED)
+    command = ("run", "--job=j", "--nnodes=1:2", "--last-call=0")
+    first = sandbox.start(*command, "--node=a", "s.py")
+    wait_for_scripts(first)
+    second = sandbox.start(*command, "--node=b", "--rdzv-conf=join_timeout=2", "s.py")
+    wait_for_scripts(second)
+    first.signal(signal.SIGKILL)
+    assert second.wait(TIMEOUT) == 69, second.shown
 
 
 def recorded_pids(sandbox: Sandbox) -> set[int]:

@@ -23,7 +23,7 @@ def up(module_sandbox: Sandbox) -> Sandbox:
     module_sandbox.env |= WITHOUT_TORCH
     module_sandbox.script("empty.py", "")
     module_sandbox.script("gated.py", GATED)
-    module_sandbox.call("up", "--standby")
+    module_sandbox.call("up")
     module_sandbox.call("run", "--job", "one", "empty.py")
     return module_sandbox
 
@@ -37,7 +37,7 @@ def credentials(sandbox: Sandbox) -> tuple[str, str]:
 def test_runs_and_a_second_up_use_the_running_control_plane(up: Sandbox) -> None:
     up.call("up")
     assert len(up.pids("nats-server")) == 1
-    assert len(up.pids("reknit.services.membership")) == 2
+    assert len(up.pids("reknit.services.membership")) == 1
     assert not (up.home / "jobs/one/broker").exists()
 
 
@@ -116,13 +116,33 @@ def test_node_gives_up_when_the_broker_dies_before_its_agent_joins(sandbox: Sand
     endpoint = broker.start()
     try:
         url = endpoint.url.replace("//", f"//{endpoint.user}:{endpoint.password}@")
+        membership = sandbox.start("service", "membership", "--nats", url)
         run = sandbox.start("run", "--job", "t", "--nats", url, str(sandbox.script("empty.py", "")))
         until(lambda: sandbox.pids("reknit.worker.agent"), "the agent", TIMEOUT, every=0.1)
     finally:
         broker.kill()
     sandbox.open("gate")
     assert run.wait(TIMEOUT) == 75, run.shown
+    membership.signal(signal.SIGKILL)
+    membership.wait()
     sandbox.assert_no_processes()
+
+
+def test_node_waits_for_the_services_of_an_external_broker_and_starts_none(sandbox: Sandbox) -> None:
+    sandbox.env |= WITHOUT_TORCH
+    broker = Broker(sandbox.directory / "store")
+    endpoint = broker.start()
+    try:
+        sandbox.env["REKNIT_NATS"] = endpoint.url.replace("//", f"//{endpoint.user}:{endpoint.password}@")
+        run = sandbox.start("run", "--no-python", "true")
+        impatient = sandbox.call("run", "--rdzv-conf=join_timeout=0.1", "--no-python", "true", code=75)
+        assert "reknit service" in impatient.shown
+        run.until("no membership service")
+        sandbox.start("service", "membership")
+        assert run.wait(TIMEOUT) == 0, run.shown
+        assert not list(sandbox.home.glob("jobs/*/logs/monitor.log"))
+    finally:
+        broker.kill()
 
 
 def test_down_stops_everything_and_keeps_the_event_log(up: Sandbox) -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from reknit.launcher.control_plane import SERVICES
 from reknit.launcher.embedded_broker import binary
 from support.agents import until
 from support.clusters import CONFIG
@@ -73,6 +74,9 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(sandbox:
         120,
     )
     log = ("--job=t", "--nats=nats://reknit:p1@" + ",".join(host.address for host in hosts.hosts.values()))
+    service_env = sandbox.env | {"REKNIT_NATS_SYSTEM_PASSWORD": "p2"}
+    for service in SERVICES:
+        sandbox.start("service", service, log[1], env=service_env, wrap=hosts.hosts["a"].wrap)
 
     def submitted(host: Host) -> bool:
         return sandbox.call("status", *log, wrap=host.wrap, code=None).process.returncode == 0

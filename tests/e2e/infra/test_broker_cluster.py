@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
+from reknit.launcher.control_plane import SERVICES
 from support.agents import until
 from support.clusters import Cluster
 from support.launchers import Command, Sandbox
@@ -64,7 +65,9 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterJob]:
         flags = (nats, "--ring", "--job=t", "--nnodes=1:2", "--last-call=0", "--checkpoint-every-steps=20")
         launchers = {}
         try:
-            for node in "ab":  # The first launcher also runs the services.
+            for service in SERVICES:
+                sandbox.start("service", service, nats)
+            for node in "ab":
                 launchers[node] = sandbox.start("run", *flags, f"--node={node}", "train.py", ".", "0.05", "99999", "-1")
                 wait_until_training_together(notes, len(launchers), TIMEOUT)
             yield ClusterJob(sandbox, cluster, notes, launchers)

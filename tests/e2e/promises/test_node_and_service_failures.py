@@ -51,7 +51,6 @@ def test_training_continues_when_a_service_is_down(
     """The service is frozen first, because its supervisor would restart a killed service immediately."""
     workers = job.wait_for_ring(3)
     since = job.mark()
-    # There can be several instances, because a launcher starts its own when a service is unresponsive.
     instances = set(job.sandbox.pids(f"reknit.services.{service}"))
     assert instances
     for pid in instances:

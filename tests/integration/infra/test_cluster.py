@@ -68,13 +68,13 @@ async def test_membership_changes_exactly_once_when_a_node_dies_with_the_leader(
     async with joined(end, "test", 60.0) as bus:
         with (
             ServiceProcess("membership", end) as first,
-            ServiceProcess("membership", end, REKNIT_INSTANCE="standby") as second,
+            ServiceProcess("membership", end) as second,
             Agent(end, "a"),
             Agent(end, "b") as b,
             Agent(end, "c"),
         ):
             await ready(bus, "membership", first.pid)
-            await ready(bus, "membership-standby", second.pid)
+            await ready(bus, "membership", second.pid)
             received: list = []
             await bus.follow(received.append, job="j")
             spec = JobSubmitted(run="r1", script="t.py", min_nodes=1, max_nodes=3, last_call=60.0)

@@ -8,7 +8,6 @@ import typer
 
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
-from reknit.config.settings import get_help_text
 from reknit.launcher import shared_control_plane
 
 
@@ -26,9 +25,6 @@ def up(
             "--port", metavar="PORT", help="Port of the broker. 0 reuses the previous port, or selects a free one."
         ),
     ] = None,
-    standby: Annotated[
-        bool | None, typer.Option("--standby/--no-standby", help=get_help_text("standby"), show_default=False)
-    ] = None,
     foreground: Annotated[
         bool, typer.Option("--foreground", help="Run in the foreground until SIGTERM or Ctrl-C.")
     ] = False,
@@ -38,5 +34,5 @@ def up(
     Any number of jobs can use them until you run `reknit down`. If the broker or a service exits, it is restarted with
     the same data and port.
     """
-    settings = options.settings(host=host, port=port, standby=standby)
+    settings = options.settings(host=host, port=port)
     return shared_control_plane.start(settings, foreground=foreground)

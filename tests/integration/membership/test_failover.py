@@ -18,14 +18,12 @@ from support.buses import joined, until
 from support.membership.stand_ins import Agent
 from support.services.service_process import ServiceProcess, ready
 
-NAMES = ("membership", "membership-standby")
-
 
 @contextlib.contextmanager
 def two_services(endpoint: Endpoint) -> Iterator[tuple[ServiceProcess, ServiceProcess]]:
     with (
         ServiceProcess("membership", endpoint) as first,
-        ServiceProcess("membership", endpoint, REKNIT_INSTANCE="standby") as second,
+        ServiceProcess("membership", endpoint) as second,
     ):
         yield first, second
 
@@ -58,14 +56,14 @@ async def job(endpoint: Endpoint) -> AsyncIterator[tuple[Bus, EventRecorder]]:
 
 
 @pytest.mark.slow
-async def test_standby_takes_over_when_service_and_worker_die_together(
+async def test_second_service_takes_over_when_service_and_worker_die_together(
     endpoint: Endpoint, record_property: pytest.RecordProperty
 ) -> None:
     """The surviving service publishes exactly one membership change."""
     with two_services(endpoint) as services, Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
         async with job(endpoint) as (bus, recorder):
-            for name, service in zip(NAMES, services, strict=True):
-                await ready(bus, name, service.pid)
+            for service in services:
+                await ready(bus, "membership", service.pid)
             await until(lambda: recorder.members() == ["a-0", "b-0", "c-0"], "the initial membership")
             await asyncio.sleep(0.6)  # Let the failure detector receive a few heartbeats first.
             first, second = services
@@ -74,7 +72,7 @@ async def test_standby_takes_over_when_service_and_worker_die_together(
             start_time = time.monotonic()
             os.kill(victim, signal.SIGKILL)
             first.kill()
-            await until(lambda: recorder.members() == ["a-0", "c-0"], "the standby's membership change")
+            await until(lambda: recorder.members() == ["a-0", "c-0"], "the second service's membership change")
             elapsed = recorder.at[-1] - start_time
             record_property("takeover_to_world_ms", round(elapsed * 1000))
             print(f"failover after killing a service and a worker: {elapsed * 1000:.0f} ms")
@@ -82,7 +80,7 @@ async def test_standby_takes_over_when_service_and_worker_die_together(
             assert len(recorder.worlds) == worlds + 1
             assert [w.generation for w in recorder.worlds] == list(range(1, worlds + 2))
             first.start()
-            await ready(bus, NAMES[0], first.pid)
+            await ready(bus, "membership", first.pid)
             second.kill()
             os.kill(next(m.pid for m in recorder.worlds[-1].members if m.worker == "c-0"), signal.SIGKILL)
             await until(lambda: recorder.members() == ["a-0"], "the restarted service's membership change")
@@ -92,8 +90,8 @@ async def test_standby_takes_over_when_service_and_worker_die_together(
 async def test_stopped_service_publishes_nothing_stale_after_sigcont(endpoint: Endpoint) -> None:
     with two_services(endpoint) as services, Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
         async with job(endpoint) as (bus, recorder):
-            for name, service in zip(NAMES, services, strict=True):
-                await ready(bus, name, service.pid)
+            for service in services:
+                await ready(bus, "membership", service.pid)
             await until(lambda: recorder.members() == ["a-0", "b-0", "c-0"], "the initial membership")
             await asyncio.sleep(0.6)
             stopped = services[0]
@@ -101,11 +99,11 @@ async def test_stopped_service_publishes_nothing_stale_after_sigcont(endpoint: E
             try:
                 start_time = time.monotonic()
                 os.kill(next(m.pid for m in recorder.worlds[-1].members if m.worker == "b-0"), signal.SIGKILL)
-                await until(lambda: recorder.members() == ["a-0", "c-0"], "the standby's membership change")
+                await until(lambda: recorder.members() == ["a-0", "c-0"], "the second service's membership change")
                 print(f"failover with one service stopped: {time.monotonic() - start_time:.1f} s")
             finally:
                 os.kill(stopped.pid, signal.SIGCONT)
-            await ready(bus, NAMES[0], stopped.pid)
+            await ready(bus, "membership", stopped.pid)
             await asyncio.sleep(1.0)
             assert [w.generation for w in recorder.worlds] == list(range(1, len(recorder.worlds) + 1))
             assert recorder.members() == ["a-0", "c-0"]
