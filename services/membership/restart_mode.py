@@ -95,10 +95,8 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             return _record_node_exit(attempts, event.node, event.reason or "its agent exited")
         case WorldChanged(run=log_state.run, mode="restart", generation=log_state.generation):
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
-            running = event.status == "running"
-            if running and event.generation < log_state.generation_base:
-                return _inherited(attempts, event, log_state.clock)
-            return _started(attempts, event, log_state.clock) if running else _stopping(attempts, event)
+            begin = _inherited if event.generation < log_state.generation_base else _started
+            return begin(attempts, event, log_state.clock) if event.status == "running" else _stopping(attempts, event)
         case ResizePlanned() | NodePrepared() | NodeResizing() if attempts.latest is not None:
             attempts = dataclasses.replace(attempts, latest=resize_plan.apply(attempts.latest, event))
         case WorkerLeaving() | WorkerExited():

@@ -201,7 +201,7 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
     scalings = view.scalings.apply(event, before, status, at, item.seq)
     totals = view.totals.apply(event, before, status, item.wall)
     view = dataclasses.replace(view, status=status, history=history, incidents=incidents, totals=totals)
-    timeline = report_reducer.apply_event(view.timeline, event, status, at, item.source)
+    timeline = report_reducer.apply_event(view.timeline, event, status, at)
     traced = view.traced if timeline.first_run == view.timeline.first_run else 0
     return dataclasses.replace(view, signals=signals, scalings=scalings, timeline=timeline, traced=traced)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from reknit.events import Grant, RunEndRequested, LeaseGranted, Spans
+from reknit.events import Grant, LeaseGranted, RunEndRequested, Spans
 from reknit.leases import ranges
 from reknit.leases.state import Lease, Leases, failed_shards
 from reknit.service_runner.reducer_types import Publication

@@ -104,10 +104,15 @@ class Cluster:
         process.wait(10)
         self._processes[i] = None
 
-    async def info(self, stream: str = "REKNIT") -> dict[str, Any]:
-        """Wait until a stream has a leader, and return the stream's info."""
+    async def stream(self) -> str:
+        """Wait for the event log's stream, and return its name."""
+        (name,) = (await self._request_until("$JS.API.STREAM.NAMES", lambda found: bool(found["streams"])))["streams"]
+        return str(name)
+
+    async def info(self) -> dict[str, Any]:
+        """Wait until the event log has a leader, and return the stream's info."""
         return await self._request_until(
-            f"$JS.API.STREAM.INFO.{stream}", lambda found: bool((found.get("cluster") or {}).get("leader"))
+            f"$JS.API.STREAM.INFO.{await self.stream()}", lambda found: bool((found.get("cluster") or {}).get("leader"))
         )
 
     async def formed(self) -> int:
@@ -134,7 +139,9 @@ class Cluster:
                         self.monitored(i, "healthz")
                         break
                     await asyncio.sleep(0.1)
-        await self._request_until("$JS.API.STREAM.INFO.REKNIT", lambda found: self._all_current(found["cluster"]))
+        await self._request_until(
+            f"$JS.API.STREAM.INFO.{await self.stream()}", lambda found: self._all_current(found["cluster"])
+        )
 
     def monitored(self, i: int, page: str) -> Any:
         """Return the JSON response of one of a server's HTTP monitoring endpoints."""
@@ -161,9 +168,9 @@ class Cluster:
             assert asyncio.get_running_loop().time() < deadline, f"no valid reply to {subject}"
             await asyncio.sleep(0.1)
 
-    async def leader(self, stream: str = "REKNIT") -> int:
-        """Return the index of the server that leads a stream."""
-        return self.names.index((await self.info(stream))["cluster"]["leader"])
+    async def leader(self) -> int:
+        """Return the index of the server that leads the event log."""
+        return self.names.index((await self.info())["cluster"]["leader"])
 
 
 def free_ports(count: int) -> list[int]:

@@ -527,9 +527,7 @@ class Agent:
         common = self._context, self._snapshots, self._fork_saver, self._post
         if self._context.mode != "ring":
             return GroupSaver(*common, ranks=self._ranks)
-        return RingSaver(
-            *common, world=lambda: self._world, event_log=lambda: self._event_log
-        )
+        return RingSaver(*common, world=lambda: self._world, event_log=lambda: self._event_log)
 
     async def _save_snapshot(self, action: SaveSnapshot) -> None:
         try:

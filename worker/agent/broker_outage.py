@@ -10,15 +10,14 @@ import contextlib
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from reknit.bus.bus import Bus
 from reknit.config.child_process_env import RunContext
-from reknit.events import Event, JobFinished, JobSubmitted, Member, WorldChanged, kind_of
+from reknit.events import Member, WorldChanged
 from reknit.links import peer_connection
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_authentication import Hello
 from reknit.run.ring_repair_without_broker import PURPOSE, ConfirmedExit, bypassed_members
 from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import ReknitError, StaleWorld
+from reknit.runtime.errors import ReknitError
 from reknit.worker.process.liveness_lock import LivenessLock
 
 NOTIFY_AFTER = 0.5  # Seconds to wait for a membership change, which normally takes milliseconds.

@@ -30,7 +30,6 @@ from reknit.events import (
     NodeHeartbeat,
     ServerHeartbeat,
     WorkerHeartbeat,
-    WorldChanged,
 )
 from reknit.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_name
 from reknit.runtime import log, msgpack_codec
@@ -38,7 +37,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWor
 
 from .connection import Connection, Listener, RequestError
 from .envelope import Received, decode_event, encode_event
-from .event_log import EventLog, State
+from .event_log import EventLog
 from .follow import LogSubscription, subjects
 from .jetstream import StoredMessage
 from .key_login import KeyLogin

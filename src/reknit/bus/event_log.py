@@ -23,18 +23,18 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from reknit.events.subjects import LIVE, ROOT, STORED_SUBJECTS
-from reknit.runtime import log, msgpack_codec
+from reknit.runtime import log
 from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld, Unauthorized
 
 from .connection import Connection, RequestError
 from .jetstream import (
     EXPECT_LAST,
-    SUBJECTS_IN_USE,
-    NO_STREAM,
-    WRONG_STREAM,
     NO_PEERS,
+    NO_STREAM,
     NOT_FOUND,
     STALE,
+    SUBJECTS_IN_USE,
+    WRONG_STREAM,
     Refused,
     StoredMessage,
     call,
@@ -144,7 +144,7 @@ class EventLog:
     async def _find_stream(self) -> dict[str, Any] | None:
         if self.name and (found := await self._info(self.name)) is not None:
             return found
-        names = (await self._call("STREAM.NAMES", {"subject": f"{ROOT}.*.job.>"}))["streams"]
+        names = (await self._call("STREAM.NAMES", {"subject": f"{ROOT}.*.world.>"}))["streams"]
         return await self._info(min(names)) if names else None
 
     async def _has_lost_events(self, found: dict[str, Any], known: int) -> bool:
@@ -301,9 +301,6 @@ class EventLog:
             try:
                 return int(parse_reply(reply)["seq"])
             except Refused as refused:
-                if refused.code == WRONG_STREAM:
-                    self.mark_for_check()
-                    raise RequestError("the broker has another event log", "nobody") from refused
                 if refused.code not in STALE:
                     raise
                 # An earlier attempt of this call may have succeeded. It would be the next message after `expect_last`.
@@ -404,7 +401,6 @@ class EventLog:
 
         To miss no messages, subscribe to the `live.*` subjects, which carry new messages, before calling this method.
         """
-
         await self._ensure_if_needed()
         name = self.name
 
@@ -451,7 +447,9 @@ class EventLog:
             except RequestError as error:
                 problem = str(error)
             except Refused as refused:
-                if not refused.transient:
+                if refused.code == WRONG_STREAM:
+                    self.mark_for_check()
+                elif not refused.transient:
                     raise ReknitError(
                         f"the broker at {self._connection.url} rejected the request: {refused}"
                     ) from refused

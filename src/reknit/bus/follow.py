@@ -132,7 +132,8 @@ class LogSubscription:
             self._event_log.mark_for_check()
             self.read_again()
         elif not self._stopped:
-            self._event_log.note(stored.seq)
+            if self._connection.login is None:  # A restricted client could forge a number to get the log replaced.
+                self._event_log.note(stored.seq)
             if len(self._waiting) >= _BUFFER:
                 self._waiting.clear()
                 self.read_again()

@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import os
 import signal
+import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
 
@@ -27,6 +29,7 @@ from reknit.runtime import state_files
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.background_writer import BackgroundWriter
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
+from reknit.runtime.prctl import with_parent_death_signal
 from reknit.security.dashboard_token import TOKEN_FILE
 from reknit.service_runner.service import JOB, PING
 
@@ -190,10 +193,10 @@ class ControlPlane:
 
     # ---------------------------------------------------------------------------------------------------- services
 
-    async def serve(self) -> None:
-        """Start the services if this process runs the broker."""
-        if self.ours:
-            for name in SERVICES:
+    async def serve(self, names: tuple[str, ...] = SERVICES) -> None:
+        """Start the services that are not running yet, if this process runs the broker."""
+        for name in names:
+            if self.ours and not self._supervisor.was_started(name):
                 await self._start(name)
 
     async def require_membership_service(self, bus: Bus, timeout: float | None) -> None:
@@ -389,3 +392,15 @@ def read_dashboard_message(directory: ControlDirectory, endpoint: Endpoint | Non
         secured=endpoint is None or bool(endpoint.key),
     )
     return f"dashboard: {url}", True
+
+
+@contextlib.contextmanager
+def temporary_membership_service(endpoint: Endpoint) -> Iterator[None]:
+    """Run the membership service on a broker that a command has started for a job without launchers."""
+    env = os.environ | {child_process_env.ENDPOINT: child_process_env.to_env(endpoint.acting_as("service", "*"))}
+    command = with_parent_death_signal([sys.executable, "-P", "-m", "reknit.services.membership"])
+    with subprocess.Popen(command, env=env, stderr=subprocess.DEVNULL) as process:
+        try:
+            yield
+        finally:
+            process.terminate()

@@ -1,6 +1,6 @@
 """Runs `reknit run` on one node, from the submission of the job to the exit of the last process.
 
-The launcher connects to a broker, submits or joins a run, starts the services and the agent, waits for the agent to
+The launcher connects to a broker, requests or joins a run, starts the services and the agent, waits for the agent to
 exit, and prints a summary.
 
 The first stop signal is forwarded to the agent, and this node leaves gracefully. A later SIGINT or SIGTERM kills all
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import os
 import shutil
@@ -23,18 +24,27 @@ import time
 import uuid
 from typing import Any
 
+import msgspec
 import psutil
 
-from reknit.bus.bus import Bus
-from reknit.checkpoint.deadline import LISTING_TIMEOUT, RETRY_PAUSE, call_with_retries, in_thread
-from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.run_record import FENCED, is_fenced, record_completion, record_start
+from reknit.bus.bus import Bus, Received
 from reknit.config import socket_directory
 from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
 from reknit.config.modes import restrict_to_mode
 from reknit.config.settings import Settings, usable_cores
-from reknit.events import AnyHeartbeat, DrainRequested, JobFinished, JobSubmitted
+from reknit.events import (
+    AnyHeartbeat,
+    CheckpointFailed,
+    DrainRequested,
+    JobFinished,
+    JobStopRequested,
+    JobSubmitted,
+    RunEndRequested,
+    RunRefused,
+)
+from reknit.run.exit_code import NodeEnd, exit_code
 from reknit.run.storage_wait import STORAGE_TIMEOUT, StorageWait
+from reknit.run.terms import SUPERSEDED, LeaseState
 from reknit.runtime import state_files
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import (
@@ -56,11 +66,10 @@ from .observer import Observer
 from .outcome import (
     RunSummary,
     final_summary,
-    finish_event,
     goodput_line,
+    local_outcome,
     next_steps,
     nodes_that_may_continue,
-    should_publish,
     summarize_outcome,
     verify_ledger,
 )
@@ -76,22 +85,22 @@ from .run_spec import (
     count_node_workers,
     key_for,
     locate_control_plane,
+    new_run_id,
     random_name,
     take_secret,
 )
-from .submission import REPUBLISH_TIMEOUT, adopt, enter, latest_run
+from .submission import Entry, Submission
+from .term_lease import TermLease, broker_key
 from .user_script import find
 
 LAUNCHER = "launcher"
 _POLL_INTERVAL = 0.25  # Seconds between status checks.
 _QUIET_POLL_INTERVAL = 2.0  # Replaces it in restart mode, which has no progress bar, until a stop is requested.
-_RESTORATION_CHECK_INTERVAL = 3.0
 _STORAGE_CHECK_INTERVAL = 5.0
 _STARTUP_SECONDS = 10.0  # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
 _FINISH_EVENT_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
 _LINGER = 10.0  # Seconds that the broker stays up after the job, for other nodes to exit.
 _COMMIT_TIMEOUT = 10.0  # Seconds to wait for the commit of the final checkpoint.
-_RECORD_TIMEOUT = 15.0  # Seconds to wait for the checkpoint directory to record that the run has completed.
 _MARGIN = 10.0  # Seconds that the agent may take to exit, beyond its grace period.
 _SUMMARY_AREAS = ("job", "node", "worker", "world", "checkpoint")
 """The event categories needed for the summary of a run. They exclude the per-step events."""
@@ -163,6 +172,7 @@ class Launch:
         self._bus: Bus | None = None
         self._observer = Observer(order.job, screen, self._plane, order.here.grace)
         self._submitted = False
+        self._lease: TermLease | None = None
         self._notices = PreemptionWatcher(order.here.preempt_file, order.here.preempt_url, self._notify)
         self._notice = ""  # The preemption notice, if one was received.
         self._notice_came_first = False  # Whether the notice arrived before any stop signal.
@@ -211,65 +221,140 @@ class Launch:
         bus = self._bus = await self._connect()
         if self._at.endpoint is not None:
             await self._plane.require_membership_service(bus, self._spec.join_timeout or None)
-        entry = await enter(
-            bus, self._order, self._directory, self._claims, self._screen, hosts_broker=self._plane.ours
-        )
-        self._spec, self._node = entry.spec, entry.node
-        self._observer.take_part_in(entry.spec, entry.node)
-        if entry.late is not None:
-            await self._report_finished_run(bus, entry.late)
-            return entry.late.outcome
-        if self._spec.transport != self._order.spec.transport:  # A joining node uses the run's transport.
-            await check_transport(self._spec.transport, self._node)
-        self._submitted = True
-        workers = count_node_workers(self._spec, self._order.spec.nproc_per_node)
-        if warning := oversubscription_warning(workers, usable_cores(), psutil.virtual_memory().available):
-            self._notify(warning, True)
-        if warning := environment.configuration_warning(os.environ):
-            self._notify(warning, True)
-        self._record_processes()
-        await bus.serve(run_service(self._order.job), self._node, self._reply_with_run)
-        await bus.serve(run_service(self._order.job), ACTIVE_RUN, self._reply_with_run)
-        if entry.needs_record:  # The launcher already replies, so other nodes do not replace the run if this is slow.
-            await self._record_start(bus)
-        await bus.follow(self._observer.on_event, job=self._order.job)
-        self._observer.live = True
-        await self._observer.subscribe_heartbeats(bus)
-        await self._plane.serve()
-        await self._start_reduction_servers()
+        await self._plane.serve(("membership",))  # The other services would compete with its startup.
         self._background.start(self._plane.watch(bus, self._record_processes))
-        if self._hosts is not None:
-            self._background.start(self._hosts.run(bus, self._observer, self._address))
-        self._background.start(self._handle_preemption())
-        self._background.start(self._end_run_without_storage(bus))
-        self._background.start(self._end_run_if_fenced(bus))
-        self._background.start(self._leave_unless_restored(bus))  # The log may have been lost since this node joined.
-        bus.on_loss.append(lambda: self._background.start(self._leave_unless_restored(bus)))
-        await self._run_agent(bus)
-        while self._observer.successor and not (self._signals or self._fatal):
-            await self._adopt(bus, self._observer.successor)
-            if not self._observer.over.is_set():
-                await self._run_agent(bus)
+        while True:
+            entry = await self._enter(bus)
+            if entry.late is not None:
+                await self._report_finished_run(bus, entry.late)
+                return entry.late.outcome
+            if await self._take_part_in(bus, entry):
+                break
+            spec = msgspec.structs.replace(self._order.spec, run=new_run_id())
+            self._order = dataclasses.replace(self._order, spec=spec)
         outcome, reason = await self._determine_outcome(bus)
+        assert self._lease is not None
         if outcome == "completed":
-            await self._record_completion(bus)
+            await self._lease.record_completion()
         await self._observer.find_offline_checkpoint()
         interrupted = outcome == "failed" and bool(self._fatal) and self._observer.status.finished is None
         self._ended = summarize_outcome(self._observer.status, "stopped" if interrupted else outcome)
         await self._close(bus, outcome, reason)
         return outcome
 
-    async def _adopt(self, bus: Bus, run: str) -> None:
-        """Switch to a run that was active before the broker lost its events, and that this node could not know of."""
-        entry = await adopt(bus, self._order, self._node, run, self._screen)
+    @property
+    def _broker_key(self) -> str:
+        meeting = self._at.meeting
+        return broker_key(self._plane.endpoint.url if meeting is None else f"nats://{meeting.rendezvous}")
+
+    async def _enter(self, bus: Bus) -> Entry:
+        """Wait until the membership service has opened a run for this node."""
+        submission = Submission(
+            bus,
+            self._order,
+            self._directory,
+            self._claims,
+            self._screen,
+            broker=self._broker_key,
+            hosts_broker=self._plane.ours,
+        )
+        async with Tasks() as tasks:
+            entering = tasks.start(submission.enter())
+            await asyncio.wait({entering, tasks.start(self._stop_requested.wait())}, return_when="FIRST_COMPLETED")
+            if self._fatal:
+                raise RunFailed(self._fatal)
+        entry: Entry = entering.result()  # After a stop signal, this raises `CancelledError`.
         self._spec = entry.spec
-        self._observer.take_part_in(entry.spec, entry.node)
-        if entry.late is not None:
-            self._observer.over.set()
-            return
+        self._node = entry.node
+        self._observer.take_part_in(entry.spec, entry.node, entry.event_log)
+        return entry
+
+    async def _take_part_in(self, bus: Bus, entry: Entry) -> bool:
+        """Run this node's agent. Return False if the run never started, because another one had precedence."""
+        if self._spec.transport != self._order.spec.transport:  # A joining node uses the run's transport.
+            await check_transport(self._spec.transport, self._node)
+        is_first_run = not self._submitted
+        self._submitted = True
         self._record_processes()
-        if entry.needs_record:
-            await self._record_start(bus)
+        await bus.serve(run_service(self._order.job), self._node, self._reply_with_run)
+        await bus.serve(run_service(self._order.job), ACTIVE_RUN, self._reply_with_run)
+        lease = self._lease = TermLease(
+            self._order,
+            self._node,
+            self._broker_key,
+            observe=lambda: (self._observer.spec, self._observer.event_log, self._lease_state(bus)),
+            on_superseded=lambda: self._request_end(bus),
+            notify=self._notify,
+        )
+        register = functools.partial(self._register_run, bus)
+        bus.on_new_log.append(register)
+        bus.on_disconnect.append(lease.renew_now)
+        if bus.event_log_id != entry.event_log:
+            register()
+        subscription = await bus.follow(self._on_event, job=self._order.job)
+        self._observer.live = True
+        await lease.wait_for_claim()
+        if is_first_run:
+            await self._start_helpers(bus)
+        has_lost_claim = lease.is_superseded
+        if has_lost_claim:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._observer.over.wait(), _FINISH_EVENT_TIMEOUT)
+        else:
+            await self._run_agent(bus)
+        bus.on_new_log.remove(register)
+        finished = self._observer.status.finished
+        is_withdrawn = finished is not None and finished.withdrawn
+        if self._stop_requested.is_set() or not (has_lost_claim or is_withdrawn):
+            return True
+        await subscription.stop()
+        await lease.release()
+        return False
+
+    async def _start_helpers(self, bus: Bus) -> None:
+        """Start the processes and tasks that accompany the agent."""
+        workers = count_node_workers(self._spec, self._order.spec.nproc_per_node)
+        if warning := oversubscription_warning(workers, usable_cores(), psutil.virtual_memory().available):
+            self._notify(warning, True)
+        if warning := environment.configuration_warning(os.environ):
+            self._notify(warning, True)
+        await self._observer.subscribe_heartbeats(bus)
+        await self._plane.serve()
+        await self._start_reduction_servers()
+        if self._hosts is not None:
+            self._background.start(self._hosts.run(bus, self._observer, self._address))
+        self._background.start(self._handle_preemption())
+        self._background.start(self._end_run_without_storage(bus))
+
+    def _on_event(self, received: Received) -> None:
+        self._observer.on_event(received)
+        event = received.event
+        if isinstance(event, RunRefused) and event.run == self._spec.run:
+            self._fatal = event.reason
+            self._stop_requested.set()
+        if self._observer.live and isinstance(event, JobSubmitted | JobFinished | JobStopRequested | CheckpointFailed):
+            self._renew_lease()
+
+    def _renew_lease(self) -> None:
+        if self._lease is not None:
+            self._lease.renew_now()
+
+    def _lease_state(self, bus: Bus) -> LeaseState:
+        if self._stop_requested.is_set() or self._observer.over.is_set() or self._observer.status.stopping:
+            return "stopping"
+        return "running" if bus.connected and bus.event_log_id == self._observer.event_log else "disconnected"
+
+    def _register_run(self, bus: Bus) -> None:
+        """Register this node's run with a new event log. A node that is leaving gives way to a resubmission."""
+        bus.discard_unsent()
+        if not (self._stop_requested.is_set() or self._observer.over.is_set()):
+            bus.post(self._order.job, self._observer.memory)
+
+    def _request_end(self, bus: Bus) -> None:
+        """Request the end of a run whose term is over, from the event log that controlled it in that term."""
+        if bus.connected and bus.event_log_id == self._observer.event_log and not self._observer.over.is_set():
+            request = RunEndRequested(run=self._spec.run, outcome="failed", reason=SUPERSEDED)
+            bus.post(self._order.job, request, id=f"superseded/{request.run}")
 
     async def _connect(self) -> Bus:
         """Start or find the broker, and connect to it."""
@@ -343,7 +428,7 @@ class Launch:
 
     async def _agent_is_done(self, code: int) -> bool:
         """Return True if the agent's exit with `code` is final, or False if the agent should be restarted."""
-        if code == 0 or self._signals or self._fatal or self._observer.successor:
+        if code == 0 or self._signals or self._fatal:
             return True
         if code in (UsageError.exit_code, Unauthorized.exit_code):
             self._rejection_code = code  # The node name is taken, or the credentials are wrong.
@@ -404,7 +489,8 @@ class Launch:
                 connected_at = time.monotonic()
             needs_embedded_broker = self._at.endpoint is None and self._spec.mode != "ring"
             timeout = self._order.spec.join_timeout
-            if needs_embedded_broker and 0 < timeout < time.monotonic() - connected_at:
+            is_superseded = self._lease is not None and self._lease.is_superseded
+            if (needs_embedded_broker or is_superseded) and 0 < timeout < time.monotonic() - connected_at:
                 self._give_up_on_broker(timeout)
             if self._fatal and not self._supervisor.stopping():
                 self._supervisor.signal(AGENT, signal.SIGTERM)
@@ -414,32 +500,6 @@ class Launch:
         address = self._plane.endpoint.url if self._at.meeting is None else self._at.meeting.rendezvous
         self._fatal = f"the broker at {address} was unreachable for {timeout:g} s"
         self._has_lost_broker = True
-
-    async def _end_run_if_fenced(self, bus: Bus) -> None:
-        """End the run on this broker once its checkpoints fail because another broker has taken over the job."""
-        while await self._observer.save_failed.wait():
-            self._observer.save_failed.clear()
-            job, run = self._order.job, self._spec.run
-            with contextlib.suppress(ReknitError):  # The next failure repeats the check.
-                root = await asyncio.to_thread(storage_path, self._spec.checkpoint_dir)
-                if await in_thread(is_fenced, root, job, run, bus.event_log_id):
-                    await bus.publish(job, JobFinished(run=run, outcome="failed", reason=FENCED), id=f"fenced/{run}")
-
-    async def _leave_unless_restored(self, bus: Bus) -> None:
-        """Stop this node if no agent restores its run after the event log was lost. Other nodes would wait for it."""
-        run = self._spec.run
-        # Counting the checks gives the agents their time even if this node was frozen or disconnected in between.
-        checks, event_log = round(REPUBLISH_TIMEOUT / _RESTORATION_CHECK_INTERVAL), bus.event_log_id
-        while checks:
-            with contextlib.suppress(ReknitError):
-                # The loss of another event log starts its own check.
-                if await latest_run(bus, self._order.job) == run or bus.event_log_id != event_log:
-                    return
-                checks -= 1
-            await asyncio.sleep(_RESTORATION_CHECK_INTERVAL)
-        if run == self._spec.run and not self._observer.over.is_set():
-            self._fatal = f"the broker has lost the events of run {run}, and no node has restored them"
-            self._stop_requested.set()
 
     async def _end_run_without_storage(self, bus: Bus) -> None:
         """Stop this node if its broker cannot store events for a long time, and the job cannot train without them."""
@@ -475,6 +535,7 @@ class Launch:
 
     async def _leave(self, bus: Bus) -> None:
         self._observer.is_leaving = True
+        self._renew_lease()
         # An agent that is still starting has no ranks, and ignores some of the other signals.
         self._supervisor.signal(AGENT, self._signals[0] if self._observer.has_joined else signal.SIGTERM)
         self._notice = self._notice or await self._notices.poll()
@@ -506,16 +567,11 @@ class Launch:
     # --------------------------------------------------------------------------------------------------------- end
 
     async def _determine_outcome(self, bus: Bus) -> tuple[str, str]:
-        """Return the run's outcome and the reason for it.
-
-        On the last node, also publish `job.finished` if necessary.
-        """
+        """Return the run's outcome and the reason for it."""
         code = await self._supervisor.wait(AGENT) if self._supervisor.was_started(AGENT) else 0
         others = await self._others(bus)
         if self._supervisor.was_started(AGENT) and not self._fatal:
-            # If no script joined the ring, no service will publish `job.finished`.
-            alone = code == 0 and self._observer.status.terms is None
-            timeout = 0.3 if alone or self._signals else 1.0 if others else _FINISH_EVENT_TIMEOUT
+            timeout = 0.3 if self._signals else 1.0 if others else _FINISH_EVENT_TIMEOUT
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._observer.over.wait(), timeout)
         finished = self._observer.status.finished
@@ -532,14 +588,13 @@ class Launch:
             return "stopped", self._stop_reason or self._observer.status.stopping or "all nodes have left"
         if others:
             return ("drained" if code == 0 else "failed"), f"the job continues on {', '.join(sorted(others))}"
-        return await self._end_as_last_node(bus, code)
+        return self._outcome_of_last_node(code)
 
-    async def _end_as_last_node(self, bus: Bus, code: int) -> tuple[str, str]:
-        """Derive the outcome from this node's view of the run, and publish it unless the run can continue."""
-        end = finish_event(
+    def _outcome_of_last_node(self, code: int) -> tuple[str, str]:
+        """Derive the outcome from this node's view of the run."""
+        end = local_outcome(
             self._observer.status,
             self._observer.failures,
-            run=self._spec.run,
             node=self._node,
             code=code,
             stop_reason=self._stop_reason,
@@ -549,9 +604,6 @@ class Launch:
         if unresponsive := nodes_that_may_continue(self._observer.status, end, self._node):
             reason = f"{end.reason}; the job may continue on {', '.join(unresponsive)}, which did not respond"
             return ("failed" if end.outcome == "failed" else "drained"), reason
-        if should_publish(end, self._fatal):
-            with contextlib.suppress(ReknitError):
-                await bus.publish(self._order.job, end, id=f"finished/{self._spec.run}", deadline=3.0)
         return end.outcome, end.reason
 
     async def _are_all_stopping(self, bus: Bus, nodes: set[str]) -> bool:
@@ -567,29 +619,6 @@ class Launch:
             return False
 
         return bool(self._signals) and not any(await asyncio.gather(*map(stays, nodes)))
-
-    async def _record_start(self, bus: Bus) -> None:
-        """Record the run in the checkpoint directory. During an outage of the storage, the ranks start meanwhile."""
-        await asyncio.wait({self._background.start(self._record_until_done(bus, self._spec))}, timeout=LISTING_TIMEOUT)
-
-    async def _record_until_done(self, bus: Bus, spec: JobSubmitted) -> None:
-        job = self._order.job
-        has_warned = False
-        while True:
-            try:
-                return await record_start(spec, job, lambda: latest_run(bus, job), bus.event_log_id)
-            except ReknitError as error:
-                if not has_warned:
-                    self._notify(f"failed to record the run, which a later resume needs; retrying: {error}", True)
-                has_warned = True
-            await asyncio.sleep(RETRY_PAUSE)
-
-    async def _record_completion(self, bus: Bus) -> None:
-        record = functools.partial(record_completion, self._spec, self._order.job, bus.event_log_id)
-        try:
-            await in_thread(call_with_retries, record, self._spec.checkpoint_dir, _RECORD_TIMEOUT)
-        except ReknitError as error:
-            self._notify(f"failed to mark the run as completed, so the same command may resume it: {error}", True)
 
     async def _wait_for_agent_left(self) -> None:
         """Wait for the agent's final event, which follows all failure reports of its workers."""
@@ -636,6 +665,8 @@ class Launch:
             with contextlib.suppress(ReknitError):
                 await bus.close()
         await self._supervisor.stop(0.0 if len(self._signals) > 1 else 5.0)
+        if self._lease is not None:
+            await self._lease.release()
         self._plane.stop()
         state_files.writer.submit(self._claims.close)
         if self._submitted:
@@ -645,21 +676,16 @@ class Launch:
             self._notify(f"failed to kill process {pid}: it is blocked in the kernel", True)
 
     def _code(self, outcome: str) -> int:
-        if outcome == "completed":
-            # The script can still fail after training, for example in a final save or evaluation.
-            return RunFailed.exit_code if self._agent_code == 1 else 0
-        if self._signals:
-            return 128 + self._signals[0]
         finished = self._observer.status.finished
-        has_given_up = self._has_lost_broker or self._agent_code == MISSING_NODES_EXIT_CODE
-        if has_given_up or (finished is not None and finished.missing_nodes):
-            return MISSING_NODES_EXIT_CODE
-        if outcome == "drained":
-            # A scheduler does not replace a node that has exited with 0.
-            left = self._observer.agent_left
-            is_intended = self._observer.was_removed or (left is not None and left.done)
-            return 0 if is_intended else ControlPlaneUnreachable.exit_code
-        return RunFailed.exit_code if outcome == "failed" else 128 + signal.SIGTERM
+        left = self._observer.agent_left
+        end = NodeEnd(
+            outcome,
+            agent_code=self._agent_code,
+            stop_signal=self._signals[0] if self._signals else None,
+            has_timed_out=self._has_lost_broker or (finished is not None and finished.missing_nodes),
+            is_dismissed=self._observer.was_removed or (left is not None and left.done),
+        )
+        return exit_code(end)
 
     # ---------------------------------------------------------------------------------------------------- callbacks
 
@@ -702,6 +728,8 @@ class Launch:
 
     def _record_processes(self) -> None:
         """Record this node's processes in the job's run.json."""
+        if not self._submitted:
+            return
         marks = (*self._plane.marks, *self._supervisor.marks)
         run = NodeRun(
             node=self._node,

@@ -19,10 +19,10 @@ from reknit.events import (
     CheckpointFailed,
     DrainRequested,
     Event,
-    JobFinished,
     JobSubmitted,
     NodeHeartbeat,
     ReductionSelected,
+    RunRemembered,
     StepsCommitted,
     WorkerLeasing,
     WorldChanged,
@@ -30,6 +30,7 @@ from reknit.events import (
 from reknit.leases.progress import describe_resumed
 from reknit.report import reducer as report_reducer
 from reknit.report.timeline import Timeline
+from reknit.run.memory import remember
 from reknit.runtime.errors import ReknitError
 from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import GONE, Status
@@ -67,14 +68,14 @@ class Observer:
         self.timeline = Timeline()
         self.agent_left: AgentLeft | None = None  # The event with which this node's agent left.
         self.has_joined = False  # Whether this node's agent has joined the job.
-        self.successor = ""  # The older run to which this node's run has given way, if any.
         self.was_removed = False  # Whether an operator made the latest request to drain a part of this node.
         self.is_leaving = False  # Whether this node has received a signal, and therefore waits for no other node.
         self.over = asyncio.Event()
-        self.save_failed = asyncio.Event()  # Set by each checkpoint that fails.
         self.live = False  # False while past events are replayed, which are not displayed.
-        self.spec = JobSubmitted(run="", script="")  # Submission of the run that this node belongs to.
+        self.memory = RunRemembered(spec=JobSubmitted(run="", script=""))
+        self.event_log = ""  # The incarnation of the latest event log that has opened this node's run.
         self.node = ""
+        self._has_next_run = False
         self._screen = screen
         self._plane = plane
         self._grace = grace
@@ -93,26 +94,55 @@ class Observer:
         self._sampling: Listener | None = None
         self._awaited = WaitingNotices()
 
-    def take_part_in(self, spec: JobSubmitted, node: str) -> None:
-        """Set the run that this node belongs to, and forget the end of any previous one."""
-        self.spec, self.node = spec, node
-        self.agent_left, self.has_joined, self.successor = None, False, ""
+    @property
+    def spec(self) -> JobSubmitted:
+        """The submission of the run that this node belongs to."""
+        return self.memory.spec
+
+    def take_part_in(self, spec: JobSubmitted, node: str, event_log: str) -> None:
+        """Set the run that this node belongs to, and prepare to read the event log from its start."""
+        self.memory = RunRemembered(spec=spec)
+        self.node = node
+        self.agent_left = None
+        self.has_joined = False
+        self.live = False
         self.over.clear()
+        self._has_next_run = False
+        self._begin_log(event_log)
+
+    def _begin_log(self, event_log: str) -> None:
+        self.event_log = event_log
+        self.status = Status(self.status.job)
+        self.failures = Failures()
+        self.timeline = Timeline()
 
     def on_event(self, received: Received) -> None:
         """Update the job's status with an event, and print a message if the event is relevant to the user."""
-        event, before = received.event, self.status
+        event = received.event
+        opens_own_run = isinstance(event, JobSubmitted) and event.run == self.spec.run
+        if self.over.is_set() and isinstance(event, JobSubmitted):
+            self._has_next_run = True
+        if self._has_next_run:
+            return  # The summary and the exit code are those of this node's own run.
+        if received.event_log != self.event_log:
+            if not opens_own_run:
+                return
+            self._begin_log(received.event_log)
+            self._screen.note(f"the broker has a new event log; run {self.spec.run} continues without its history")
+        before = self.status
         self.status = apply_event(self.status, event, time.monotonic(), received.time, received.seq)
         self.failures.observe(event)
-        self.timeline = report_reducer.apply_event(self.timeline, event, self.status, received.stored, received.source)
-        if self.status.finished is not None and self.status.run == self.spec.run:
-            self.over.set()
-        if isinstance(event, JobFinished) and event.run == self.spec.run and event.successor:
-            self.successor = event.successor
-        if not self.live:
-            return
-        if isinstance(event, CheckpointCommitted | CheckpointFailed):
-            self._on_checkpoint_ended(event)
+        self.timeline = report_reducer.apply_event(self.timeline, event, self.status, received.stored)
+        if self.status.run == self.spec.run:
+            self.memory = remember(self.memory, event)
+            if self.status.finished is not None:
+                self.over.set()
+        if self.live:
+            self._on_live_event(event, before)
+
+    def _on_live_event(self, event: Event, before: Status) -> None:
+        if isinstance(event, CheckpointCommitted):
+            self._on_committed(event)
         if isinstance(event, DrainRequested):
             self._on_drain(event)
         self._show_mode()
@@ -133,10 +163,7 @@ class Observer:
         if line is not None:
             self._screen.note(*line)
 
-    def _on_checkpoint_ended(self, checkpoint: CheckpointCommitted | CheckpointFailed) -> None:
-        if isinstance(checkpoint, CheckpointFailed):
-            self.save_failed.set()
-            return
+    def _on_committed(self, checkpoint: CheckpointCommitted) -> None:
         warning = grace_warning(checkpoint, self._grace)
         if warning is not None and not self._exceeds_grace:
             self._screen.note(warning, "yellow")
@@ -151,6 +178,8 @@ class Observer:
         """Return whether an event occurs in every healthy run or stop, and therefore does not need to be printed."""
         if isinstance(event, CheckpointCommitted):
             return not before.saving.failures
+        if isinstance(event, WorldChanged) and event.generation < self.spec.generation_base:
+            return True
         if isinstance(event, WorldChanged) and event.mode == "restart" and event.awaiting and self.is_leaving:
             return True
         if not isinstance(event, WorldChanged) or self._has_started:

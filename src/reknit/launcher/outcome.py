@@ -11,6 +11,7 @@ import functools
 import signal
 from collections import Counter
 from collections.abc import Callable
+from typing import Literal, NamedTuple
 
 from reknit.bus.bus import Bus
 from reknit.events import (
@@ -130,47 +131,48 @@ class Failures:
         return [failure for failure in self.all if failure is not self.root]
 
 
-def finish_event(
+class LocalOutcome(NamedTuple):
+    """What the last node reports if it has not seen the end of its run. This does not end the run."""
+
+    outcome: Literal["completed", "failed", "stopped"]
+    reason: str
+
+
+def local_outcome(
     status: Status,
     failures: Failures,
     *,
-    run: str,
     node: str,
     code: int,
     stop_reason: str = "",  # The signal name or preemption notice that stopped this launcher, if any.
     fatal: str = "",  # Description of a fatal error in the launcher, if any.
     agent_left: AgentLeft | None = None,  # The event with which the agent left.
-) -> JobFinished:
-    """Build the `job.finished` event from this node's view of the run, given the agent's exit code `code`."""
-    root = failures.root
-    fields = {"run": run, "step": status.committed}
+) -> LocalOutcome:
+    """Derive the outcome from this node's view of the run, given the agent's exit code `code`."""
     if stop_reason:
-        return JobFinished(outcome="stopped", reason=stop_reason, **fields)  # type: ignore[arg-type]
-    bad_result = None if status.stopping or fatal else failures.unsaved_result
+        return LocalOutcome("stopped", stop_reason)
     if failures.nan_parameter:
-        bad_result = lifecycle.describe_nan_weights(failures.nan_parameter)
-    if bad_result is not None:
-        return JobFinished(run=run, outcome="failed", reason=bad_result, step=status.committed)
+        return LocalOutcome("failed", lifecycle.describe_nan_weights(failures.nan_parameter))
+    if failure := fatal or (None if status.stopping else failures.unsaved_result):
+        return LocalOutcome("failed", failure)
     signaled = code > 128  # A stop signal made the agent exit without a grace period.
+    if code != 0 and not signaled:
+        root = failures.root
+        return LocalOutcome("failed", f"{root.worker}: {root.what}" if root else f"the agent exited with code {code}")
     # In restart mode, only the membership service knows if all ranks finished.
-    if not fatal and (signaled or (code == 0 and status.mode != "ring")):
-        detail = f": {agent_left.reason}" if agent_left is not None else ""
-        return JobFinished(run=run, outcome="stopped", reason=f"the last node has left{detail}")
-    if code == 0 and not fatal:
-        ends = [worker.exit for worker in status.workers.values() if worker.node == node]
-        clean = bool(ends) and all(end is not None and _succeeded_or_left(end) for end in ends)
-        joined = status.terms is not None
-        has_run_to_end = any(end is not None and not end.asked_to_leave for end in ends)
-        has_result = 0 < status.steps <= status.committed and failures.unsaved_result is None
-        if clean and (has_result if joined else has_run_to_end):
-            message = "all scripts exited" + (
-                "" if joined or status.leases.current_leases else "; no step was trained in the ring"
-            )
-            return JobFinished(outcome="completed", reason=message, **fields)  # type: ignore[arg-type]
-        detail = f": {agent_left.reason}" if agent_left is not None else ""
-        return JobFinished(outcome="stopped", reason=f"the last node has left{detail}", **fields)  # type: ignore[arg-type]
-    reason = fatal or (f"{root.worker}: {root.what}" if root else f"the agent exited with code {code}")
-    return JobFinished(outcome="failed", reason=reason, root_worker=root.worker if root else "", **fields)  # type: ignore[arg-type]
+    if code == 0 and status.mode == "ring" and _has_finished_work(status, failures, node):
+        return LocalOutcome("completed", "all scripts exited")
+    detail = f": {agent_left.reason}" if agent_left is not None else ""
+    return LocalOutcome("stopped", f"the last node has left{detail}")
+
+
+def _has_finished_work(status: Status, failures: Failures, node: str) -> bool:
+    ends = [worker.exit for worker in status.workers.values() if worker.node == node]
+    if not ends or not all(end is not None and _succeeded_or_left(end) for end in ends):
+        return False
+    if status.terms is None:
+        return any(end is not None and not end.asked_to_leave for end in ends)
+    return 0 < status.steps <= status.committed and failures.unsaved_result is None
 
 
 def _succeeded_or_left(end: WorkerExited) -> bool:
@@ -178,16 +180,8 @@ def _succeeded_or_left(end: WorkerExited) -> bool:
     return end.code == 0 or (end.asked_to_leave and end.code == 128 + signal.SIGTERM)
 
 
-def should_publish(end: JobFinished, fatal: str) -> bool:
-    """Return whether the last launcher ends the run by publishing `end`.
-
-    A run is only interrupted if its nodes leave, or if a fatal error of reknit's own processes stops the last node.
-    """
-    return end.outcome != "stopped" and not fatal
-
-
-def nodes_that_may_continue(status: Status, end: JobFinished, node: str) -> list[str]:
-    """Return the other nodes that may continue the run, so that the launcher of `node` must not publish `end`.
+def nodes_that_may_continue(status: Status, end: LocalOutcome, node: str) -> list[str]:
+    """Return the other nodes that may continue the run, so that `end` applies only to `node`.
 
     A node that misses a ping may only be busy or reconnecting, so it counts until the event log shows that it has left.
     """

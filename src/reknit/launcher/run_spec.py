@@ -89,6 +89,11 @@ def random_name(stem: str) -> str:
     return name_from(stem, suffix=secrets.token_hex(2))
 
 
+def new_run_id() -> str:
+    """Return a unique ID that sorts by the time of submission."""
+    return f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
+
+
 def take_secret(settings: Settings) -> str:
     """Return the user's shared secret, if any, and unset `REKNIT_SECRET` so that child processes do not inherit it."""
     os.environ.pop("REKNIT_SECRET", None)
@@ -138,7 +143,7 @@ def build_launch_spec(
         check_data_dir(node.data_dir)
     spec = JobSubmitted(
         **child_process_env.matching_fields(JobSubmitted, job_settings, checkpointing, without=_CONVERTED_SETTINGS),
-        run=f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}",
+        run=new_run_id(),
         script=script.target,
         args=script.args,
         min_nodes=job_settings.nnodes.least,

@@ -1,6 +1,6 @@
-"""Submits a new run of a job or joins the current run.
+"""Requests a new run of a job from the membership service, or joins the current run.
 
-If several nodes submit a run at the same time, a compare-and-set on the event log ensures that only one succeeds.
+If several nodes request a run at the same time, the service opens one of them, and the other nodes join it.
 """
 
 from __future__ import annotations
@@ -8,26 +8,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import time
 from collections.abc import Sequence
+from typing import Literal
 
 import msgspec
 
-from reknit.bus.bus import Bus
+from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.deadline import call_with_retries, call_within, in_thread, list_within
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.latest import candidates, run_of_listed
 from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
 from reknit.checkpoint.local_cache import list_checkpoints
-from reknit.checkpoint.run_record import is_marked, mark_directory, read_record
+from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import JobDirectory
-from reknit.events import JobFinished, JobScaled, JobSubmitted
+from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested
 from reknit.run import lifecycle, resume
 from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.run.resume import RunRecord
 from reknit.runtime import log
-from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StaleWorld, StoreUnreachable, UsageError
+from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, LogReplaced, StoreUnreachable, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.sampling.sample_order import schedule_of
 from reknit.status.worker_counts import format_worker_counts
@@ -36,10 +36,11 @@ from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .output import Screen
 from .preflight import lasting_fault, wait_for_checkpoint_dir
 from .run_spec import LaunchSpec, check_torch_connections
+from .term_lease import next_term
 
 _RETRY_INTERVAL = 0.2
 _LIVENESS_TIMEOUT = 3.0  # Seconds that an unfinished run's launchers have to reply before the run is replaced.
-REPUBLISH_TIMEOUT = 60.0  # Seconds within which a run's nodes must restore its events after the broker has lost them.
+_RECONSIDER_INTERVAL = 2.0  # Seconds after which a launcher that waits for a new run checks the old one again.
 _FRESH_START_HINT = "add --resume never to start at step 0"
 _NOT_SHARED = (
     "this node does not share the checkpoint directory {where} with the node that submitted the job, so reknit.State "
@@ -55,110 +56,159 @@ class Entry:
 
     spec: JobSubmitted
     node: str
+    event_log: str  # The incarnation of the event log that has opened the run.
     late: JobFinished | None = None
-    needs_record: bool = False  # Whether the launcher must call `record_start` before it starts its agent.
 
 
-async def enter(
-    bus: Bus,
-    order: LaunchSpec,
-    directory: JobDirectory,
-    claims: contextlib.ExitStack,
-    screen: Screen,
-    *,
-    hosts_broker: bool = False,
-) -> Entry:
-    """Submit a new run of the job, or join the run that is in progress.
+class Submission:
+    """One launcher's way into a run.
 
-    The file lock that reserves this node's name is added to the exit stack `claims`. `hosts_broker` tells whether this
-    launcher runs the broker, which may then be new to the run.
+    The file lock that reserves this node's name is added to the exit stack `claims`. `broker` is a `broker_key`.
     """
-    started, notified = time.monotonic(), False
-    joining = JoiningNode(order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous)
-    while True:
-        run_state = await _read_lifecycle(bus, order.job, screen)
-        attended = (
-            not run_state.open
-            or run_state.mode == "ring"
-            or await has_live_launcher(bus, order.job, order.node, run_state)
+
+    def __init__(
+        self,
+        bus: Bus,
+        order: LaunchSpec,
+        directory: JobDirectory,
+        claims: contextlib.ExitStack,
+        screen: Screen,
+        *,
+        broker: str,
+        hosts_broker: bool,
+    ) -> None:
+        self._bus = bus
+        self._order = order
+        self._directory = directory
+        self._claims = claims
+        self._screen = screen
+        self._broker = broker
+        self._joining = JoiningNode(
+            order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous, hosts_broker
         )
-        others = await responding_nodes(bus, order.job, run_state.nodes) if run_state.open else set()
-        decision = await _decide(order, run_state, joining, others | directory.claimed(), attended=attended)
+        self._run_state = lifecycle.RunState()
+        self._is_outdated = asyncio.Event()  # Set when a run is opened, or the event log is replaced.
+        self._preparation: asyncio.Task[tuple[JobSubmitted, str]] | None = None
+        self._notice = ""
+
+    async def enter(self) -> Entry:
+        """Wait until this node belongs to a run."""
+        self._bus.on_new_log.append(self._on_new_log)
+        subscription = await self._bus.follow(self._on_event, job=self._order.job, areas=["job", "node"])
+        started = time.monotonic()
+        has_notified = False
+        try:
+            while True:
+                self._claims.close()
+                await subscription.caught_up.wait()
+                self._is_outdated.clear()
+                entry = await self._try_to_enter()
+                if isinstance(entry, Entry):
+                    return entry
+                if entry == "name in use" and not has_notified and time.monotonic() - started > _NOTICE_DELAY:
+                    self._screen.note(f"waiting for the previous launcher of node {self._order.node} to exit")
+                    has_notified = True
+        finally:
+            self._bus.on_new_log.remove(self._on_new_log)
+            self._invalidate()
+            await subscription.stop()
+
+    def _on_event(self, received: Received) -> None:
+        self._run_state = lifecycle.read(self._run_state, received.event, received.seq)
+        if isinstance(received.event, JobSubmitted):
+            self._invalidate()
+
+    def _on_new_log(self) -> None:
+        self._run_state = lifecycle.RunState()
+        self._invalidate()
+
+    def _invalidate(self) -> None:
+        self._is_outdated.set()
+        if self._preparation is not None:
+            self._preparation.cancel()
+        self._preparation = None
+
+    async def _try_to_enter(self) -> Entry | Literal["name in use", "undecided"]:
+        order = self._order
+        run_state = self._run_state
+        event_log = self._bus.event_log_id
+        decision = await self._decide(run_state)
+        if self._is_outdated.is_set():
+            return "undecided"
         if isinstance(decision, ExitDecision):
             assert run_state.spec is not None
-            return Entry(run_state.spec, order.node, decision.end)
+            return Entry(run_state.spec, order.node, event_log, decision.end)
         node = order.node if isinstance(decision, StartDecision) else decision.node
-        if not claims.enter_context(directory.claim(node)):
+        if not self._claims.enter_context(self._directory.claim(node)):
             # Another local launcher holds this node name for a run that is starting or stopping.
-            claims.close()
-            if not notified and time.monotonic() - started > _NOTICE_DELAY:
-                screen.note(f"waiting for the previous launcher of node {node} to exit")
-                notified = True
             await asyncio.sleep(_RETRY_INTERVAL)
-            continue
-        if isinstance(decision, JoinDecision):
-            if order.secured:
-                check_torch_connections(order.here, decision.spec)
-            warning = await in_thread(check_shared_checkpoint_dir, decision.spec, order.job)
-            notice = await in_thread(resume_message, decision.spec, order.job) if decision.interrupted else ""
-            notice += await _workers(bus, order.job, decision.scale, run_state.scaled) if notice else ""
-            screen.note(notice or f"node {node} is joining job {order.job}", "yellow" if notice else "")
-            if warning:
-                screen.note(warning, "yellow")
-            # Until an agent has joined, the submitting launcher may not have written the record.
-            return Entry(decision.spec, node, needs_record=not warning and (hosts_broker or not run_state.parts))
-        if (
-            decision.gives_up
-            and attended
-            and await responding_nodes(bus, order.job, run_state.nodes, within=_LIVENESS_TIMEOUT)
-        ):
-            claims.close()  # A launcher was only slow to reply. Never replace an active run.
-            continue
+            return "name in use"
+        if isinstance(decision, StartDecision):
+            await self._request(run_state, decision)
+            return "undecided"
+        if decision.spec.run == order.spec.run:
+            self._screen.note(f"job {order.job}: {size(decision.spec)}")
+            if self._notice:
+                self._screen.note(self._notice, "yellow")
+        else:
+            await self._join(run_state, decision)
+        return Entry(decision.spec, node, event_log)
+
+    async def _decide(self, run_state: lifecycle.RunState) -> StartDecision | JoinDecision | ExitDecision:
+        bus = self._bus
+        order = self._order
+        if run_state.spec is not None and run_state.run == order.spec.run:
+            return JoinDecision(run_state.spec, order.node, interrupted=False)
+        can_be_resumed = run_state.mode == "ring" and bool(run_state.parts)
+        attended = (
+            not run_state.open or can_be_resumed or await has_live_launcher(bus, order.job, order.node, run_state)
+        )
+        alive = await responding_nodes(bus, order.job, run_state.nodes) if run_state.open else set()
+        decision = await _decide(order, run_state, self._joining, alive | self._directory.claimed(), attended=attended)
+        if isinstance(decision, StartDecision) and decision.gives_up and attended:
+            # The leases protect a run only if this node shares its checkpoint directory.
+            alive = await responding_nodes(bus, order.job, run_state.nodes, within=_LIVENESS_TIMEOUT)
+            if alive:
+                return await _decide(order, run_state, self._joining, alive, attended=True)
+        return decision
+
+    async def _join(self, run_state: lifecycle.RunState, decision: JoinDecision) -> None:
+        order = self._order
+        if order.secured:
+            check_torch_connections(order.here, decision.spec)
+        warning = await in_thread(check_shared_checkpoint_dir, decision.spec, order.job)
+        if decision.interrupted:
+            notice = await in_thread(resume_message, decision.spec, order.job)
+            self._screen.note(notice + await _workers(self._bus, order.job, decision.scale, run_state.scaled), "yellow")
+        else:
+            self._screen.note(f"node {decision.node} is joining job {order.job}")
+        if warning:
+            self._screen.note(warning, "yellow")
+
+    async def _request(self, run_state: lifecycle.RunState, decision: StartDecision) -> None:
+        """Request a new run, and wait briefly for it. Storage that hangs must not keep this node from joining one."""
+        if self._preparation is None:
+            self._preparation = asyncio.create_task(self._prepare(run_state, decision))
+        preparation = self._preparation
+        await asyncio.wait({preparation}, timeout=_RECONSIDER_INTERVAL)
+        if self._is_outdated.is_set() or not preparation.done():
+            return
+        spec, self._notice = preparation.result()
+        with contextlib.suppress(LogReplaced, TimeoutError):
+            await self._bus.publish(self._order.job, RunRequested(spec=spec, after=decision.expect_last))
+            await asyncio.wait_for(self._is_outdated.wait(), _RECONSIDER_INTERVAL)
+
+    async def _prepare(self, run_state: lifecycle.RunState, decision: StartDecision) -> tuple[JobSubmitted, str]:
+        order = self._order
+        await in_thread(wait_for_checkpoint_dir, order.spec.checkpoint_dir, order.job)
+        term = await next_term(order, self._broker, lambda text, _is_warning: self._screen.note(text))
         spec, notice = await in_thread(_submission, order, run_state, decision)
-        await in_thread(call_with_retries, functools.partial(mark_directory, spec, order.job), spec.checkpoint_dir)
-        try:
-            if decision.gives_up:
-                over = JobFinished(run=decision.gives_up, outcome="stopped", reason="replaced by a new run")
-                await bus.publish(order.job, over, id=f"finished/{decision.gives_up}")
-            await bus.publish(order.job, spec, id=spec.run, expect_last=decision.expect_last)
-        except StaleWorld:
-            claims.close()  # Another node submitted first, so join its run.
-            continue
-        screen.note(f"job {order.job}: {size(spec)}")
-        if notice:
-            screen.note(notice, "yellow")
-        return Entry(spec, node, needs_record=True)
-
-
-async def adopt(bus: Bus, order: LaunchSpec, node: str, run: str, screen: Screen) -> Entry:
-    """Join the active run to which this node's own run has given way. The node keeps its name.
-
-    Raises:
-        ControlPlaneUnreachable: If the nodes of that run do not republish it.
-    """
-    deadline = time.monotonic() + REPUBLISH_TIMEOUT
-    while (run_state := lifecycle.run_state_of(await bus.backlog(job=order.job, areas=["job", "node"]))).run != run:
-        if time.monotonic() > deadline:
-            raise ControlPlaneUnreachable(
-                f"the nodes of run {run} did not restore its events", hint="run the command again"
-            )
-        await asyncio.sleep(_RETRY_INTERVAL)
-    assert run_state.spec is not None
-    if run_state.end is not None:
-        return Entry(run_state.spec, node, run_state.end)
-    joining = JoiningNode(order.spec, node, True, order.identity, order.rendezvous)
-    lifecycle.check_adoption(order.job, run_state, joining)
-    others = await responding_nodes(bus, order.job, [other for other in run_state.nodes if other != node])
-    lifecycle.decide_join(order.job, run_state, joining, others)  # The checks for any joining node also apply.
-    screen.note(f"node {node} is joining run {run}, which has continued on other nodes", "yellow")
-    if warning := await in_thread(check_shared_checkpoint_dir, run_state.spec, order.job):
-        screen.note(warning, "yellow")
-    return Entry(run_state.spec, node, needs_record=not warning)
-
-
-async def latest_run(bus: Bus, job: str) -> str:
-    """Return the ID of the job's latest run according to the event log, or an empty string if there is none."""
-    return lifecycle.run_state_of(await bus.backlog(job=job, areas=["job"])).run
+        if term is not None:
+            with contextlib.suppress(OSError):  # `TermLease` tries again, and reports the cause.
+                await in_thread(
+                    call_with_retries, lambda: RunRecords.of(spec, order.job).mark(spec.run), spec.checkpoint_dir
+                )
+        return msgspec.structs.replace(spec, term=term), notice
 
 
 async def _decide(
@@ -170,7 +220,8 @@ async def _decide(
     """
     same_directory = run_state.spec is not None and run_state.spec.checkpoint_dir == order.spec.checkpoint_dir
     interrupted = run_state.open and bool(run_state.parts) and not alive
-    if interrupted and same_directory and resume.is_outdated(run_state, await in_thread(_record, order)):
+    record = await in_thread(_record, order) if interrupted and same_directory else None
+    if record is not None and (record.completed or resume.is_outdated(run_state, record)):
         return StartDecision(order.spec, run_state.seq, gives_up=run_state.run)
     return lifecycle.decide_join(order.job, run_state, joining, alive, attended=attended)
 
@@ -199,29 +250,13 @@ async def _workers(bus: Bus, job: str, here: int, scaled: int) -> str:
     return f"; using {format_worker_counts(scaled)}, as set by `reknit scale`" if scaled else ""
 
 
-async def _read_lifecycle(bus: Bus, job: str, screen: Screen) -> lifecycle.RunState:
-    """Read the state of the job's latest run from the event log.
-
-    If the broker has lost the events of an active run, wait until the run's nodes have published them again.
-    """
-    notified = False
-    while True:
-        run_state = lifecycle.run_state_of(await bus.backlog(job=job, areas=["job", "node"]))
-        if run_state.phase != "new" or not await _has_active_run(bus, job):
-            return run_state
-        if not notified:
-            screen.note("the broker lost the event log of an active run; waiting for the run's nodes to republish it")
-            notified = True
-        await asyncio.sleep(_RETRY_INTERVAL)
-
-
-async def _has_active_run(bus: Bus, job: str, run: str = "") -> bool:
-    """Return True if a launcher reports that `run` (by default, any run) is active, regardless of the event log."""
+async def _has_active_run(bus: Bus, job: str, run: str) -> bool:
+    """Return True if a launcher reports that `run` is active, regardless of the event log."""
     try:
         reply = await bus.ask(run_service(job), ACTIVE_RUN)
     except ControlPlaneUnreachable:
         return True  # A launcher is subscribed, but did not reply in time.
-    return reply == run.encode() if run else bool(reply)
+    return reply == run.encode()
 
 
 def resume_message(spec: JobSubmitted, job: str) -> str:
@@ -248,7 +283,8 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
     try:
         fault, _ = lasting_fault(where, job)
         if not fault:
-            return "" if call_within(lambda: is_marked(spec, job), where) else _NOT_SHARED.format(where=where)
+            is_shared = spec.term is None or call_within(lambda: RunRecords.of(spec, job).is_marked(spec.run), where)
+            return "" if is_shared else _NOT_SHARED.format(where=where)
     except (StoreUnreachable, OSError) as error:
         _log.warning("the checkpoint directory is unavailable; joining without checking it", error=str(error))
         return ""
@@ -260,7 +296,6 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
 
 def _submission(order: LaunchSpec, run_state: lifecycle.RunState, decision: StartDecision) -> tuple[JobSubmitted, str]:
     """Return the `JobSubmitted` event for a new run, and a message about the checkpoint that it resumes from."""
-    wait_for_checkpoint_dir(order.spec.checkpoint_dir, order.job)
     previous = resume.previous_run(run_state, _record(order))
     automatic = order.named and (decision.obeyed or not decision.spec.fresh)
     spec, notice = choose_starting_point(decision.spec, order.job, previous, automatic=automatic)
@@ -273,7 +308,7 @@ def _record(order: LaunchSpec) -> RunRecord | None:
     A damaged file raises an error only if it is needed to decide whether to resume.
     """
     try:
-        return call_with_retries(lambda: read_record(order.spec, order.job), order.spec.checkpoint_dir)
+        return call_with_retries(lambda: RunRecords.of(order.spec, order.job).latest(), order.spec.checkpoint_dir)
     except CheckpointError:
         if order.named and not (order.spec.fresh or order.spec.resume):
             raise

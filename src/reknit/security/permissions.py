@@ -44,7 +44,7 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
     """Return the subjects that a role may publish to and subscribe to. Services have access to all jobs."""
     if role == "system":
         return [_INBOX, "$SYS.REQ.SERVER.PING"], [_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"]
-    subscribe = [_INBOX, f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"]
+    subscribe = [_INBOX, "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"]
     publish = [_INBOX, f"{_API}.STREAM.INFO.*", f"{_API}.CONSUMER.DELETE.*.*"]  # Names are random.
     publish += [f"{_API}.STREAM.NAMES"]
     publish += ["$JS.FC.>"]  # Flow control for push consumers.

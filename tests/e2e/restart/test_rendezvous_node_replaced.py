@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -170,10 +172,16 @@ def test_replacement_joins_the_run_of_the_survivor(
     steps = job.steps()
     assert min(steps[2 * (LOST_AT + 1) :]) > LOST_AT - 2 * SNAPSHOT_EVERY
     assert all("goodput: unknown" in node.shown for node in nodes), "\n\n".join(node.shown for node in nodes)
+    assert not re.search(r"\b(ERROR|WARNING)\b|\[(error|warning)", survivor.shown), survivor.shown
+    env = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-replacement"}
+    status = sandbox.start("status", "--json", env=env, wrap=hosts[0].wrap)
+    assert status.wait() == 0, status.shown
+    found = json.loads("\n".join(status.out))
+    assert (found["outcome"], found["has_lost_events"]) == ("completed", True)
 
 
 @pytest.mark.slow
-def test_replacement_with_another_script_does_not_adopt_the_run(sandbox: Sandbox, hosts: list[Host]) -> None:
+def test_replacement_with_another_script_does_not_join_the_run(sandbox: Sandbox, hosts: list[Host]) -> None:
     job = Job(sandbox, hosts, "restart", "static", shared=False)
     first, survivor = job.start(0, "first"), job.start(1, "survivor")
     job.wait_at_gate(first, survivor)
@@ -258,7 +266,7 @@ def test_resubmission_completes_while_an_old_node_is_still_terminating(
 
 
 @pytest.mark.slow
-def test_job_continues_if_the_only_surviving_agent_has_forgotten_the_run(
+def test_job_continues_if_the_only_surviving_agent_was_restarted(
     sandbox: Sandbox, hosts: list[Host], reference: str
 ) -> None:
     job = Job(sandbox, hosts, "restart", "c10d")
@@ -271,9 +279,7 @@ def test_job_continues_if_the_only_surviving_agent_has_forgotten_the_run(
     survivor.until("restarting it")
     sandbox.open("gate")
     replacement = job.start(0, "replacement", extra=flags)
-    assert survivor.wait() != 0, survivor.shown
-
-    nodes = replacement, job.start(1, "second replacement", extra=flags)
+    nodes = replacement, survivor
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
     assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
     assert job.steps().count(0) == 2

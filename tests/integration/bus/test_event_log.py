@@ -16,7 +16,7 @@ from reknit.bus.event_log import MSG_ID, EventLog
 from reknit.bus.jetstream import StoredMessage, live
 from reknit.config.child_process_env import Endpoint
 from reknit.events import EvaluationFinished
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld
+from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld
 from support.buses import Broker, joined, numbered, until
 from support.proxy import Proxy
 
@@ -128,24 +128,28 @@ async def test_append_does_not_modify_headers(endpoint: Endpoint) -> None:
 async def test_append_recreates_deleted_stream(endpoint: Endpoint) -> None:
     """After the stream is deleted, the broker reports no responders and the client creates the stream again."""
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
-        await direct._call("STREAM.DELETE.REKNIT")
+        await direct._call(f"STREAM.DELETE.{direct.name}")
+        with pytest.raises(LogReplaced):
+            await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon())
         assert await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon()) == 1
 
 
 async def test_concurrent_stream_creation_yields_one_stream(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, other):
-        await direct._call("STREAM.DELETE.REKNIT")
-        states = await asyncio.gather(*((direct, other)[n % 2].ensure(soon()) for n in range(20)))
-        assert len({state.created for state in states}) == 1
+        await direct._call(f"STREAM.DELETE.{direct.name}")
+        await asyncio.gather(*((direct, other)[n % 2].ensure(soon()) for n in range(20)))
+        assert direct.name == other.name
 
 
 async def test_stream_from_older_version_gets_new_subjects(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
         await bus.publish("job", numbered(1))
-        found = json.loads((await bus._connection.request("$JS.API.STREAM.INFO.REKNIT")).data)["config"]
+        found = json.loads((await bus._connection.request(f"$JS.API.STREAM.INFO.{bus.event_log_id}")).data)["config"]
         older = [s for s in found["subjects"] if ".evaluation." not in s]
         assert len(older) == len(found["subjects"]) - 1
-        await bus._connection.request("$JS.API.STREAM.UPDATE.REKNIT", json.dumps({**found, "subjects": older}).encode())
+        await bus._connection.request(
+            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}", json.dumps({**found, "subjects": older}).encode()
+        )
     async with joined(endpoint) as bus:
         event = EvaluationFinished(run="r", evaluation="e", step=1, worker="w")
         await bus.publish("job", event)
@@ -167,14 +171,18 @@ async def test_incompatible_existing_stream_is_rejected(broker: Broker) -> None:
 async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
     """While the store is full, `publish` fails at its deadline and `post` waits until space is available."""
     async with joined(broker.endpoint) as bus:
-        config = {"name": "REKNIT", "max_bytes": 100, "discard": "new"}
-        found = json.loads((await bus._connection.request("$JS.API.STREAM.INFO.REKNIT")).data)["config"]
-        await bus._connection.request("$JS.API.STREAM.UPDATE.REKNIT", json.dumps({**found, **config}).encode())
+        config = {"max_bytes": 100, "discard": "new"}
+        found = json.loads((await bus._connection.request(f"$JS.API.STREAM.INFO.{bus.event_log_id}")).data)["config"]
+        await bus._connection.request(
+            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}", json.dumps({**found, **config}).encode()
+        )
         with pytest.raises(ControlPlaneUnreachable, match="maximum bytes exceeded"):
             await bus.publish("j", numbered(1), deadline=0.3)
         # The outbox drains automatically once space is available.
         bus.post("j", numbered(2))
-        await bus._connection.request("$JS.API.STREAM.UPDATE.REKNIT", json.dumps({**found, "max_bytes": -1}).encode())
+        await bus._connection.request(
+            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}", json.dumps({**found, "max_bytes": -1}).encode()
+        )
         assert await bus.flush(20.0)
 
 
@@ -213,7 +221,7 @@ async def test_replay_deletes_its_consumer(endpoint: Endpoint) -> None:
         # The broker handles API requests concurrently, so this request can overtake the last deletion. The timeout is
         # far below the 30 seconds after which the broker removes an idle consumer itself.
         async with asyncio.timeout(5.0):
-            while (await direct._call("STREAM.INFO.REKNIT"))["state"]["consumer_count"]:  # noqa: ASYNC110
+            while (await direct._call(f"STREAM.INFO.{direct.name}"))["state"]["consumer_count"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
 

@@ -29,9 +29,9 @@ async def test_former_leader_is_not_read(tmp_path: Path, monkeypatch: pytest.Mon
             async def change_leader_then_call(connection: Connection, *args: Any, **options: Any) -> dict[str, Any]:
                 async with lock:
                     while await cluster.leader() == former:
-                        await jetstream.call(connection, "STREAM.LEADER.STEPDOWN.REKNIT", timeout=TIMEOUT)
+                        await jetstream.call(connection, f"STREAM.LEADER.STEPDOWN.{bus.event_log_id}", timeout=TIMEOUT)
                 return await jetstream.call(connection, *args, **options)
 
             monkeypatch.setattr(replay, "call", change_leader_then_call)
             with pytest.raises(RequestError):
-                await replay.replay(bus._connection, "REKNIT", ["reknit.job.>"], 1, lambda _: None)
+                await replay.replay(bus._connection, bus.event_log_id, ["reknit.job.>"], 1, lambda _: None)

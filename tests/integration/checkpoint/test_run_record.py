@@ -1,148 +1,136 @@
-"""Tests for the records from which a launcher learns the job's latest run."""
+"""Tests for the terms that decide which run may commit a job's checkpoints."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import fsspec
 import msgspec
 import pytest
 
+from reknit.checkpoint import run_record
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk_file
+from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk_file, list_manifests
 from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.run_record import is_fenced, read_record, record_completion, record_start
-from reknit.events import JobSubmitted
-from reknit.run.resume import RunRecord, run_to_resume
+from reknit.checkpoint.run_record import RunRecords, Superseded
+from reknit.events import Continuation, JobSubmitted
+from reknit.run.resume import run_to_resume
+from reknit.run.terms import Lease
 from reknit.runtime.errors import CheckpointError, UsageError
 
 
 class Job:
-    """A job's checkpoint directory, and the latest run in its event log."""
+    """A job's checkpoint directory."""
 
     def __init__(self, checkpoint_dir: str) -> None:
-        self.checkpoint_dir = checkpoint_dir
-        self.run = ""
+        self.root = storage_path(checkpoint_dir)
+        self.records = RunRecords(self.root, "job")
 
-    def spec(self, run: str) -> JobSubmitted:
-        return JobSubmitted(run=run, script="train.py", checkpoint_dir=self.checkpoint_dir)
+    def claim(self, term: int, event_log: str, run: str = "run") -> bool:
+        continuation = Continuation(generation_base=1) if self.records.is_marked(run) else None
+        self.records.mark(run)
+        return self.records.claim(JobSubmitted(run=run, script="t.py", term=term, continuation=continuation), event_log)
 
-    async def latest_run(self) -> str:
-        return self.run
-
-    async def submit(self, run: str, event_log: str = "", *, resumes: str = "") -> None:
-        self.run = run
-        await record_start(
-            msgspec.structs.replace(self.spec(run), first_run=resumes), "job", self.latest_run, event_log
+    def commit(self, step: int, event_log: str, meanwhile: Callable[[], object] = bool) -> None:
+        index, chunk = (StoredFile(number=n, file=chunk_file(n, "w"), bytes=0, hash="") for n in (INDEX_NUMBER, 0))
+        draft = Manifest(
+            checkpoint=f"run-{step}", number=0, job="job", run="run", step=step, index=index, chunks=(chunk,)
         )
+        if isinstance(directory := self.root / "job" / draft.directory, Path):
+            directory.mkdir(parents=True)
+        for stored in draft.files:
+            (directory / stored.file).write_bytes(b"")
+        commit(self.root, draft, event_log, lambda _file: meanwhile())
 
-    def is_fenced(self, run: str, event_log: str) -> bool:
-        return is_fenced(storage_path(self.checkpoint_dir), "job", run, event_log)
-
-    def record(self) -> RunRecord | None:
-        return read_record(self.spec(""), "job")
+    def steps(self) -> list[int]:
+        return [one.manifest.step for one in candidates(list_manifests(self.root, "job"), run="run")]
 
 
 @pytest.fixture(params=["disk", "object store"])
-def job(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Job]:
+def job(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
+    monkeypatch.setattr(run_record, "_CLAIM_PAUSES", ())
     if request.param == "disk":
-        (tmp_path / "job").mkdir()
         yield Job(str(tmp_path))
     else:
         yield Job("memory://run-record-tests")
         fsspec.filesystem("memory").rm("/run-record-tests", recursive=True)
 
 
-async def test_replaced_run_is_not_recorded(job: Job) -> None:
-    await job.submit("new")
-    await record_start(job.spec("old"), "job", job.latest_run)
-    assert job.record() == RunRecord.of(job.spec("new"))
+def test_only_one_of_two_submissions_gets_a_term(job: Job) -> None:
+    assert [job.claim(1, "a", "first"), job.claim(1, "b", "second"), job.claim(1, "a", "first")] == [True, False, True]
 
 
-@pytest.mark.parametrize(("delayed", "other"), [("old", "new"), ("new", "old")])
-async def test_later_run_has_the_latest_record_when_a_write_is_delayed(job: Job, delayed: str, other: str) -> None:
-    """Another run takes the chosen number after the launcher has read the event log, and before its write arrives."""
-
-    async def latest_run() -> str:
-        if job.run:
-            return "new"
-        await job.submit(other)
-        return delayed
-
-    await record_start(job.spec(delayed), "job", latest_run)
-    assert job.record() == RunRecord.of(job.spec("new"))
+def test_commit_that_is_overtaken_by_a_claim_fails_and_is_ignored(job: Job) -> None:
+    job.claim(1, "old")
+    job.commit(10, "old")
+    with pytest.raises(Superseded):
+        job.commit(30, "old", meanwhile=lambda: job.claim(2, "new"))
+    assert len(list_manifests(job.root, "job")) == 2
+    assert job.steps() == [10]
+    job.commit(20, "new")
+    job.claim(3, "third")
+    assert job.steps() == [20, 10]
 
 
-async def test_run_stays_completed_when_another_launcher_records_its_start(job: Job) -> None:
-    await job.submit("run")
-    record_completion(job.spec("run"), "job")
-    await job.submit("run")
-    assert job.record() == RunRecord(run="run", script="train.py", completed=True)
+def test_old_term_neither_commits_nor_completes_nor_returns(job: Job) -> None:
+    job.claim(1, "old")
+    job.claim(2, "new")
+    with pytest.raises(Superseded):
+        job.commit(1, "old")
+    job.records.record_completion("run", "old")
+    assert not job.claim(1, "old")
+    assert not list_manifests(job.root, "job")
+    assert not job.records.latest().completed
 
 
-async def test_event_log_is_fenced_once_its_run_has_moved_to_another_one(job: Job) -> None:
-    await job.submit("run", "old")
-    assert not job.is_fenced("run", "old")
-    await job.submit("run", "new")
-    assert [job.is_fenced("run", event_log) for event_log in ("old", "new", "recreated")] == [True, False, False]
+def test_run_commits_only_after_its_claim_unless_it_has_no_term_in_the_directory(job: Job) -> None:
+    job.commit(1, "log")
+    job.records.mark("run")
+    with pytest.raises(Superseded, match="not been able to record"):
+        job.commit(2, "log")
 
 
-async def test_unrelated_run_does_not_lift_the_fence(job: Job) -> None:
-    for run, event_log in (("run", "old"), ("run", "new"), ("unrelated", "third")):
-        await job.submit(run, event_log)
-    assert [job.is_fenced("run", event_log) for event_log in ("old", "new")] == [True, False]
+def test_continuation_does_not_overtake_another_submission(job: Job) -> None:
+    job.claim(1, "first")
+    job.claim(2, "elsewhere", "other")
+    assert not job.claim(3, "third")
 
 
-async def test_read_error_does_not_lift_the_fence(tmp_path: Path) -> None:
+def test_completed_run_stays_completed(job: Job) -> None:
+    job.claim(1, "log")
+    job.records.record_completion("run", "log")
+    assert job.claim(1, "log")
+    assert not job.claim(2, "new")
+    assert job.records.latest().completed
+
+
+def test_leases_end_with_their_release_or_their_term(job: Job) -> None:
+    lease = Lease(node="a", renewals=1, state="running", broker="b")
+    for holder in ("graceful", "crashed"):
+        job.records.renew(1, holder, lease)
+    job.records.release(1, "graceful")
+    assert list(job.records.leases(1).values()) == [lease]
+    job.claim(2, "log")
+    assert not job.records.leases(1)
+
+
+def test_read_error_does_not_lift_the_fence(tmp_path: Path) -> None:
     job = Job(str(tmp_path))
-    await job.submit("run", "old")
+    job.claim(1, "old")
     (tmp_path / "job/run-records/00000002.json").mkdir()
     with pytest.raises(CheckpointError, match="Is a directory"):
-        job.is_fenced("run", "old")
-    with pytest.raises(CheckpointError, match="Is a directory"):
-        await job.submit("run", "old")
-    assert not (tmp_path / "job/run-records/00000003.json").exists()
+        job.commit(1, "old")
+    assert job.claim(3, "new", "resubmission")
 
 
-async def test_fenced_side_does_not_complete_the_run(job: Job) -> None:
-    await job.submit("run", "old")
-    await job.submit("run", "new")
-    record_completion(job.spec("run"), "job", "old")
-    assert job.record() == RunRecord(run="run", script="train.py", event_log="new")
-
-
-async def test_fenced_event_log_cannot_take_the_run_back(job: Job) -> None:
-    for event_log in ("old", "new", "old"):
-        await job.submit("run", event_log)
-    assert [job.is_fenced("run", event_log) for event_log in ("old", "new")] == [True, False]
-
-
-@pytest.mark.parametrize("resumes", ["first", ""])
-async def test_run_is_fenced_only_by_a_checkpoint_of_a_run_that_resumes_it(job: Job, resumes: str) -> None:
-    await job.submit("first", "old")
-    await job.submit("second", "new", resumes=resumes)
-    assert not job.is_fenced("first", "old")
-    root = storage_path(job.checkpoint_dir)
-    index, chunk = (StoredFile(number=n, file=chunk_file(n, "w"), bytes=0, hash="") for n in (INDEX_NUMBER, 0))
-    draft = Manifest(checkpoint="second-1", number=0, job="job", run="second", step=1, index=index, chunks=(chunk,))
-    if isinstance(directory := root / "job" / draft.directory, Path):
-        directory.mkdir()
-    for stored in draft.files:
-        (directory / stored.file).write_bytes(b"")
-    commit(root, draft)
-    assert job.is_fenced("first", "old") == bool(resumes)
-
-
-async def test_record_hides_the_arguments_but_recognizes_them(job: Job) -> None:
-    spec = msgspec.structs.replace(job.spec("run"), args=("--password", "hunter2", "\udcff"))
-    await record_start(spec, "job", lambda: asyncio.sleep(0, "run"))
-    stored = storage_path(job.checkpoint_dir) / "job" / "run-records" / "00000001.json"
-    assert b"hunter2" not in stored.read_bytes()
-
-    for record in (job.record(), RunRecord.of(spec)):  # The event log provides the second form.
-        assert run_to_resume("job", spec, record, {"run"}) == "run"
-        for args in ((), ("--password", "other", "\udcff"), ("--passwordhunter2", "\udcff")):
-            with pytest.raises(UsageError, match="script argument"):
-                run_to_resume("job", msgspec.structs.replace(spec, args=args), record, {"run"})
+def test_record_hides_the_arguments_but_recognizes_them(job: Job) -> None:
+    spec = JobSubmitted(run="run", script="train.py", term=1, args=("--password", "hunter2", "\udcff"))
+    job.records.claim(spec, "log")
+    assert b"hunter2" not in (job.root / "job" / "run-records" / "00000001.json").read_bytes()
+    record = job.records.latest()
+    assert run_to_resume("job", spec, record, {"run"}) == "run"
+    for args in ((), ("--password", "other", "\udcff"), ("--passwordhunter2", "\udcff")):
+        with pytest.raises(UsageError, match="script argument"):
+            run_to_resume("job", msgspec.structs.replace(spec, args=args), record, {"run"})

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 import pytest
-
 from reknit.bus.lost_log import next_sequence_start
+
 from reknit.checkpoint.manifest import last_checkpoint_id, run_of
 from reknit.events import (
     CheckpointCommitted,

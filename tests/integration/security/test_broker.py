@@ -31,6 +31,9 @@ from support.proxy import Proxy
 KINDS = Event.__subclasses__()
 USERS = [("any", "worker"), ("node", "worker"), ("any", "agent"), ("node", "agent"), ("reader", "reader")]
 DECISIONS = {
+    "job.submitted",
+    "job.finished",
+    "world.changed",
     "shards.planned",
     "world.targets",
     "lease.granted",
@@ -58,7 +61,7 @@ async def test_role_permissions(broker: Broker, keys: Keys, key: str, role: str)
         # With `reknit.State`, rank 0 commits the checkpoints and its agent publishes them.
         assert allowed & DECISIONS == ({"checkpoint.committed"} if role == "agent" else set())
         assert bool(allowed) == (role != "reader") == await may_publish(client, f"reknit.{JOB}.heartbeat.me")
-        for kind in ("world.changed", "job.stop", "job.finished", "worker.exited", "node.left"):
+        for kind in ("job.requested", "job.stop", "job.end", "worker.exited", "node.left"):
             assert (kind in allowed) == (role == "agent"), kind
         assert ("shards.committed" in allowed) == (role == "worker")
         for subject in (
@@ -100,7 +103,7 @@ def test_permissions_cover_all_events_that_workers_and_agents_create() -> None:
         text = file.read_text()
         for node in ast.walk(ast.parse(text if "reknit.events" in text else "")):
             kind = getattr(events, getattr(node.func, "id", ""), None) if isinstance(node, ast.Call) else None
-            if kind in KINDS and kind is not events.WorldChanged:  # Workers construct WorldChanged only for local use.
+            if kind in KINDS and kind not in (events.WorldChanged, events.JobSubmitted):  # These are only local values.
                 assert subject_of(JOB, kind) in permissions(role, JOB)[0], file
 
 
@@ -118,11 +121,11 @@ async def test_client_cannot_escalate_beyond_its_credentials(broker, keys, monke
 
 async def test_consumer_cannot_read_other_jobs_or_republish_events(broker: Broker, keys: Keys) -> None:
     own = f"reknit.{JOB}.>"
-    async with joined(broker.endpoint), connected(user(broker, keys["reader"], "reader")) as client:
+    async with joined(broker.endpoint) as bus, connected(user(broker, keys["reader"], "reader")) as client:
 
         async def create(**config: object) -> None:
-            body = {"stream_name": "REKNIT", "config": {"name": "c", "ack_policy": "none", **config}}
-            await call(client, f"CONSUMER.CREATE.REKNIT.c.{own}", body, timeout=30)
+            body = {"stream_name": bus.event_log_id, "config": {"name": "c", "ack_policy": "none", **config}}
+            await call(client, f"CONSUMER.CREATE.{bus.event_log_id}.c.{own}", body, timeout=30)
 
         for config in (
             {},
@@ -149,7 +152,7 @@ async def test_client_cannot_publish_through_reply_subjects_or_headers(broker: B
         await bus.follow(received.append)
         await bus.subscribe_heartbeats(lambda _, heartbeat: heartbeat_senders.append(heartbeat.worker))
         await bus.publish(OTHER, numbered(1))
-        await client.publish("reknit-svc.monitor.ping", b"purge", reply="$JS.API.STREAM.PURGE.REKNIT")
+        await client.publish("reknit-svc.monitor.ping", b"purge", reply=f"$JS.API.STREAM.DELETE.{bus.event_log_id}")
         await client.request("reknit-svc.monitor.ping", b"plain", timeout=30)
         assert payloads == [b"plain"]
 
@@ -164,11 +167,16 @@ async def test_client_cannot_publish_through_reply_subjects_or_headers(broker: B
         await until(lambda: bus.unreadable[theirs])
         assert (await bus.last(OTHER, JobScaled)).event == numbered(1)
 
-        headers = {"Nats-Subject": theirs, "Nats-Sequence": "99", "Nats-Last-Sequence": "0", "Reknit-Copy-Of": "x"}
+        headers = {"Nats-Subject": theirs, "Nats-Sequence": "99", "Nats-Last-Sequence": "0"}
         await client.request(own, msgpack_codec.encode(numbered(666)), headers=headers, timeout=30)
         await client.subscribe(live, payloads.append)
         config = {"name": "c", "ack_policy": "none", "filter_subject": own, "deliver_subject": live}
-        await call(client, f"CONSUMER.CREATE.REKNIT.c.{own}", {"stream_name": "REKNIT", "config": config}, timeout=30)
+        await call(
+            client,
+            f"CONSUMER.CREATE.{bus.event_log_id}.c.{own}",
+            {"stream_name": bus.event_log_id, "config": config},
+            timeout=30,
+        )
         await until(lambda: len(payloads) == 2)
         last = await bus.publish(OTHER, numbered(2))
         await until(lambda: len(received) > 1)

@@ -1,47 +1,61 @@
-"""Tests that the events that agents republish after the loss of the event log let the run continue."""
+"""Tests that a ring continues in a new event log."""
 
 from __future__ import annotations
 
-import pytest
+from collections.abc import Collection
 
-from reknit.events import AgentJoined, DrainRequested
+import msgspec
+
+from reknit.events import AgentJoined, JobScaled, JobSubmitted, RunRemembered, WorkerRegistered
+from reknit.run.memory import remember
+from reknit.services.membership.runs import GENERATIONS_PER_LOG
 from reknit.services.membership.state import MembershipState
-from reknit.worker.agent.decision.broker_outage import EventCache, cache_event, missing_events
 from support.membership.fake_cluster import JOB, FakeCluster, FakeService
 
 
-def lose_log(cluster: FakeCluster, *, restart_service: bool) -> None:
-    """Restart the broker with an empty log and republish the agents' events, optionally to a new service."""
-    known = EventCache(cluster.run_id)
-    for _, event, _ in cluster.log:
-        known = cache_event(known, event)
-    joined = {e.node: (seq, e) for seq, e, _ in cluster.log if isinstance(e, AgentJoined)}
-    # Fill the log with placeholders, because sequence numbers continue after a loss.
-    cluster.log[:] = [(seq, DrainRequested(target="nobody"), "") for seq, _, _ in cluster.log]
+def lose_log(cluster: FakeCluster, survivors: Collection[str]) -> None:
+    """Start an empty log, with which the launchers, agents and workers of some nodes register."""
+    events = [event for _, event, _ in cluster.log]
+    memory = RunRemembered(spec=next(event for event in events if isinstance(event, JobSubmitted)))
+    for event in events:
+        memory = remember(memory, event)
+    cluster.log.clear()
     cluster.ids.clear()
-    if restart_service:
-        cluster.services = [FakeService(MembershipState(JOB, "m0"))]
-    for event in missing_events(known, []):
-        cluster.publish(event)
-    for seq, event in joined.values():
-        values = {name: getattr(event, name) for name in event.__struct_fields__}
-        cluster.publish(AgentJoined(**{**values, "again": seq}))
+    cluster.services = [FakeService(MembershipState(JOB, "m0"))]
+    cluster.publish(memory)
+    cluster.run(0.5)
+    for event in events:
+        if isinstance(event, AgentJoined) and event.node in survivors:
+            cluster.publish(msgspec.structs.replace(event, again=True))
+        if isinstance(event, WorkerRegistered) and event.node in survivors:
+            cluster.publish(event)
 
 
-@pytest.mark.parametrize("restart_service", [False, True], ids=["service kept running", "service restarted"])
-def test_membership_changes_continue_after_log_loss(restart_service: bool) -> None:
+def test_member_that_was_lost_with_the_log_is_removed_and_requests_stay_in_effect() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=3)
+    cluster.start_run("a-0", "b-0", "c-0")
+    cluster.publish(JobScaled(workers=3))
+    cluster.run(3.0)
+    cluster.dies("a-0", None)
+    lose_log(cluster, "bc")
+    cluster.run(10.0)
+    assert sorted(cluster.members) == ["b-0", "c-0"]
+    assert cluster.services[0].state.log_state.scaled == 3
+
+
+def test_membership_changes_continue_after_log_loss() -> None:
     cluster = FakeCluster(min_nodes=1, max_nodes=3)
     cluster.start_run("a-0", "b-0", "c-0")
     cluster.run(3.0)
     cluster.committed(5)
     before = cluster.world
-    lose_log(cluster, restart_service=restart_service)
+    lose_log(cluster, "abc")
     cluster.run(5.0)
     assert cluster.world.generation == before.generation, "the log loss must not cause a membership change"
     cluster.kill("b-0")
     cluster.run(3.0)
     assert sorted(cluster.members) == ["a-0", "c-0"]
-    assert cluster.world.generation == before.generation + 1
+    assert cluster.world.generation == GENERATIONS_PER_LOG + 1
     assert cluster.world.first_generation == before.generation
     cluster.register("b-0", incarnation=2)
     cluster.run(5.0)

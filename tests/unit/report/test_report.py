@@ -10,6 +10,7 @@ from reknit.events import (
     AgentJoined,
     AgentLeft,
     CheckpointCommitted,
+    Continuation,
     Event,
     Evidence,
     JobFinished,
@@ -214,9 +215,11 @@ def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_kille
     assert (report["seconds_without_nodes"], seconds(report)["training"]) == (401, 110)
 
 
-def test_report_says_that_it_is_incomplete_after_an_agent_has_restored_the_run() -> None:
+def test_report_says_that_it_is_incomplete_in_a_new_event_log() -> None:
     job = Job()
     assert not summarize(job.timeline, job.status)["has_lost_events"]
-    report = summarize(reducer.apply_event(Timeline(), job.status.spec, job.status, 1000, "agent/a"), job.status)
+    spec = JobSubmitted(run="r", script="train.py", continuation=Continuation(generation_base=1_000_000))
+    status = Status("j", run="r", spec=spec)
+    report = summarize(reducer.apply_event(Timeline(), spec, status, 1000), status)
     assert report["has_lost_events"]
     assert "incomplete" in report["advice"][0]

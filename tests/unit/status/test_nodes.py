@@ -92,7 +92,7 @@ def test_syncing_worker_is_dead_when_its_node_is_lost() -> None:
     assert states(status_after(*run, again)) == {"a-0": "active", "b-0": "dead"}, (
         "a new agent implies that the previous agent died"
     )
-    once_more = AgentJoined(node="b", run="r1", host="host-b", pid=1, nproc=1, again=3)
+    once_more = AgentJoined(node="b", run="r1", host="host-b", pid=1, nproc=1, again=True)
     assert states(status_after(*run, once_more)) == {"a-0": "active", "b-0": "syncing"}, (
         "the same agent only reconnected"
     )

@@ -22,7 +22,6 @@ from reknit.events import (
     WorkerLeaving,
     WorkerRefused,
     WorkerRegistered,
-    WorkerStarted,
     WorkerStuck,
     WorkerUnreachable,
     WorldChanged,

@@ -9,7 +9,16 @@ from collections.abc import Callable
 
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
-from reknit.events import CheckpointFailed, CheckpointWritten, Event, StepsCommitted, WorkerCaughtUp, WorkerFinished, WorkerLeaving, WorkerRegistered
+from reknit.events import (
+    CheckpointFailed,
+    CheckpointWritten,
+    Event,
+    StepsCommitted,
+    WorkerCaughtUp,
+    WorkerFinished,
+    WorkerLeaving,
+    WorkerRegistered,
+)
 from reknit.runtime import telemetry
 from reknit.runtime.errors import ControlPlaneUnreachable
 

@@ -44,7 +44,7 @@ async def _read(reader: JobReader) -> dict[str, Any]:
     status, timeline = Status(reader.job), Timeline()
     for received in await reader.log():
         status = apply_event(status, received.event, time.monotonic(), received.time, received.seq)
-        timeline = reducer.apply_event(timeline, received.event, status, received.stored, received.source)
+        timeline = reducer.apply_event(timeline, received.event, status, received.stored)
     if status.spec is None:
         raise UsageError(f"job {reader.job!r} was never submitted", hint="start it with: reknit run script.py")
     status, liveness = await with_heartbeats(reader, status)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from typing import Annotated
 
@@ -13,13 +14,15 @@ from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import NonNegativeFloat
-from reknit.events import JobFinished, JobStopRequested
+from reknit.events import JobFinished, JobStopRequested, RunEndRequested
 from reknit.launcher import output
+from reknit.launcher.control_plane import temporary_membership_service
 from reknit.launcher.job_reader import JobReader, open_active_job, responding_nodes, unknown_state_error
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.status.status import Status
 
 _POLL_INTERVAL = 0.25
+_SERVICE_TIMEOUT = 60.0
 
 
 @app.command()
@@ -59,9 +62,10 @@ async def _stop(settings: Settings, reason: str, *, at_once: bool, force: bool, 
         assert found.spec is not None
         unknown = liveness.state == "unknown"
         if liveness.state == "absent" or (unknown and force):
-            # No process of the job can handle a request. Publish the end of the run here to release the job's name.
-            end = JobFinished(run=found.spec.run, outcome="stopped", reason=reason, step=found.committed)
-            await reader.bus.publish(reader.job, end, id=f"finished/{found.spec.run}")
+            request = RunEndRequested(run=found.spec.run, outcome="stopped", reason=reason)
+            await reader.bus.publish(reader.job, request)
+            with contextlib.nullcontext() if reader.live else temporary_membership_service(reader.endpoint):
+                await _wait_for_membership_service(reader, found.run)
             if unknown:
                 output.warn(f"job {reader.job} is now marked as stopped, but {liveness.reason}")
             else:
@@ -91,18 +95,32 @@ def _unsaved(found: Status) -> str:
     return f"cannot save a final checkpoint, because no worker has the state of step {found.committed}; {latest}"
 
 
-async def _wait_until_finished(reader: JobReader, found: Status, wait: float) -> None:
+async def _end_of(reader: JobReader, run: str) -> JobFinished:
     finished: asyncio.Future[JobFinished] = asyncio.get_running_loop().create_future()
 
     def on_event(received: Received) -> None:
-        if isinstance(received.event, JobFinished) and received.event.run == found.run and not finished.done():
+        if isinstance(received.event, JobFinished) and received.event.run == run and not finished.done():
             finished.set_result(received.event)
 
-    started = time.monotonic()
     await reader.bus.follow(on_event, job=reader.job, areas=["job"])
+    return await finished
+
+
+async def _wait_for_membership_service(reader: JobReader, run: str) -> None:
+    try:
+        await asyncio.wait_for(_end_of(reader, run), _SERVICE_TIMEOUT)
+    except TimeoutError:
+        raise ControlPlaneUnreachable(
+            f"the membership service did not end run {run} within {_SERVICE_TIMEOUT:g} s",
+            hint="check that `reknit up` or `reknit service membership` runs; it then applies this request",
+        ) from None
+
+
+async def _wait_until_finished(reader: JobReader, found: Status, wait: float) -> None:
+    started = time.monotonic()
     try:
         async with asyncio.timeout(wait):
-            end = await finished
+            end = await _end_of(reader, found.run)
             # In restart mode, the nodes may still be saving the latest snapshot.
             while found.mode != "ring" and await responding_nodes(reader.bus, reader.job, list(found.nodes)):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_INTERVAL)

@@ -31,12 +31,12 @@ from reknit.events import (
 )
 from reknit.launcher.outcome import (
     Failures,
+    LocalOutcome,
     RunSummary,
     final_summary,
-    finish_event,
+    local_outcome,
     next_steps,
     nodes_that_may_continue,
-    should_publish,
 )
 from reknit.launcher.progress import is_in_progress, line_of, live_line, progress_bar, progress_key
 from reknit.sampling.micro_batch_assignment import split
@@ -335,13 +335,7 @@ def test_summary_names_last_good_checkpoint_when_weights_are_not_finite(mode: st
 )
 def test_run_stays_resumable_when_a_second_signal_stops_the_agent(code: int, fatal: str, outcome: str) -> None:
     """The launcher has received no signal. It also sends SIGTERM to the agent after a fatal error of its own."""
-    assert finish_event(status(), failures(), run="r", node="n", code=code, fatal=fatal).outcome == outcome
-
-
-@pytest.mark.parametrize(("fatal", "published"), [("", True), ("membership keeps failing", False)])
-def test_launcher_leaves_run_open_when_its_own_processes_keep_failing(*, fatal: str, published: bool) -> None:
-    end = finish_event(status(), failures(), run="r", node="n", code=1, fatal=fatal)
-    assert should_publish(end, fatal) == published
+    assert local_outcome(status(), failures(), node="n", code=code, fatal=fatal).outcome == outcome
 
 
 def test_summary_does_not_blame_an_earlier_worker_failure_when_the_agent_keeps_failing() -> None:
@@ -353,7 +347,7 @@ def test_summary_does_not_blame_an_earlier_worker_failure_when_the_agent_keeps_f
 def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure() -> None:
     finished = WorkerFinished(worker="w1", incarnation=1, generation=2, step=20, nan_parameter="model.bias")
     found = failures(submitted(), exited("w2", -9), finished)
-    end = finish_event(status(), found, run="r", node="n", code=0)
+    end = local_outcome(status(), found, node="n", code=0)
     assert (end.outcome, end.reason) == ("failed", "the final weights contain NaN, first in model.bias")
     assert found.root is None
 
@@ -364,12 +358,12 @@ def test_run_stopped_after_last_step_completes_only_when_saved(error: str | None
     ended = dataclasses.replace(ended, terms=TERMS, stopping="a stop was requested")
     ended = dataclasses.replace(ended, committed=ended.steps)
     finished = WorkerFinished(worker="w1", incarnation=1, generation=1, step=ended.steps, save_error=error)
-    assert finish_event(ended, failures(submitted(), finished), run="r", node="n", code=0).outcome == outcome
+    assert local_outcome(ended, failures(submitted(), finished), node="n", code=0).outcome == outcome
 
 
 @pytest.mark.parametrize("outcome", ["failed", "completed"])
 def test_launcher_does_not_end_run_when_another_node_has_not_left(outcome: str) -> None:
-    end = msgspec.structs.replace(JobFinished(run="r", outcome="failed"), outcome=outcome)
+    end = LocalOutcome(outcome, "")
     joined = [AgentJoined(node=node, run="r", host="h", pid=1, nproc=1) for node in ("n", "peer")]
     assert nodes_that_may_continue(status(*joined), end, "n") == ["peer"]
     assert nodes_that_may_continue(status(*joined, AgentLeft(node="peer")), end, "n") == []
@@ -380,7 +374,7 @@ def test_launcher_completes_run_without_ring_only_when_a_script_ran_to_its_end(
     *, asked_to_leave: bool, outcome: str
 ) -> None:
     end = msgspec.structs.replace(exited("w1", 0, expected=True), asked_to_leave=asked_to_leave)
-    assert finish_event(status(end), Failures(), run="r", node="n", code=0).outcome == outcome
+    assert local_outcome(status(end), Failures(), node="n", code=0).outcome == outcome
 
 
 @pytest.mark.parametrize(("asked_to_leave", "outcome"), [(True, "completed"), (False, "stopped")])
@@ -389,4 +383,4 @@ def test_launcher_completes_run_despite_exit_code_143_only_when_the_worker_was_d
 ) -> None:
     terminated = msgspec.structs.replace(exited("w1", 143, expected=asked_to_leave), asked_to_leave=asked_to_leave)
     found = status(terminated, exited("w2", 0, expected=True))
-    assert finish_event(found, Failures(), run="r", node="n", code=0).outcome == outcome
+    assert local_outcome(found, Failures(), node="n", code=0).outcome == outcome

@@ -1,0 +1,219 @@
+"""Waits for the leases of a job's previous term, and holds this launcher's own. See docs/design/runs.md."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+import os
+import secrets
+import socket
+import time
+from collections.abc import Callable
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from reknit.checkpoint.deadline import LISTING_TIMEOUT, RETRY_PAUSE, call_with_retries, in_thread
+from reknit.checkpoint.run_record import RunRecords
+from reknit.config.home import ProcessId
+from reknit.events import JobSubmitted
+from reknit.events.job import JOIN_TIMEOUT
+from reknit.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, Lease, LeaseState, LeaseWatch
+from reknit.runtime.errors import ReknitError, UsageError
+
+from .control_plane import Notify
+from .local_addresses import is_loopback
+from .run_spec import LaunchSpec
+
+_POLL_INTERVAL = 0.5
+_NOTICE_DELAY = 1.5
+_RELEASE_TIMEOUT = 2.0
+_RECORD_TIMEOUT = 15.0
+
+
+def broker_key(url: str) -> str:
+    """Return a value that is equal for all launchers that expect their broker at the same place."""
+    is_local = is_loopback(urlsplit(url).hostname or "")
+    return hashlib.sha256(f"{socket.gethostname() if is_local else ''}/{url}".encode()).hexdigest()[:16]
+
+
+async def next_term(order: LaunchSpec, broker: str, notify: Notify) -> int | None:
+    """Wait until the job's latest term is no longer alive, and return the number of the next one.
+
+    A command that neither names its job nor resumes is independent of a run that is alive. It gets no term.
+
+    Raises:
+        UsageError: If the latest term is alive.
+        StoreUnreachable: If the checkpoint directory cannot be read for a long time.
+    """
+    spec = order.spec
+    watch = LeaseWatch()
+    started = time.monotonic()
+    has_notified = False
+    while True:
+        read = functools.partial(_read_leases, spec, order.job)
+        latest, leases = await in_thread(call_with_retries, read, spec.checkpoint_dir)
+        waited = time.monotonic() - started
+        watch = watch.after(leases, waited)
+        verdict = watch.verdict(broker, awaits_survivors=waited < (spec.join_timeout or JOIN_TIMEOUT))
+        if verdict == "free":
+            return int(latest) + 1
+        if verdict == "refuse":
+            assert watch.alive is not None
+            if not (order.named or spec.resume):
+                return None
+            raise UsageError(
+                f"job {order.job!r} is already running on {watch.alive.node}, with checkpoints in "
+                f"{spec.checkpoint_dir}",
+                hint="choose another name with --job, or stop that run first",
+            )
+        if waited >= _NOTICE_DELAY and not has_notified:
+            has_notified = True
+            notify(
+                f"waiting for the previous run of job {order.job} to reconnect or exit; if it has crashed, this takes "
+                f"{EXPIRY_SECONDS:g} s",
+                False,
+            )
+        await asyncio.sleep(_POLL_INTERVAL)
+
+
+def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, Lease | None]]:
+    records = RunRecords.of(spec, job)
+    latest = records.latest_term()  # A launcher writes its lease before its record, so read them in the other order.
+    return latest, {name: lease for name, lease in records.leases(latest).items() if not _has_died(lease)}
+
+
+def _has_died(lease: Lease | None) -> bool:
+    if lease is None or lease.machine is None or lease.machine != _machine():
+        return False
+    return not ProcessId(pid=lease.pid, started=lease.started).alive
+
+
+@functools.cache
+def _machine() -> str | None:
+    """Return a value that is equal for processes that can see each other's PIDs."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{socket.gethostname()}/{boot}/{Path('/proc/self/ns/pid').stat().st_ino}/{os.getuid()}"
+    except OSError:
+        return None
+
+
+class TermLease:
+    """Claims the term of this launcher's run and renews its lease, in the background.
+
+    Args:
+        order: This launcher's command.
+        node: The name of this node in the run.
+        broker: The result of `broker_key`.
+        observe: Returns the run's submission, the event log that has stored it, and the state of this node.
+        on_superseded: Called at each renewal that finds that the run has lost its term.
+        notify: Prints a message.
+    """
+
+    def __init__(
+        self,
+        order: LaunchSpec,
+        node: str,
+        broker: str,
+        *,
+        observe: Callable[[], tuple[JobSubmitted, str, LeaseState]],
+        on_superseded: Callable[[], None],
+        notify: Notify,
+    ) -> None:
+        self.is_superseded = False
+        self._order = order
+        self._observe = observe
+        self._on_superseded = on_superseded
+        self._notify = notify
+        process = ProcessId.of(os.getpid())
+        self._new_lease = functools.partial(
+            Lease, node=node, broker=broker, machine=_machine(), pid=process.pid, started=process.started
+        )
+        self._holder = secrets.token_hex(8)
+        self._renewals = 0
+        self._claimed_for: str | None = None  # The event log whose term this launcher has claimed.
+        self._is_released = False
+        self._is_due = asyncio.Event()
+        self._has_tried = asyncio.Event()
+        self._task = asyncio.create_task(self._keep())
+
+    async def wait_for_claim(self) -> None:
+        """Wait briefly for the claim. During an outage of the storage, the ranks start without it."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._has_tried.wait(), LISTING_TIMEOUT)
+
+    def renew_now(self) -> None:
+        """Renew the lease early, because the run's term or this node's state has changed."""
+        self._is_due.set()
+
+    async def record_completion(self) -> None:
+        """Record that the run has completed, so that the same command does not resume it."""
+        spec, event_log, _ = self._observe()
+
+        def record() -> None:
+            RunRecords.of(spec, self._order.job).record_completion(spec.run, event_log)
+
+        try:
+            await in_thread(call_with_retries, record, spec.checkpoint_dir, _RECORD_TIMEOUT)
+        except (ReknitError, OSError) as error:
+            self._notify(f"failed to mark the run as completed, so the same command may resume it: {error}", True)
+
+    async def release(self) -> None:
+        """Remove the lease, so that the next submission need not wait for it to expire."""
+        if self._is_released:
+            return
+        self._is_released = True
+        self._is_due.set()
+        await asyncio.wait({self._task}, timeout=_RELEASE_TIMEOUT)
+        self._task.cancel()
+
+    async def _keep(self) -> None:
+        is_failing = False
+        while not self._is_released:
+            self._is_due.clear()
+            spec, event_log, state = self._observe()
+            try:
+                is_superseded = await in_thread(self._renew, spec, event_log, state)
+            except (ReknitError, OSError) as error:
+                if not is_failing and self._claimed_for != event_log:
+                    self._notify(f"failed to record the run, which its checkpoints need; retrying: {error}", True)
+                is_failing = True
+            else:
+                is_failing = False
+                # The run may have been continued in a later term while the storage was read.
+                self.is_superseded = is_superseded and self._observe()[1] == event_log
+                if self.is_superseded:
+                    self._on_superseded()
+            self._has_tried.set()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._is_due.wait(), RETRY_PAUSE if is_failing else RENEW_SECONDS)
+        with contextlib.suppress(ReknitError, OSError):  # The lease then expires.
+            await in_thread(self._remove, self._observe()[0])
+
+    def _renew(self, spec: JobSubmitted, event_log: str, state: LeaseState) -> bool:
+        """Renew the lease, claim the term if necessary, and return whether the run is superseded."""
+        if spec.term is None:
+            return False
+        records = RunRecords.of(spec, self._order.job)
+        if self._claimed_for is None and spec.run == self._order.spec.run:
+            records.mark(spec.run)  # The storage may have been full when this launcher requested the run.
+        if not records.is_marked(spec.run):
+            return False  # This node has a directory of its own, whose terms belong to other runs.
+        standing = records.standing(spec, event_log)
+        if standing == "superseded":
+            records.release(spec.term, self._holder)
+            return True
+        self._renewals += 1
+        records.renew(spec.term, self._holder, self._new_lease(renewals=self._renewals, state=state))
+        if standing == "held" and self._claimed_for == event_log:
+            return False
+        if not records.claim(spec, event_log):
+            return True
+        self._claimed_for = event_log
+        return False
+
+    def _remove(self, spec: JobSubmitted) -> None:
+        if spec.term is not None:
+            RunRecords.of(spec, self._order.job).release(spec.term, self._holder)

@@ -1,0 +1,46 @@
+"""Seeded histories of jobs that lose their event log, are partitioned, and compete for their checkpoints."""
+
+from __future__ import annotations
+
+import pytest
+
+from reknit.run import terms
+from support.simulation.runs import log
+from support.simulation.runs.history import History, Violation
+
+
+def play(seeds: range) -> set[str]:
+    return {situation for seed in seeds for situation in History(seed).play().seen}
+
+
+def test_sample_of_histories() -> None:
+    assert play(range(60)) >= {"continued", "superseded", "late commit", "refused submission"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(0, 10_000, 2_000))
+def test_ten_thousand_histories(first: int) -> None:
+    assert play(range(first, first + 2_000)) >= {"withdrawn", "refused survivor"}
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "mutant", "problem"),
+    [
+        (
+            terms,
+            "holds_term",
+            lambda latest, run, _event_log: latest is not None and latest.run == run,
+            "two histories",
+        ),
+        (terms, "is_late", lambda _number, _last: False, "two histories"),
+        (terms, "EXPIRY_SECONDS", 0.0, "took over"),
+        (log, "incarnation", lambda _number: "log", "neither trained nor ended|two histories"),
+    ],
+    ids=["fence of writers", "fence of readers", "lease", "incarnation"],
+)
+def test_simulation_fails_without_a_safeguard(
+    monkeypatch: pytest.MonkeyPatch, module: object, name: str, mutant: object, problem: str
+) -> None:
+    monkeypatch.setattr(module, name, mutant)
+    with pytest.raises(Violation, match=problem):
+        play(range(300))

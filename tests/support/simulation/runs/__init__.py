@@ -1,0 +1,1 @@
+"""Simulates whole jobs in restart mode: submissions, lost event logs, partitions and checkpoint storage."""

@@ -1,0 +1,87 @@
+"""A checkpoint directory. Its operations are those of `RunRecords` and `commit`, and yield between their accesses."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Generator
+
+import msgspec
+
+from reknit.events import JobSubmitted
+from reknit.run import terms
+from reknit.run.resume import RunRecord
+
+MID_COMMIT = "mid-commit"
+
+
+@dataclasses.dataclass(frozen=True)
+class Checkpoint:
+    number: int
+    term: int
+    run: str
+    lineage: str
+    step: int
+    controller: object  # The log that really controlled the writer. Only the invariants use it.
+
+
+class Storage:
+    def __init__(self) -> None:
+        self.records: dict[int, RunRecord] = {}
+        self.ends: dict[int, int] = {}
+        self.leases: dict[tuple[int, str], terms.Lease] = {}
+        self.checkpoints: list[Checkpoint] = []
+        self.acknowledged: list[Checkpoint] = []
+        self.written_late: list[Checkpoint] = []
+
+    def latest(self) -> RunRecord | None:
+        return self.records.get(max(self.records, default=0))
+
+    def readable(self) -> list[Checkpoint]:
+        found = [one for one in self.checkpoints if not terms.is_late(one.number, self.ends.get(one.term))]
+        return sorted(found, key=lambda one: one.number)
+
+    def held_term(self, run: str, event_log: str) -> int | None:
+        latest = self.latest()
+        if latest is None or not terms.holds_term(latest, run, event_log):
+            return None
+        return latest.term if all(term in self.ends for term in self.records if term < latest.term) else None
+
+    def claim(self, spec: JobSubmitted, event_log: str) -> Generator[None, None, bool]:
+        if terms.standing(self.latest(), spec, event_log) == "claimable":
+            yield
+            self.records.setdefault(spec.term, msgspec.structs.replace(RunRecord.of(spec), event_log=event_log))
+            yield
+        if terms.standing(self.latest(), spec, event_log) != "held":
+            return False
+        for term in sorted(self.records.keys() - self.ends.keys() - {spec.term}):
+            last = max((one.number for one in self.checkpoints if one.term == term), default=0)
+            yield
+            self.ends.setdefault(term, last)
+        return True
+
+    def commit(
+        self, spec: JobSubmitted, event_log: str, step: int, controller: object
+    ) -> Generator[str | None, None, bool]:
+        term = self.held_term(spec.run, event_log)
+        if term is None:
+            return False
+        yield MID_COMMIT
+        number = max((one.number for one in self.checkpoints), default=0) + 1
+        yield MID_COMMIT
+        checkpoint = Checkpoint(number, term, spec.run, spec.first_run or spec.run, step, controller)
+        self.checkpoints.append(checkpoint)
+        # A checkpoint whose number was chosen before a commit that counts is not the latest one of its term.
+        if number > self.ends.get(term, number):
+            self.written_late.append(checkpoint)
+        yield MID_COMMIT
+        if self.held_term(spec.run, event_log) is None:
+            return False
+        self.acknowledged.append(checkpoint)
+        return True
+
+    def keep_only_latest(self, spec: JobSubmitted, event_log: str) -> Generator[None]:
+        listed = [one for one in self.readable() if one.lineage == (spec.first_run or spec.run)]
+        yield
+        if self.held_term(spec.run, event_log) is not None:
+            yield
+            self.checkpoints = [one for one in self.checkpoints if not any(one is old for old in listed[:-1])]
