@@ -106,7 +106,11 @@ class Cluster:
 
     async def stream(self) -> str:
         """Wait for the event log's stream, and return its name."""
-        (name,) = (await self._request_until("$JS.API.STREAM.NAMES", lambda found: bool(found["streams"])))["streams"]
+
+        def logs(found: dict[str, Any]) -> set[str]:
+            return set(found["streams"] or ()) - {"REKNIT-NEXT"}
+
+        (name,) = logs(await self._request_until("$JS.API.STREAM.NAMES", lambda found: bool(logs(found))))
         return str(name)
 
     async def info(self) -> dict[str, Any]:

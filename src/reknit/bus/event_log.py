@@ -1,12 +1,13 @@
 """Creates, appends to and reads the event log, which is the JetStream stream that stores all events.
 
 The name of the stream contains a random *incarnation*. A lost log is never repaired: a client creates a new stream,
-and the broker rejects all appends that expect the old one. Only one stream can store a subject, so all clients agree.
+and the broker rejects all appends that expect the old one.
 
-This module works around three behaviors that were observed in nats-server 2.15:
+This module works around four behaviors that were observed in nats-server 2.15:
 
 * If a compare-and-set publish is resent after its acknowledgment was lost, the broker rejects it as stale before it
   checks for a duplicate message ID.
+* Concurrent requests can create several streams on the same subjects, if their names differ.
 * Message IDs are deduplicated for only two minutes.
 * Publishes fail with "no responders" while the stream is still being opened.
 """
@@ -29,6 +30,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitEr
 from .connection import Connection, RequestError
 from .jetstream import (
     EXPECT_LAST,
+    NAME_IN_USE,
     NO_PEERS,
     NO_STREAM,
     NOT_FOUND,
@@ -51,6 +53,7 @@ REPLICAS = 3  # Default replica count in a cluster, which tolerates the loss of 
 DUPLICATE_WINDOW = 120.0  # Seconds for which the broker deduplicates IDs. Later retries search the log instead.
 _REPLICAS, _AUTO = "reknit-replicas", "auto"
 """Stream metadata key for the requested replica count, and its value if no count was requested."""
+_PROPOSAL = "REKNIT-NEXT"  # An empty stream that exists while the log is being created, and holds its name.
 _DESCRIPTION = "every event of every job, in order"
 _REPLY_TIMEOUT = 5.0
 _FIRST_WAIT, _LONGEST_WAIT = 1.0, 5.0
@@ -176,31 +179,44 @@ class EventLog:
     async def _create(self) -> dict[str, Any]:
         if is_restricted(self._connection):
             raise RequestError("the event log does not exist yet; it is created when a service starts", "nobody")
-        name = f"REKNIT-{secrets.token_hex(8)}"
         config = {
-            "name": name,
+            "name": await self._agree_on_name(),
             "description": _DESCRIPTION,
             "subjects": list(STORED_SUBJECTS),
             "storage": "file",
             "retention": "limits",
             "discard": "new",  # When the stream is full, reject new events instead of deleting old ones.
-            "num_replicas": self._replicas,
             "duplicate_window": int(self._window * 1e9),
             "republish": {"src": ">", "dest": f"{LIVE}.>"},
             "allow_direct": True,
             "metadata": {_REPLICAS: str(self._wanted) if self._wanted else _AUTO},
         }
-        try:
+        await self._create_stream(config)
+        # From now on, the broker rejects any other name, because the subjects are in use.
+        with contextlib.suppress(Refused):
+            await self._call(f"STREAM.DELETE.{_PROPOSAL}")
+        if (found := await self._find_stream()) is None:
+            raise RequestError("another stream stores some subjects of the event log", "nobody")
+        return found
+
+    async def _agree_on_name(self) -> str:
+        """Return a new name, which is the same for all clients that are creating the log now."""
+        await self._create_stream({"name": _PROPOSAL, "description": f"REKNIT-{secrets.token_hex(8)}"})
+        if (proposal := await self._info(_PROPOSAL)) is None:
+            raise RequestError("another client has just created the event log", "nobody")
+        return str(proposal["config"]["description"])
+
+    async def _create_stream(self, config: dict[str, Any]) -> None:
+        """Create a stream, unless its name or its subjects are in use."""
+        for replicas in (self._replicas, 1):  # `_upgrade` adds the missing replicas later.
             try:
-                return await self._call(f"STREAM.CREATE.{name}", config)
+                await self._call(f"STREAM.CREATE.{config['name']}", {**config, "num_replicas": replicas})
             except Refused as refused:
-                if refused.code != NO_PEERS or self._wanted:
+                if refused.code == NO_PEERS and replicas > 1 and not self._wanted:
+                    continue
+                if refused.code not in (NAME_IN_USE, SUBJECTS_IN_USE) and await self._find_stream() is None:
                     raise
-                return await self._call(f"STREAM.CREATE.{name}", {**config, "num_replicas": 1})  # Raised later.
-        except Refused as refused:
-            if refused.code != SUBJECTS_IN_USE:
-                raise
-            raise RequestError("another stream already stores the subjects of the event log", "nobody") from refused
+            return
 
     async def _upgrade(self, found: dict[str, Any]) -> dict[str, Any]:
         """Add any missing NATS subjects and replicas to the configuration of an existing event log.

@@ -22,6 +22,7 @@ EXPECT_LAST = "Nats-Expected-Last-Subject-Sequence"
 STALE = frozenset({10070, 10071, 10164})  # Error codes for a failed compare-and-set.
 NO_STREAM = 10059
 NOT_FOUND = frozenset({10037, NO_STREAM})  # Error codes for a missing message or stream.
+NAME_IN_USE = 10058  # A stream with this name exists with a different configuration.
 SUBJECTS_IN_USE = 10065  # Another stream already stores these subjects.
 WRONG_STREAM = 10060  # The message expects another stream than the one that stores its subject.
 NO_JETSTREAM = frozenset({10039, 10076})  # JetStream is not enabled for the account or the broker.

@@ -214,8 +214,8 @@ class LogCopy:
         """Copy what has changed since the last update. Raise `OSError` at the first failure."""
         versions = self._current_versions()
         removed = self._versions.keys() - versions.keys()
-        has_new_log = any(name.stem == "meta" for name in versions.keys() - self._versions.keys())
-        if any(name.stem == "meta" for name in removed) and not has_new_log:
+        remaining = {name.name for name in versions}  # A new incarnation of the log has files with the same names.
+        if any(name.stem == "meta" and name.name not in remaining for name in removed):
             raise OSError(errno.ENOENT, f"another program has deleted files in {self.source}")
         for name in removed:
             (self._destination / name).unlink(missing_ok=True)

@@ -62,7 +62,7 @@ async def assert_clients_agree(endpoint: Endpoint) -> None:
     for _ in range(5):
         buses = await asyncio.gather(*(Bus.connect(endpoint, source="test", timeout=TIMEOUT) for _ in range(8)))
         try:
-            (name,) = (await buses[0]._event_log._call("STREAM.NAMES"))["streams"]
+            (name,) = (await buses[0]._event_log._call("STREAM.NAMES", {"subject": "reknit.>"}))["streams"]
             assert {bus.event_log_id for bus in buses} == {name}
             await buses[0]._event_log._call(f"STREAM.DELETE.{name}")
         finally:

@@ -40,7 +40,7 @@ def test_member_that_was_lost_with_the_log_is_removed_and_requests_stay_in_effec
     lose_log(cluster, "bc")
     cluster.run(10.0)
     assert sorted(cluster.members) == ["b-0", "c-0"]
-    assert cluster.services[0].state.log_state.scaled == 3
+    assert JobScaled(workers=3) in [event for _, event, _ in cluster.log]
 
 
 def test_membership_changes_continue_after_log_loss() -> None:

@@ -12,7 +12,7 @@ from reknit.events import JobSubmitted, NodeHeartbeat
 from reknit.run.terms import RENEW_SECONDS
 from reknit.service_runner.reducer_types import Publication, Tick
 
-from .log import Log
+from .log import SERVICE_CLOCK_RATE, Log
 from .node import JOIN_TIMEOUT, SLEEP, STEPS, Node
 from .storage import MID_COMMIT, Storage
 
@@ -57,9 +57,9 @@ class History:
             mode="restart",
             min_nodes=least,
             max_nodes=most,
-            last_call=2.0,
-            unresponsive_timeout=5.0,
-            join_timeout=JOIN_TIMEOUT,
+            last_call=1.0,
+            unresponsive_timeout=2.5,
+            join_timeout=JOIN_TIMEOUT * SERVICE_CLOCK_RATE,
         )
 
     def play(self) -> History:
