@@ -119,6 +119,7 @@ nav:
       - design/restart-mode.md
       - design/disturbances.md
       - design/hangs.md
+      - design/job-names.md
       - design/standby-processes.md
       - design/state.md
       - design/transformers.md

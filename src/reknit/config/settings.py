@@ -114,7 +114,7 @@ class JobSettings:
 
     job: JobName = _setting(
         "",
-        "Name of the job. Default: the value of --rdzv-id, or the script's name and 4 random characters.",
+        "Name of the job. Default: derived from the Slurm job and the command, or else from --rdzv-id or the script.",
         modes=BOTH,
         flags="--job -j",
         metavar="NAME",
@@ -468,7 +468,7 @@ class CheckpointSettings:
     )
     resume: RunToResume = _setting(
         "auto",
-        "Checkpoint to resume from. `auto`: if --job is set, repeating the same command resumes the job's "
+        "Checkpoint to resume from. `auto`: if --job is set or Slurm requeues the job, the same command resumes its "
         "unfinished run. `latest`: resume from the job's latest checkpoint, even if the command has changed or "
         "the run has completed. `never`: start at step 0. A run ID from `reknit checkpoints ls`: resume from the "
         "latest checkpoint of that run.",

@@ -50,6 +50,7 @@ from reknit.runtime.telemetry import environment
 from . import output, process_supervisor, reduction_servers, rendezvous, torchrun_flags
 from .control_plane import ControlPlane
 from .host_list_reporter import HostReader
+from .job_name import JobNamer
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .local_addresses import route_to
 from .observer import Observer
@@ -76,7 +77,6 @@ from .run_spec import (
     count_node_workers,
     key_for,
     locate_control_plane,
-    random_name,
     take_secret,
 )
 from .submission import REPUBLISH_TIMEOUT, adopt, enter, latest_run
@@ -109,18 +109,22 @@ def run_node(settings: Settings, script: str, args: tuple[str, ...]) -> int:
     socket_directory.check()
     home = Home.at(settings.control.home)
     secret = take_secret(settings)
-    meeting = None
-    if flags.rendezvous is not None:
-        meeting = rendezvous.locate(flags.rendezvous, job=flags.job, secret=secret, home=home, host=settings.node.host)
-    directory = home.job(meeting.job if meeting else flags.job or random_name(found.stem))
-    unknown = not directory.path.exists()
     launch = None
     with contextlib.ExitStack() as stack:
-        if flags.job and not settings.job.job and settings.job.nnodes.most == 1:
-            # As with torchrun, single-node commands that share an --rdzv-id are independent of each other.
-            directory.make()
-            if not stack.enter_context(directory.reserve()):
-                directory, unknown = home.job(random_name(flags.job)), True
+        namer = JobNamer(settings, flags, found, home, stack)
+        meeting = None
+        if flags.rendezvous is not None:
+            meeting = rendezvous.locate(
+                flags.rendezvous,
+                job_id=flags.job,
+                choose_name=lambda: (namer.choose(), namer.resumes),
+                secret=secret,
+                home=home,
+                host=settings.node.host,
+            )
+            namer.resumes |= meeting.resumes
+        directory = home.job(meeting.job if meeting else namer.choose())
+        unknown = not directory.path.exists() or directory == namer.created_directory
         at = locate_control_plane(settings, home, directory, meeting)
         key = key_for(home, at, directory.name)
         if key is not None:
@@ -129,8 +133,11 @@ def run_node(settings: Settings, script: str, args: tuple[str, ...]) -> int:
         screen = Screen()
         try:
             order = build_launch_spec(settings, flags, found, directory, secret=secret, key=key, meeting=meeting)
-            launch = Launch(order, directory, at, screen)
-            return asyncio.run(launch.run())
+            launch = Launch(namer.apply_to(order), directory, at, screen)
+            namer.record_start(directory)
+            code = asyncio.run(launch.run())
+            namer.record_exit(directory, code)
+            return code
         finally:
             screen.close()
             # If no run started, `reknit status` must not find a job. Another node may share the directory, though.

@@ -1,8 +1,8 @@
 """Implements the rendezvous for torchrun's flags: one node starts the NATS broker, and the others wait for it.
 
 All nodes derive the broker's passwords from a shared secret. The broker's server name, which NATS sends to every client
-before authentication, contains the job's name. Nodes therefore agree on that name even if they spell the address
-differently.
+before authentication, contains the job's name and a hash of the ID that the user gave. Nodes therefore agree on the
+name even if they spell the address differently.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import stat
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from reknit.bus.bus import Bus
@@ -32,12 +33,12 @@ from . import output
 from .control_plane import ControlPlane
 from .embedded_broker import Credentials, PortInUseError
 from .local_addresses import external_address, is_local, is_loopback, node_name, route_to
-from .torchrun_flags import Rendezvous, name_from
+from .torchrun_flags import Rendezvous
 
 _RETRY_INTERVAL = 0.2
 _GREETING_TIMEOUT = 3.0
 _LOCAL_TIMEOUT = 30.0  # Seconds for another launcher on this host to start the broker.
-_SERVER_NAME = re.compile(rb'"server_name":"rendezvous-[0-9a-f]+-([A-Za-z0-9_-]+)"')
+_SERVER_NAME = re.compile(rb'"server_name":"rendezvous-[0-9a-f]+-([0-9a-f]+)-([01])-([A-Za-z0-9_-]+)"')
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -50,12 +51,40 @@ class RendezvousRole:
     may_host: bool  # This node starts the broker, unless another launcher on this host has started it.
     address: str  # The address at which other nodes reach this node.
     node: str  # The default name of this node.
+    job_id: str  # The value of `--job` or `--rdzv-id`, if any.
+    resumes: bool  # Whether the job resumes its unfinished run. Any node may be the first to submit it.
 
 
-def locate(rendezvous: Rendezvous, *, job: str, secret: str, home: Home, host: str) -> RendezvousRole:
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Greeting:
+    """What a broker reveals about its job before authentication."""
+
+    id_hash: str
+    resumes: bool
+    job: str
+
+    def matches(self, job_id: str) -> bool:
+        """Return whether a node with this `--job` or `--rdzv-id` belongs to the job. Without either, any node does."""
+        return job_id in ("", self.job) or _hash_id(job_id) == self.id_hash
+
+
+def _hash_id(job_id: str) -> str:
+    return hashlib.sha256(job_id.encode()).hexdigest()[:12]
+
+
+def locate(
+    rendezvous: Rendezvous,
+    *,
+    job_id: str,
+    choose_name: Callable[[], tuple[str, bool]],
+    secret: str,
+    home: Home,
+    host: str,
+) -> RendezvousRole:
     """Determine whether this node hosts the rendezvous. If it does not, wait until the host has started the broker.
 
-    ``job``, ``secret`` and ``host`` are empty unless the user has specified them.
+    ``job_id``, ``secret`` and ``host`` are empty unless the user has specified them. The host calls ``choose_name``,
+    which returns the name of the job and whether it resumes.
     """
     if home.secure.exists():
         raise UsageError(
@@ -71,14 +100,18 @@ def locate(rendezvous: Rendezvous, *, job: str, secret: str, home: Home, host: s
         rendezvous = dataclasses.replace(rendezvous, host=loopback())
     may_host = is_local(rendezvous.host) if rendezvous.is_host is None else rendezvous.is_host
     if may_host:
-        job = job or name_from(node_name(), suffix=str(rendezvous.port))
+        job, resumes = choose_name()
     else:
         signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
-        job = asyncio.run(_wait_for_broker(rendezvous, job))
+        greeting = asyncio.run(_wait_for_broker(rendezvous, job_id))
+        job = greeting.job
+        resumes = greeting.resumes
     address = host or _own_address(rendezvous)
     # Launchers with different state directories or network namespaces can share a host name.
     tag = hashlib.sha256(os.fsencode(f"{address} {home.root}")).hexdigest()[:4]
-    return RendezvousRole(rendezvous, job, secret or _user_secret(), may_host, address, f"{node_name()[:44]}-{tag}")
+    return RendezvousRole(
+        rendezvous, job, secret or _user_secret(), may_host, address, f"{node_name()[:44]}-{tag}", job_id, resumes
+    )
 
 
 def derive(secret: str, job: str, purpose: str) -> str:
@@ -86,11 +119,11 @@ def derive(secret: str, job: str, purpose: str) -> str:
     return hmac.new(os.fsencode(secret), f"{job}/{purpose}".encode(), hashlib.sha256).hexdigest()
 
 
-def derive_credentials(secret: str, job: str) -> Credentials:
+def derive_credentials(secret: str, job: str, job_id: str = "", *, resumes: bool = False) -> Credentials:
     """Derive the broker's credentials from the shared secret."""
     return Credentials(
         # The random part lets a launcher tell its own broker from one that another launcher started at the same time.
-        server_name=f"rendezvous-{secrets.token_hex(6)}-{job}",
+        server_name=f"rendezvous-{secrets.token_hex(6)}-{_hash_id(job_id)}-{resumes:d}-{job}",
         user="reknit",
         password=derive(secret, job, "broker"),
         system_user="system",
@@ -100,7 +133,10 @@ def derive_credentials(secret: str, job: str) -> Credentials:
 
 async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> Bus:
     """Start the broker if this node hosts the rendezvous, and connect to it."""
-    at, credentials = meeting.rendezvous, derive_credentials(meeting.secret, meeting.job)
+    at, credentials = (
+        meeting.rendezvous,
+        derive_credentials(meeting.secret, meeting.job, meeting.job_id, resumes=meeting.resumes),
+    )
     endpoint = Endpoint(
         url=f"nats://{at}",
         user=credentials.user,
@@ -127,27 +163,32 @@ async def _start_broker(meeting: RendezvousRole, plane: ControlPlane) -> None:
     at, deadline = meeting.rendezvous, time.monotonic() + _LOCAL_TIMEOUT
     try:
         while not plane.own("run"):
-            if await _job_at(at) == meeting.job:
+            if await _is_served(meeting):
                 return
             if time.monotonic() > deadline:
                 raise UsageError(
                     f"job {meeting.job!r} is already running, but its broker is not at {at}",
-                    hint="jobs that share a state directory need different values of --rdzv-id or --job",
+                    hint="jobs that share a state directory need different values of --job",
                 )
             await asyncio.sleep(_RETRY_INTERVAL)
     except PortInUseError as error:
-        if await _job_at(at) != meeting.job:
+        if not await _is_served(meeting):
             raise UsageError(
                 f"failed to start the broker at {at}: {error}",
                 hint="set --rdzv-endpoint or --master-port to a free port",
             ) from None
 
 
-async def _wait_for_broker(at: Rendezvous, job: str) -> str:
-    """Wait for the broker of ``job``, or of any job if ``job`` is empty. Return the name of its job."""
+async def _is_served(meeting: RendezvousRole) -> bool:
+    greeting = await _read_greeting(meeting.rendezvous)
+    return greeting is not None and greeting.job == meeting.job
+
+
+async def _wait_for_broker(at: Rendezvous, job_id: str) -> _Greeting:
+    """Wait for the broker of ``job_id``, or of any job if ``job_id`` is empty."""
     deadline, reported = time.monotonic() + at.timeout, None
-    while not (found := await _job_at(at)) or job not in ("", found):
-        state = f"it serves job {found!r}, not {job!r}" if found else "it is not running yet"
+    while not (found := await _read_greeting(at)) or not found.matches(job_id):
+        state = f"it serves job {found.job!r}, not {job_id!r}" if found else "it is not running yet"
         if time.monotonic() > deadline:
             raise RendezvousTimeout(
                 f"timed out after {at.timeout:g} s waiting for the broker at {at}: {state}",
@@ -161,8 +202,8 @@ async def _wait_for_broker(at: Rendezvous, job: str) -> str:
     return found
 
 
-async def _job_at(at: Rendezvous) -> str:
-    """Return the job whose broker listens at an address, or an empty string if there is none."""
+async def _read_greeting(at: Rendezvous) -> _Greeting | None:
+    """Return the greeting of the broker at an address, or None if there is none."""
     try:
         async with asyncio.timeout(_GREETING_TIMEOUT):
             reader, writer = await asyncio.open_connection(at.host, at.port)
@@ -171,8 +212,8 @@ async def _job_at(at: Rendezvous) -> str:
             finally:
                 writer.close()
     except (OSError, ValueError):
-        return ""
-    return match[1].decode() if match else ""
+        return None
+    return _Greeting(match[1].decode(), match[2] == b"1", match[3].decode()) if match else None
 
 
 def _own_address(at: Rendezvous) -> str:

@@ -35,7 +35,7 @@ from . import broker_lookup, output, process_supervisor
 from .local_addresses import WILDCARDS, check_host, is_loopback, node_name
 from .preflight import check_checkpoint_dir, check_data_dir, count_workers
 from .rendezvous import RendezvousRole, derive
-from .torchrun_flags import TorchrunConfig, name_from
+from .torchrun_flags import TorchrunConfig
 from .user_script import Script
 
 AGENT = "agent"
@@ -69,7 +69,7 @@ class LaunchSpec:
     script: str  # The script as the user typed it.
     ranks: RankOptions
     rendezvous: bool  # The nodes meet through torchrun's rendezvous flags.
-    named: bool = False  # `--job` was given, so the command resumes the job's unfinished run.
+    named: bool = False  # The name identifies the training, so the command resumes the job's unfinished run.
     secured: bool = False
 
 
@@ -82,11 +82,6 @@ class ControlPlaneLocation:
     host: str = ""  # Listen address, if this launcher starts the broker.
     port: int = 0  # Listen port; 0 selects one automatically.
     meeting: RendezvousRole | None = None  # Set if the nodes meet through torchrun's rendezvous flags.
-
-
-def random_name(stem: str) -> str:
-    """Return a new job name that consists of ``stem`` and 4 random characters."""
-    return name_from(stem, suffix=secrets.token_hex(2))
 
 
 def take_secret(settings: Settings) -> str:

@@ -133,6 +133,33 @@ def test_state_resumes_exactly_when_nodes_are_preempted(slurm: Slurm, submission
     assert_resumed_exactly(notes, 3)
 
 
+UNNAMED = """#!/bin/bash
+# A requeue changes everything that would change on other hosts.
+export REKNIT_SECRET=secret-$RANDOM REKNIT_HOME=$HOME/disk-$((SLURM_RESTART_COUNT))
+trap : TERM
+srun reknit run --nnodes=$SLURM_NNODES --rdzv-backend=c10d --rdzv-id=$RANDOM \\
+    --rdzv-endpoint=$1:$((29400 + SLURM_RESTART_COUNT)) --checkpoint-dir=checkpoints "${@:2}"
+"""
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm, nodes: int) -> None:
+    steps = slurm.directory / "steps"
+    steps.mkdir()
+    notes = StepLog(steps)
+    (slurm.directory / "unnamed.sbatch").write_text(UNNAMED)
+    job = slurm(
+        "sbatch", "--parsable", "--requeue", "-Jt", f"-N{nodes}", "unnamed.sbatch", ADDRESS, STATE_SCRIPT, steps
+    )
+    ranks = wait_until_training_together(notes, nodes)
+    slurm("scontrol", "requeue", job.strip())
+    wait_for_restart(notes, ranks)
+    (steps / "go").touch()
+    until(lambda: not slurm("squeue", "-h"), "the job has finished", 240, 0.5)
+    assert slurm.states("t") == ["COMPLETED"]
+    assert_resumed_exactly(notes, nodes)
+
+
 def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm: Slurm) -> None:
     notes = {}
     for user in ("daemon", "bin"):

@@ -10,6 +10,9 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
+from reknit.config.home import Home
+from reknit.launcher.rendezvous import locate
+from reknit.launcher.torchrun_flags import Rendezvous
 from support.agents import until
 from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.hosts import Host, Hosts, NoHosts
@@ -180,6 +183,30 @@ def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(
     until(kill_agent, "the launcher's exit")
     assert other.wait() == 1, other.shown
     assert any("agent" in line and "may continue on host" in line for line in other.err), other.shown
+
+
+def test_jobs_with_the_same_rdzv_id_and_state_directory_are_independent(sandbox: Sandbox, port: int) -> None:
+    def start_job(port: int) -> list[Command]:
+        return [on_loopback(sandbox, port, "gate", "--rdzv-id=j", f"--rdzv-conf=is_host={value}") for value in (1, 0)]
+
+    with socket.create_server(("127.0.0.1", port)), socket.create_server(("127.0.0.1", 0)) as probe:
+        other_port = probe.getsockname()[1]
+    nodes = start_job(port) + start_job(other_port)
+    for node in nodes:
+        node.until("of 2 gate", 120)
+    sandbox.open("gate")
+    assert sorted(outputs(*nodes)) == [["rank 0 of 2 gate"]] * 2 + [["rank 1 of 2 gate"]] * 2
+
+
+def test_other_nodes_learn_the_name_and_whether_to_resume_from_the_host(sandbox: Sandbox, port: int) -> None:
+    on_loopback(sandbox, port, "gate", "--job=named")
+    at = Rendezvous("localhost", port, is_host=False, timeout=120)
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        role = locate(at, job_id="", choose_name=pytest.fail, secret="s", home=Home(sandbox.home), host="")
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+    assert (role.job, role.resumes) == ("named", True)
 
 
 def test_occupied_port_is_reported(sandbox: Sandbox, port: int) -> None:

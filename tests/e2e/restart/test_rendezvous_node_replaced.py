@@ -202,7 +202,9 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
             link.replace(f"{sandbox.home}-{disk}.limit")
 
     def committed_steps() -> list[int]:
-        return [one.manifest.step for one in list_manifests(sandbox.directory / "checkpoints", "job") if one.manifest]
+        root = sandbox.directory / "checkpoints"
+        listed = [one for path in root.glob("job*") for one in list_manifests(root, path.name)]
+        return [one.manifest.step for one in listed if one.manifest]
 
     hold(LOST_AT, "first", "survivor")
     # No checkpoint may be in progress at the partition, because both sides would repeat it after their first step.

@@ -11,7 +11,8 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import JobSubmitted
 from reknit.launcher import local_addresses
 from reknit.launcher.broker_lookup import given
-from reknit.launcher.run_spec import count_node_workers, random_name
+from reknit.launcher.job_name import random_name
+from reknit.launcher.run_spec import count_node_workers
 from reknit.launcher.submission import size
 from reknit.launcher.user_script import find
 from reknit.runtime.errors import UsageError

@@ -176,7 +176,9 @@ def test_host_advertises_external_address_when_its_name_resolves_to_loopback(
         "getaddrinfo",
         lambda host, *args, **kwargs: resolve_name("127.0.1.1" if host == "node0" else host, *args, **kwargs),
     )
-    meeting = rendezvous.locate(Rendezvous("node0", 5), job="", secret="s", home=Home(tmp_path), host="")
+    meeting = rendezvous.locate(
+        Rendezvous("node0", 5), job_id="", choose_name=lambda: ("j", False), secret="s", home=Home(tmp_path), host=""
+    )
     assert (meeting.may_host, meeting.address) == (True, local_addresses.external_address())
 
 

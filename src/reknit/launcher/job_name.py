@@ -1,0 +1,221 @@
+"""Chooses the name of the job of a `reknit run` command. See docs/design/job-names.md."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import json
+import os
+import secrets
+import socket
+import sys
+import tempfile
+from pathlib import Path
+
+import msgspec
+
+from reknit.checkpoint.deadline import call_with_retries, call_within
+from reknit.checkpoint.local_cache import list_checkpoints
+from reknit.checkpoint.object_store import ObjectPath, storage_path
+from reknit.checkpoint.storage import StoragePath
+from reknit.config.home import Home, JobDirectory, ProcessId
+from reknit.config.settings import Settings
+from reknit.runtime.atomic_file import DurableFile
+from reknit.runtime.errors import ReknitError, RunFailed
+
+from . import output
+from .local_addresses import is_loopback, node_name
+from .requeue import Allocation, Claim, Invocation, choose_claim, find_allocation, fingerprint
+from .run_spec import LaunchSpec
+from .torchrun_flags import Rendezvous, TorchrunConfig, name_from
+from .user_script import Script
+
+_HASH_ITERATIONS = 100_000  # Names are public, so guessing a password among the arguments must be expensive.
+
+
+def random_name(stem: str) -> str:
+    """Return a new job name that consists of ``stem`` and 4 random characters."""
+    return name_from(stem, suffix=secrets.token_hex(2))
+
+
+def rendezvous_name(rdzv_id: str, at: Rendezvous) -> str:
+    """Return the name of the job at a rendezvous endpoint. As in torchrun, an ID is unique only at its endpoint."""
+    if not rdzv_id:
+        return name_from(node_name(), suffix=str(at.port))
+    host = node_name() if is_loopback(at.host) else at.host
+    return name_from(rdzv_id, suffix=hashlib.sha256(f"{host} {at.port}".encode()).hexdigest()[:6])
+
+
+class JobNamer:
+    """Names the job of one command, and leaves the records by which a repetition of the command finds that job.
+
+    Attributes:
+        resumes: Whether the command resumes the unfinished run of its job.
+        created_directory: The directory of a job, if it was created to reserve its name.
+    """
+
+    def __init__(
+        self, settings: Settings, flags: TorchrunConfig, script: Script, home: Home, locks: contextlib.ExitStack
+    ) -> None:
+        self.resumes = bool(settings.job.job)
+        self.created_directory: JobDirectory | None = None
+        self._has_claim = False
+        self._settings = settings
+        self._flags = flags
+        self._script = script
+        self._home = home
+        self._locks = locks
+        self._command = _encode_command(settings, script)
+        self._marker = f"unfinished-{hashlib.sha256(self._command).hexdigest()[:16]}"
+        self._stored_claim: tuple[StoragePath, Claim] | None = None
+
+    def choose(self) -> str:
+        """Return the name of the job. In a rendezvous, only the host calls this, and the other nodes use its name."""
+        name = self._settings.job.job or self._name_in_allocation() or self._default_name()
+        if not self.resumes and self._settings.checkpoint.resume == "auto":
+            with contextlib.suppress(ReknitError, OSError):  # The notice must not keep a job from starting.
+                if notice := call_within(lambda: self._describe_unfinished_run(name), self._home.root):
+                    output.note(notice)
+        return name
+
+    def apply_to(self, order: LaunchSpec) -> LaunchSpec:
+        """Return the configuration of the command with the resume behavior that follows from the name."""
+        # With Slurm's ID as its identity, a command would be skipped if an identical one has completed.
+        identity = self._settings.job.run_id if self._has_claim else order.identity
+        return dataclasses.replace(order, named=self.resumes, identity=identity)
+
+    def record_start(self, directory: JobDirectory) -> None:
+        """Mark the job as an unfinished job of this command."""
+        with contextlib.suppress(OSError):
+            (directory.path / self._marker).touch()
+
+    def record_exit(self, directory: JobDirectory, code: int) -> None:
+        """Record that the run has completed or failed, if the launcher's exit code shows that."""
+
+        def record() -> None:
+            if self._stored_claim is not None:
+                path, claim = self._stored_claim
+                _write_claim(path, msgspec.structs.replace(claim, has_ended=True), overwrite=True)
+            if code == 0:
+                for marker in directory.path.glob("unfinished-*"):
+                    marker.unlink(missing_ok=True)
+
+        if code in (0, RunFailed.exit_code):
+            with contextlib.suppress(ReknitError, OSError):  # The storage must not change the exit code.
+                call_within(record, directory.path)
+
+    def _default_name(self) -> str:
+        rdzv_id = self._flags.job
+        if self._flags.rendezvous is not None:
+            return rendezvous_name(rdzv_id, self._flags.rendezvous)
+        if not rdzv_id:
+            return random_name(self._script.stem)
+        if self._settings.job.nnodes.most == 1:
+            # As with torchrun, single-node commands that share an --rdzv-id are independent of each other.
+            directory = self._home.job(rdzv_id)
+            if not directory.path.exists():
+                self.created_directory = directory
+            directory.make()
+            if not self._locks.enter_context(directory.reserve()):
+                return random_name(rdzv_id)
+        return rdzv_id
+
+    def _name_in_allocation(self) -> str | None:
+        """Return a name that the command receives again after a requeue, or None if Slurm does not determine it."""
+        allocation = find_allocation(os.environ, at_terminal=sys.stdin is not None and sys.stdin.isatty())
+        checkpointing = self._settings.checkpoint
+        if allocation is None or checkpointing.resume not in ("auto", "never"):
+            return None
+        has_rendezvous = self._flags.rendezvous is not None
+        if self._flags.job and self._settings.job.nnodes.most > 1 and not has_rendezvous:
+            self.resumes = allocation.requeues > 0
+            return self._flags.job  # The nodes find each other on their broker by this name.
+        # The tasks of one `srun` are independent commands, unless they meet at a rendezvous.
+        task = None if has_rendezvous else allocation.task
+        salt = json.dumps([allocation.cluster, allocation.job_id, task]).encode()
+        digest = hashlib.pbkdf2_hmac("sha256", self._command, salt, _HASH_ITERATIONS).hex()[:10]
+        # After a requeue on other hosts, only the storage of the checkpoints may be left.
+        root = checkpointing.checkpoint_dir or str(self._home.root / "requeues")
+        directory = storage_path(root) / f".slurm-{name_from(allocation.job_id, digest)}"
+        invocation = self._invocation(allocation, digest)
+        try:
+            claim = call_with_retries(lambda: self._claim(directory, invocation), root)
+        except (OSError, msgspec.DecodeError) as error:
+            output.warn(
+                f"failed to record the command in {directory}: {error}; add --job NAME to resume after a requeue"
+            )
+            return None
+        self.resumes = claim.resumes
+        self._has_claim = True
+        suffix = digest if claim.job == 1 else f"{digest}-{claim.job}"
+        return name_from(f"{self._script.stem}-{allocation.job_id}", suffix)
+
+    def _invocation(self, allocation: Allocation, salt: str) -> Invocation:
+        settings = self._settings
+        flags = {f"--{name}": str(value) for name, value, _, _ in settings.items() if settings.is_from_flag(name)}
+        return Invocation(
+            requeues=allocation.requeues,
+            step=allocation.step,
+            host=socket.gethostname(),
+            endpoint=None if self._flags.rendezvous is None else str(self._flags.rendezvous),
+            launcher=ProcessId.of(os.getpid()),
+            variables=fingerprint({**os.environ, **flags}, salt),
+        )
+
+    def _claim(self, directory: StoragePath, invocation: Invocation) -> Claim:
+        """Append a claim to the numbered files in `directory`. If another launcher is faster, decide again."""
+        claims: list[Claim] = []
+        while True:
+            path = directory / f"{len(claims) + 1}.json"
+            with contextlib.suppress(FileNotFoundError):
+                claims.append(msgspec.json.decode(path.read_bytes(), type=Claim))
+                if claims[-1].invocation == invocation:
+                    self._stored_claim = path, claims[-1]
+                    return claims[-1]
+                continue
+            local = [one.invocation.launcher for one in claims if one.invocation.host == invocation.host]
+            claim = choose_claim(invocation, claims, [launcher for launcher in local if launcher.alive])
+            if claim in claims:
+                return claim
+            _write_claim(path, claim, overwrite=False)
+
+    def _describe_unfinished_run(self, own_name: str) -> str | None:
+        """Return a notice about the latest other job of this command that has stopped and can be resumed."""
+        markers = (self._home.root / "jobs").glob(f"*/{self._marker}")
+        for job in sorted((JobDirectory(marker.parent) for marker in markers), key=lambda job: -job.used):
+            if job.name == own_name or job.claimed():
+                continue
+            for listed in list_checkpoints(job.checkpoint_dir(), job.name, timeout=0.0):
+                if listed.manifest is not None:
+                    return (
+                        f"starting at step 0, but an unfinished run of this command has a checkpoint at step "
+                        f"{listed.manifest.step}; to resume that run, add --job {job.name}"
+                    )
+        return None
+
+
+def _encode_command(settings: Settings, script: Script) -> bytes:
+    """Serialize what determines the training. Sizes and addresses are omitted, because a requeue can change them."""
+    command = [str(Path.cwd()), script.target, script.args, settings.mode, settings.job.seed, settings.job.slots]
+    return json.dumps([*command, settings.checkpoint.init_from, settings.checkpoint.checkpoint_dir]).encode()
+
+
+def _write_claim(path: StoragePath, claim: Claim, *, overwrite: bool) -> None:
+    """Write a claim atomically. Without `overwrite`, an existing file is left unchanged."""
+    data = msgspec.json.encode(claim)
+    if isinstance(path, ObjectPath):
+        write = path.write_bytes if overwrite else path.create
+        write(data)
+        return
+    assert isinstance(path, Path)
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=path.parent) as temporary:
+        draft = Path(temporary, path.name)
+        with DurableFile(draft) as file:
+            file.write(data)
+        if overwrite:
+            draft.replace(path)
+        else:
+            with contextlib.suppress(FileExistsError):
+                path.hardlink_to(draft)

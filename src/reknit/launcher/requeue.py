@@ -1,0 +1,118 @@
+"""Matches an unnamed command of a requeued Slurm job with the job that it started earlier. All functions are pure.
+
+See docs/design/job-names.md.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import itertools
+import os
+from collections.abc import Collection, Mapping, Sequence
+
+import msgspec
+
+from reknit.config.home import ProcessId
+
+# Slurm sets these variables for each step, so they do not identify a command.
+_SLURM_PREFIXES = ("SLURM", "SRUN_", "PMI_", "PMIX_")
+_FINGERPRINT_BYTES = 2  # Too short to confirm a guessed secret.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Allocation:
+    """The Slurm job in which a command runs."""
+
+    cluster: str | None
+    job_id: str
+    requeues: int
+    step: str | None
+    task: str | None
+
+
+def find_allocation(env: Mapping[str, str], *, at_terminal: bool) -> Allocation | None:
+    """Return the Slurm job of this process, if any. Slurm never repeats a command that is typed at a terminal."""
+    if at_terminal or not env.get("SLURM_JOB_ID"):
+        return None
+    return Allocation(
+        cluster=env.get("SLURM_CLUSTER_NAME"),
+        job_id=env["SLURM_JOB_ID"],
+        requeues=int(env.get("SLURM_RESTART_COUNT") or 0),
+        step=env.get("SLURM_STEP_ID"),
+        task=env.get("SLURM_PROCID"),
+    )
+
+
+class Invocation(msgspec.Struct, frozen=True, kw_only=True):
+    """One execution of a command within a Slurm job."""
+
+    requeues: int
+    step: str | None
+    host: str
+    endpoint: str | None  # The rendezvous that the launcher hosts.
+    launcher: ProcessId
+    variables: dict[str, str]  # The result of `fingerprint`.
+
+
+class Claim(msgspec.Struct, frozen=True, kw_only=True):
+    """Assigns an invocation to one of the jobs of its command."""
+
+    invocation: Invocation
+    job: int  # The jobs of a command are numbered from 1.
+    resumes: bool  # Whether an earlier invocation started the job.
+    has_ended: bool = False  # The run completed or failed, as opposed to being interrupted.
+
+
+def fingerprint(variables: Mapping[str, str], salt: str) -> dict[str, str]:
+    """Return a short hash of each variable that can distinguish identical commands."""
+    return {
+        ascii(name): hashlib.shake_128(os.fsencode(f"{salt} {value}")).hexdigest(_FINGERPRINT_BYTES)
+        for name, value in variables.items()
+        if not name.startswith(_SLURM_PREFIXES)
+    }
+
+
+def choose_claim(new: Invocation, claims: Sequence[Claim], running: Collection[ProcessId]) -> Claim:
+    """Return the claim for a new invocation. It is an existing one if the launcher is another node of that job.
+
+    Args:
+        new: The new invocation.
+        claims: The claims of the same command in the same Slurm job, oldest first.
+        running: The launchers of those claims that are running on this host.
+    """
+    current = {claim.job: claim for claim in claims if claim.invocation.requeues == new.requeues}
+    interrupted = set()
+    for claim in current.values():
+        if claim.invocation.launcher in running:
+            if new.endpoint is not None and new.endpoint == claim.invocation.endpoint:
+                return claim
+        elif not claim.has_ended and _is_repetition(new, claim.invocation):
+            interrupted.add(claim.job)
+    candidates = interrupted or _jobs_before_requeue(new, claims) - current.keys()
+    if len(candidates) == 1:
+        return Claim(invocation=new, job=candidates.pop(), resumes=True)
+    last_job = max((claim.job for claim in claims), default=0)
+    return Claim(invocation=new, job=last_job + 1, resumes=False)
+
+
+def _is_repetition(new: Invocation, old: Invocation) -> bool:
+    is_same_place = (new.endpoint or new.host) == (old.endpoint or old.host)
+    return is_same_place and new.step == old.step and new.variables == old.variables
+
+
+def _jobs_before_requeue(new: Invocation, claims: Sequence[Claim]) -> set[int]:
+    """Return the jobs that match an invocation in every variable by which identical commands have differed.
+
+    The order of the commands proves nothing, because they may start concurrently, or the batch script may skip some.
+    """
+    earlier = [claim for claim in claims if claim.invocation.requeues < new.requeues]
+    distinguishing: set[str] = set()
+    for one, other in itertools.pairwise(claim.invocation for claim in earlier):
+        if one.requeues == other.requeues:
+            distinguishing |= {name for name, _ in one.variables.items() ^ other.variables.items()}
+    return {
+        claim.job
+        for claim in earlier
+        if all(claim.invocation.variables.get(name) == new.variables.get(name) for name in distinguishing)
+    }

@@ -1,0 +1,75 @@
+"""Tests for the records from which a repeated command finds its job."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
+from reknit.config.home import Home
+from reknit.config.resolve import resolve
+from reknit.launcher.job_name import JobNamer
+from reknit.launcher.torchrun_flags import interpret
+from reknit.launcher.user_script import Script
+
+
+@pytest.fixture(autouse=True)
+def batch_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stdin", None)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.delenv("SLURM_RESTART_COUNT", raising=False)
+
+
+def namer(home: Path, *args: str, **flags: str) -> JobNamer:
+    settings = resolve(flags, {}, home)
+    script = Script(Path("/train.py"), "", args, "train.py")
+    return JobNamer(settings, interpret(settings, unique_id="id"), script, Home(home), contextlib.ExitStack())
+
+
+@pytest.mark.parametrize("scheme", ["", "memory:/"])
+def test_requeued_job_keeps_its_name_with_another_host_id_and_state_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
+) -> None:
+    flags = {"nnodes": "2", "checkpoint_dir": f"{scheme}{tmp_path}/saved"}
+    first, second = (namer(tmp_path / host, rdzv_endpoint=host, rdzv_id=host, **flags) for host in "ab")
+    name = first.choose()
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert namer(tmp_path, "--other", rdzv_endpoint="b", **flags).choose() != name
+    assert second.choose() == name
+    assert (first.resumes, second.resumes) == (False, True)
+
+
+def test_concurrent_commands_receive_different_names(tmp_path: Path) -> None:
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(JobNamer.choose, [namer(tmp_path, node=node) for node in "abcd"]))) == 4
+
+
+def test_unfinished_run_is_reported_until_it_completes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def notice(*args: str) -> str:
+        namer(tmp_path, *args).choose()
+        return capfd.readouterr().err
+
+    monkeypatch.delenv("SLURM_JOB_ID")
+    first = namer(tmp_path)
+    job = Home(tmp_path).job("earlier")
+    job.make()
+    first.record_start(job)
+    assert not notice(), "the run has no checkpoint"
+    chunk = StoredFile(0, "chunk-00000-w.safetensors", 0, "")
+    manifest = Manifest("r-1", 1, job.name, "r", 134, StoredFile(-1, "index-w.msgpack", 0, ""), (chunk,))
+    path = job.checkpoints / job.name / manifest.directory
+    path.mkdir(parents=True)
+    write_manifest(path, manifest)
+    with job.claim("node"):
+        assert not notice(), "the job is running"
+    first.record_exit(job, 143)
+    assert "step 134; to resume that run, add --job earlier" in notice()
+    assert not notice("--other")
+    first.record_exit(job, 0)
+    assert not notice()
