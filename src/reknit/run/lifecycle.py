@@ -247,9 +247,11 @@ def decide_join(
             if late
             else StartDecision(submitted, run_state.seq, obeyed=obeyed and not completed)
         )
-    if not attended:
+    has_other_secret = bool(spec.secret_check) and spec.secret_check != submitted.secret_check
+    # A batch script may generate a new secret each time that it is requeued.
+    if not attended or (ring and has_other_secret and run_state.parts and not alive):
         return StartDecision(submitted, run_state.seq, obeyed=obeyed, gives_up=spec.run)
-    if spec.secret_check and spec.secret_check != submitted.secret_check:
+    if has_other_secret:
         raise Unauthorized(
             f"this node's secret does not match the secret of job {job!r}",
             hint="pass the same --secret-file on all nodes; the first node stores its secret in the file `secret` in "

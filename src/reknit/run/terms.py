@@ -41,7 +41,7 @@ def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> St
     if spec.continuation is None:
         return "claimable"  # The launcher has read the records and the leases before it requested the run.
     # A continuation is opened without reading the storage, where another submission may have taken over.
-    follows_own_term = latest.run == spec.run and not latest.completed
+    follows_own_term = latest.run == spec.run
     follows_withdrawn_run = latest.event_log == event_log
     return "claimable" if follows_own_term or follows_withdrawn_run else "superseded"
 

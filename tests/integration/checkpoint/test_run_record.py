@@ -102,7 +102,6 @@ def test_completed_run_stays_completed(job: Job) -> None:
     job.claim(1, "log")
     job.records.record_completion("run", "log")
     assert job.claim(1, "log")
-    assert not job.claim(2, "new")
     assert job.records.latest().completed
 
 

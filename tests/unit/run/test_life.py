@@ -210,6 +210,11 @@ def test_node_limit_includes_spares(spares: int, nproc: int, most: int) -> None:
         decision(live, alive=names)
 
 
+def test_requeue_with_a_new_secret_replaces_an_interrupted_run() -> None:
+    requeued = spec("r9", secret_check="other")
+    assert decision(*INTERRUPTED, mine=requeued) == StartDecision(requeued, 1, gives_up="r1")
+
+
 def test_wrong_secret_is_rejected_before_other_checks() -> None:
     with pytest.raises(Unauthorized, match="does not match the secret of job 'j'") as raised:
         decision(spec("r1", args=("1",)), mine=spec("r9", secret_check="other"), alive="a")
