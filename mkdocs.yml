@@ -129,6 +129,7 @@ nav:
       - design/ring-worker.md
       - design/reproducibility.md
       - design/membership.md
+      - design/runs.md
       - design/event-log.md
       - design/state-directory.md
       - design/shards.md

@@ -37,7 +37,7 @@ _TIMEOUT = 15.0  # Seconds for which requests to an object store are retried.
 _CLAIM_PAUSES = (0.1, 0.4, 1.0, 1.5)  # After an outage of the storage, a commit can overtake the launcher's claim.
 
 
-class Superseded(CheckpointError):
+class Fenced(CheckpointError):
     """The caller does not hold the job's latest term, so it must neither commit nor delete checkpoints."""
 
 
@@ -101,21 +101,21 @@ class RunRecords:
         """Return the term in which a run may commit and delete now, or None if it has no term in this directory.
 
         Raises:
-            Superseded: If another run or event log holds the latest term, or the run's claim is incomplete.
+            Fenced: If another run or event log holds the latest term, or the run's claim is incomplete.
         """
         if not self.is_marked(run):
             return None
         latest = self.latest()
         if latest is not None and not terms.holds_term(latest, run, event_log):
-            raise Superseded(terms.SUPERSEDED)
+            raise Fenced(terms.SUPERSEDED)
         if latest is None or self._open_terms(before=latest.term):
-            raise Superseded(f"the launcher has not been able to record run {run} in {self._directory} yet")
+            raise Fenced(f"the launcher has not been able to record run {run} in {self._directory} yet")
         return latest.term
 
     def wait_for_term(self, run: str, event_log: str) -> int | None:
         """Like `held_term`, but give a claim that may be in progress a few seconds."""
         for pause in _CLAIM_PAUSES:
-            with contextlib.suppress(Superseded):
+            with contextlib.suppress(Fenced):
                 return self.held_term(run, event_log)
             time.sleep(pause)
         return self.held_term(run, event_log)

@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from reknit.checkpoint.manifest import list_manifests
-from reknit.checkpoint.run_record import read_record
-from reknit.events import JobSubmitted
+from reknit.checkpoint.run_record import RunRecords
 from support.agents import until
 from support.faulty_file_system import FaultyFileSystem, mount_or_skip
 from support.launchers import Command, Sandbox
@@ -77,7 +76,7 @@ def test_job_fails_after_script_ends_when_disk_stays_full(sandbox: Sandbox, stor
     sandbox.open("gate")
     assert finish(node, 1)
     assert "the final checkpoint was not saved" in node.shown
-    record = read_record(JobSubmitted(run="", script="", checkpoint_dir=str(storage.backing)), JOB)
+    record = RunRecords(storage.backing, JOB).latest()
     assert record is not None
     assert not record.completed
 

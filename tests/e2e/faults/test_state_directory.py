@@ -145,7 +145,7 @@ def test_job_continues_when_its_broker_restarts_from_an_outdated_copy(sandbox: S
         shutil.rmtree((home.backing / "up/broker/working-directory").read_text())
         home.heal()
         sandbox.call("up", wrap=home.wrap)
-        job.launcher.until("restored the event log")
+        job.launcher.until("the broker has a new event log")
         job.complete()
         assert list(job.first_steps().values()).count(0) == 2
         sandbox.call("down", wrap=home.wrap)

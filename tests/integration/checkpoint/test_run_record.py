@@ -14,7 +14,7 @@ from reknit.checkpoint.commit import commit
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk_file, list_manifests
 from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.run_record import RunRecords, Superseded
+from reknit.checkpoint.run_record import Fenced, RunRecords
 from reknit.events import Continuation, JobSubmitted
 from reknit.run.resume import run_to_resume
 from reknit.run.terms import Lease
@@ -65,7 +65,7 @@ def test_only_one_of_two_submissions_gets_a_term(job: Job) -> None:
 def test_commit_that_is_overtaken_by_a_claim_fails_and_is_ignored(job: Job) -> None:
     job.claim(1, "old")
     job.commit(10, "old")
-    with pytest.raises(Superseded):
+    with pytest.raises(Fenced):
         job.commit(30, "old", meanwhile=lambda: job.claim(2, "new"))
     assert len(list_manifests(job.root, "job")) == 2
     assert job.steps() == [10]
@@ -77,7 +77,7 @@ def test_commit_that_is_overtaken_by_a_claim_fails_and_is_ignored(job: Job) -> N
 def test_old_term_neither_commits_nor_completes_nor_returns(job: Job) -> None:
     job.claim(1, "old")
     job.claim(2, "new")
-    with pytest.raises(Superseded):
+    with pytest.raises(Fenced):
         job.commit(1, "old")
     job.records.record_completion("run", "old")
     assert not job.claim(1, "old")
@@ -88,7 +88,7 @@ def test_old_term_neither_commits_nor_completes_nor_returns(job: Job) -> None:
 def test_run_commits_only_after_its_claim_unless_it_has_no_term_in_the_directory(job: Job) -> None:
     job.commit(1, "log")
     job.records.mark("run")
-    with pytest.raises(Superseded, match="not been able to record"):
+    with pytest.raises(Fenced, match="not been able to record"):
         job.commit(2, "log")
 
 

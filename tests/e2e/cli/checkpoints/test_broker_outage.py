@@ -6,7 +6,7 @@ import json
 import signal
 
 from reknit.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests, verify
-from reknit.checkpoint.run_record import FENCED
+from reknit.run.terms import SUPERSEDED
 from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TRAINING, poll, steps_done, wait_for_steps
 from support.timeouts import TIMEOUT
@@ -61,5 +61,7 @@ def test_workers_without_a_broker_stop_committing_when_another_broker_takes_over
     run.until("written without the broker")
 
     record = root / "t/run-records/00000001.json"
-    record.with_stem("00000002").write_text(json.dumps(json.loads(record.read_text()) | {"event_log": "another"}))
-    run.until(FENCED)
+    record.with_stem("00000002").write_text(
+        json.dumps(json.loads(record.read_text()) | {"event_log": "another", "term": 2})
+    )
+    run.until(SUPERSEDED)

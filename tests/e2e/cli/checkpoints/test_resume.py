@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-import signal
 from typing import Any
 
 import msgspec
 import psutil
 
 from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
-from reknit.checkpoint.run_record import FENCED
 from reknit.config import child_process_env
 from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.probes import (
@@ -137,34 +135,6 @@ def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoi
     assert second.wait(TIMEOUT) == 143, second.shown
     assert latest_checkpoint_step(sandbox, "t") == committed_steps(sandbox, "t")
     assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
-
-
-def test_second_launch_of_a_job_keeps_the_first_from_committing(sandbox: Sandbox) -> None:
-    """The second launch resumes the first one's run while that is still training."""
-    sandbox.script("train.py", TRAINING)
-
-    def launch(home: str) -> tuple[Command, str]:
-        flags = ("--job", "t", "--checkpoint-dir", "saved", "--checkpoint-every-steps", "10", "--keep", "10000")
-        env = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}{home}"}
-        command = sandbox.start("run", "--ring", *flags, "train.py", env=env)
-        wait_for_steps(command)
-        run = record(sandbox)["run"]
-        poll(lambda: any(manifest.run == run for manifest in manifests(sandbox)), "a checkpoint of the run")
-        return command, run
-
-    first, first_run = launch("")
-    assert not events(sandbox, "t", "checkpoint.restored")
-    second, second_run = launch("-b")
-    assert second_run != first_run == record(sandbox)["resume_run"]
-    assert first.wait(TIMEOUT) == 1, first.shown
-    assert FENCED in first.shown
-    second.signal(signal.SIGINT)
-    assert second.wait(TIMEOUT) == 130, second.shown
-
-    latest = manifests(sandbox)[0]
-    assert latest.run == second_run
-    third, _ = launch("-c")
-    assert latest.checkpoint in third.shown
 
 
 SCHEDULED = """

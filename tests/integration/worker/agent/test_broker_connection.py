@@ -1,5 +1,6 @@
 """Tests for an agent whose broker is missing at startup, rejects its password, or goes down during the run."""
 
+import contextlib
 import os
 import shutil
 import signal
@@ -11,8 +12,15 @@ import msgspec
 import pytest
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import AgentJoined, AgentLeft, JobFinished, JobSubmitted, WorkerExited
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    JobStopRequested,
+    WorkerExited,
+    WorkerStarted,
+)
 from reknit.launcher.embedded_broker import Broker
+from reknit.runtime.errors import LogReplaced
 from support.agents import AgentUnderTest, agent, alive, until
 
 FOREVER = "import time\nprint('runs', flush=True)\nwhile True:\n    time.sleep(0.05)\n"
@@ -97,7 +105,7 @@ def test_agent_reports_unpublished_events_when_exiting_during_outage(broker: Bro
         assert "2 events of this node were not published" in node.output()
 
 
-def test_agent_joins_again_when_its_run_is_restored_after_its_start(broker: Broker, tmp_path: Path) -> None:
+def test_agent_joins_again_when_its_run_is_opened_after_its_start(broker: Broker, tmp_path: Path) -> None:
     with agent(broker.endpoint, tmp_path, FOREVER) as node:
         node.start()
         node.started()
@@ -105,13 +113,15 @@ def test_agent_joins_again_when_its_run_is_restored_after_its_start(broker: Brok
         assert node.event(AgentJoined, 2).again
 
 
-def test_agent_stops_a_run_that_appears_after_it_has_restored_its_own(broker: Broker, tmp_path: Path) -> None:
+def test_agent_registers_its_processes_when_a_new_log_continues_its_run(broker: Broker, tmp_path: Path) -> None:
     with agent(broker.endpoint, tmp_path, FOREVER) as node:
-        node.submit().start().started()
+        first = node.submit().start().event(WorkerStarted)
         broker.kill()
         shutil.rmtree(tmp_path / "broker" / "jetstream")
         broker.start()
-        node.wait_for_output("restored the event log")
-        node.publish(JobSubmitted(run="other", script="train.py"))
-        assert node.event(JobSubmitted, 3).run == node.context.run
-        assert [(end.run, end.successor) for end in node.events(JobFinished)] == [("other", node.context.run)]
+        with contextlib.suppress(LogReplaced):
+            node.publish(JobStopRequested(reason="this concerns another run"))
+        node.submit()
+        assert node.event(AgentJoined, 2).again
+        assert node.event(WorkerStarted, 2) == first
+        assert not node.events(AgentLeft)
