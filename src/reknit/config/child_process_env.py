@@ -83,6 +83,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the run may start from a checkpoint of an earlier run if no worker holds the training state."""
     resume_run: str = ""  # Last run of the resumed lineage. Empty selects the run of the job's latest checkpoint.
     first_run: str = ""  # First run of the resumed lineage. Empty if this run starts a new lineage.
+    term: int | None = None  # The term in which this node has joined the run, or None if the run claims none.
     init_from: str = ""  # Path of the initial weights, used if there is no checkpoint. May be empty.
     init_digest: str = ""  # Hash of the initial weights.
     shared_memory: bool = True  # Whether workers on the same host communicate through shared memory.

@@ -249,7 +249,9 @@ def decide_join(
         )
     has_other_secret = bool(spec.secret_check) and spec.secret_check != submitted.secret_check
     # A batch script may generate a new secret each time that it is requeued.
-    if not attended or (ring and has_other_secret and run_state.parts and not alive):
+    can_be_rejoined = ring and bool(run_state.parts)
+    is_abandoned = (has_other_secret and not alive) if can_be_rejoined else not attended
+    if is_abandoned:
         return StartDecision(submitted, run_state.seq, obeyed=obeyed, gives_up=spec.run)
     if has_other_secret:
         raise Unauthorized(

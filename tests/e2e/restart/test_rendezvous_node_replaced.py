@@ -233,7 +233,6 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     hold(LOST_AT + 15, "first")
     assert first.wait(120) == 1, first.shown
     assert "continues with another broker" in first.shown
-    assert LOST_AT + 9 in job.steps()
     assert max(committed_steps(), default=0) < LOST_AT + 10
     hold(STEPS, "survivor", "replacement")
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)

@@ -17,6 +17,7 @@ from reknit.events import (
     JobSubmitted,
     LeaseGranted,
     ResultsPublished,
+    RunEndRequested,
     ShardResult,
     ShardsReported,
     ShardsRequeued,
@@ -232,13 +233,13 @@ def test_different_source_for_same_lease_is_rejected() -> None:
 def test_run_fails_when_script_fails_on_every_shard() -> None:
     log = make_harness()
     for incarnation in range(1, 5):
-        assert not log.events(JobFinished)
+        assert not log.events(RunEndRequested)
         log.publish(opens("a", incarnation), report("a", incarnation, want=1))
         log.publish(
             WorkerFailed(worker="a", incarnation=incarnation, error="NameError: x", traceback=""),
             exited("a", incarnation),
         )
-    (end,) = log.events(JobFinished)
+    (end,) = log.events(RunEndRequested)
     assert (end.outcome, end.reason) == (
         "failed",
         "lease 'l' had 4 failures and no completed shard; last error: NameError: x",
