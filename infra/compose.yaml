@@ -65,7 +65,7 @@ services:
   checkpoint:
     <<: *service
     command: ["reknit.services.checkpoint"]
-    # The checkpoint service writes manifests and deletes old checkpoints. `reknit run --checkpoint-dir` must use the
+    # The checkpoint service deletes old checkpoints. `reknit run --checkpoint-dir` must use the
     # same path, on storage that all machines share. On a single machine, a bind mount at the same path is sufficient.
     volumes:
       - /checkpoints:/checkpoints

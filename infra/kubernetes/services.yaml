@@ -65,7 +65,7 @@ spec:
           resources:
             requests: { cpu: 50m, memory: 128Mi }
 ---
-# The workers write chunks to this volume. The checkpoint service writes manifests and deletes old checkpoints.
+# The workers write checkpoints to this volume. The checkpoint service deletes old checkpoints.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,1 +1,1 @@
-"""The checkpoint service, which schedules checkpoints, assigns their chunks to workers and commits them."""
+"""The checkpoint service, which applies the retention policy and removes the files of interrupted saves."""

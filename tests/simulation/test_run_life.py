@@ -11,7 +11,7 @@ import pytest
 from reknit.events import JobSubmitted
 from reknit.run import lifecycle
 from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
-from reknit.worker.ring.protocol.checkpoint_timing import LeaveCheckpoint
+from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
 from support.membership.run_model import GRACE, Job
 
 SEEDS = 80
@@ -117,14 +117,12 @@ def test_run_completes_under_random_signals_kills_and_joins() -> None:
 
 
 def ignore_dead_writers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "reknit.services.checkpoint.state.mark_workers_unavailable", lambda flight, _gone, _members: flight
-    )
+    monkeypatch.setattr(Job, "_final_writers", lambda _self, last: last.writers)
 
 
 def skip_final_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LeaveCheckpoint, "is_due", lambda _self, _now, _step: False)
-    monkeypatch.setattr(LeaveCheckpoint, "remaining", lambda _self, _now: 0.0)
+    monkeypatch.setattr(CheckpointRequests, "is_unsaved", lambda _self, _now, _step: False)
+    monkeypatch.setattr(CheckpointRequests, "remaining_grace", lambda _self, _now: 0.0)
 
 
 def start_new_run_for_late_node(monkeypatch: pytest.MonkeyPatch) -> None:

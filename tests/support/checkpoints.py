@@ -1,4 +1,4 @@
-"""Creates small checkpoints with the real writer, and commits them as the checkpoint service does."""
+"""Creates small checkpoints with the real writer."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 
 from reknit.checkpoint.latest import read_latest
 from reknit.checkpoint.manifest import (
-    INDEX_NUMBER,
     Manifest,
     StoredFile,
     assign,
+    checkpoint_id,
     directory_name,
     file_numbers,
     list_manifests,
@@ -21,10 +22,15 @@ from reknit.checkpoint.manifest import (
     write_manifest,
 )
 from reknit.checkpoint.tensor_layout import chunk_count
-from reknit.events import CheckpointFailed, CheckpointWritten
+from reknit.config.child_process_env import Endpoint, RunContext
+from reknit.events import CheckpointCommitted
+from reknit.services.checkpoint.decide import Catalog
 from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.state.checkpoints.committer import Committer
+from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
 from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.snapshots.buffers import Snapshot
+from support.timeouts import TIMEOUT
 from support.worker.flat_state import copy_out, describe
 
 JOB = "job"
@@ -73,36 +79,57 @@ def write_files(
     *,
     chunk_bytes: int = CHUNK,
     tracked: Tracked | None = None,
-) -> list[CheckpointWritten | CheckpointFailed]:
-    """Write all files of a checkpoint, divided among the workers, and return the writers' events."""
-    reports: list[CheckpointWritten | CheckpointFailed] = []
+) -> Manifest:
+    """Write and upload all files of a checkpoint, divided among the workers, and return the manifest to commit."""
     copied = snapshot(step, tracked=tracked)
-    numbers = file_numbers(chunk_count(copied.layout.total, chunk_bytes))
-    for worker, part in assign(numbers, workers).items():
-        writer = Writer(worker, job=JOB, checkpoint_dir=root, post=reports.append, chunk_bytes=chunk_bytes)
-        writer.write(copied, checkpoint, part, writers=workers)
-        assert writer.close(30)
-    return reports
+    files: list[StoredFile] = []
+    for worker, part in assign(file_numbers(chunk_count(copied.layout.total, chunk_bytes)), workers).items():
+        writer = Writer(worker, job=JOB, checkpoint_dir=root, chunk_bytes=chunk_bytes, threads=1)
+        written = list(writer.write(copied, checkpoint, part))
+        files += written
+        if writer.uploads is not None:
+            directory = writer.root / directory_name(step, checkpoint)
+            list(writer.uploads.send(directory, [stored.file for stored in written], lambda _seconds: False))
+    index, *chunks = files
+    return Manifest(checkpoint, 0, JOB, RUN, step, index, tuple(chunks), chain=copied.chain)
 
 
-def manifest_of(root: Path, written: Sequence[CheckpointWritten], *, run: str = RUN, parent: str = "") -> Manifest:
-    """Return a manifest for the written files, with the next unused checkpoint number."""
-    files = {
-        w.chunk: StoredFile(number=w.chunk, file=w.file, bytes=w.bytes, hash=w.hash, worker=w.worker) for w in written
-    }
-    index = files.pop(INDEX_NUMBER)
-    numbers = [item.manifest.number for item in list_manifests(root, JOB) if item.manifest]
-    return Manifest(
-        checkpoint=written[0].checkpoint,
-        number=max(numbers, default=0) + 1,
-        job=JOB,
-        run=run,
-        step=written[0].step,
-        index=index,
-        chunks=tuple(files[n] for n in sorted(files)),
-        parent=parent,
-        chain=written[0].chain,
-    )
+def catalog_after(checkpoint: str, step: int) -> Catalog:
+    """Return the catalog of the checkpoint service after a commit."""
+    return Catalog(committed=CheckpointCommitted(checkpoint=checkpoint, step=step, path="", bytes=0, seconds=0.0))
+
+
+class Saver(Committer):
+    """A committer that saves its share of a `Model`, and records its events."""
+
+    def __init__(self, name: str, root: Path | str, **settings: Any) -> None:
+        self.events: list[Any] = []
+        context = RunContext(
+            endpoint=Endpoint(url=""), job=JOB, run=RUN, node=name, checkpoint_dir=str(root), **settings
+        )
+        super().__init__(name, context, announce=self.events.append)
+        self.writer.chunk_bytes = CHUNK
+
+    def save(self, step: int, writers: Sequence[str] = (), *, generation: int = 1, **fields: Any) -> PendingCheckpoint:
+        """Start a checkpoint, by default as its only writer."""
+        writers = list(writers or [self.name])
+        copied = snapshot(step)
+        files = assign(file_numbers(chunk_count(copied.layout.total, CHUNK)), writers)[self.name]
+        pending = PendingCheckpoint(
+            checkpoint=checkpoint_id(RUN, generation, step),
+            step=step,
+            generation=generation,
+            writers=writers,
+            shares=[Share(copied, files, lambda: True)],
+            **fields,
+        )
+        self.start(pending)
+        return pending
+
+    def reach(self, pending: PendingCheckpoint, stage: Stage = Stage.ENDED) -> PendingCheckpoint:
+        """Wait until a checkpoint has reached a stage, and return it."""
+        assert self.wait_for(lambda: pending.stage >= stage, TIMEOUT)
+        return pending
 
 
 def save(
@@ -117,11 +144,10 @@ def save(
 ) -> Path:
     """Write and commit a checkpoint, and return its directory."""
     checkpoint = checkpoint or f"{run}-{step}"
-    written = [
-        w for w in write_files(root, step, checkpoint, workers, tracked=tracked) if isinstance(w, CheckpointWritten)
-    ]
-    path = root / JOB / directory_name(step, checkpoint)
-    write_manifest(path, manifest_of(root, written, run=run, parent=parent))
+    draft = write_files(root, step, checkpoint, workers, tracked=tracked)
+    number = max((item.manifest.number for item in list_manifests(root, JOB) if item.manifest), default=0) + 1
+    path = root / JOB / draft.directory
+    write_manifest(path, msgspec.structs.replace(draft, number=number, run=run, parent=parent))
     return path
 
 

@@ -16,35 +16,27 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from reknit.checkpoint.commit import commit
-from reknit.checkpoint.manifest import MANIFEST, assign, file_numbers, is_checkpoint_file
+from reknit.checkpoint.manifest import MANIFEST, is_checkpoint_file
 from reknit.checkpoint.restore import latest_state
-from reknit.checkpoint.tensor_layout import chunk_count
-from reknit.events import CheckpointWritten
+from reknit.events import CheckpointFailed
 from reknit.services.checkpoint import cleanup
+from reknit.services.checkpoint.decide import Catalog
 from reknit.worker.ring.training.serialization import load
 from reknit.worker.ring.training.tracked import Tracked
-from reknit.worker.state.checkpoints.writer import Writer
-from support.checkpoints import CHUNK, JOB, RUN, Model, manifest_of, snapshot
+from support.checkpoints import JOB, RUN, Model, Saver, catalog_after
 
 KEEP = 2
 
 
 def write_forever(root: Path, step: int, pipe: int) -> None:
     """Write and commit checkpoints until killed, acting as two workers and the checkpoint service."""
+    first, second = Saver("a", root), Saver("b", root)
     while True:
-        checkpoint = f"{RUN}-{step}"
-        copied = snapshot(step)
-        written: list[CheckpointWritten] = []
-        parts = assign(file_numbers(chunk_count(copied.layout.total, CHUNK)), ["w0", "w1"])
-        writers = [Writer(name, job=JOB, checkpoint_dir=root, post=written.append, chunk_bytes=CHUNK) for name in parts]
-        for writer, part in zip(writers, parts.values(), strict=True):
-            writer.write(copied, checkpoint, part)
-        for writer in writers:
-            writer.close(60)
-        commit(root, manifest_of(root, written))
+        second.save(step, "ab")
+        pending = first.reach(first.save(step, "ab"))
+        assert pending.is_committed, pending.error
         os.write(pipe, step.to_bytes(4, "big"))
-        cleanup.clean_up_checkpoints(root, JOB, RUN, keep=KEEP)
+        cleanup.clean_up_checkpoints(root, JOB, RUN, keep=KEEP, catalog=catalog_after(pending.checkpoint, step))
         step += 1
 
 
@@ -83,8 +75,9 @@ def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[st
         for path in (root / JOB).rglob("*")
         if path.is_file() and path.name != MANIFEST and (path.suffix == ".tmp" or not (path.parent / MANIFEST).exists())
     ]
-    ids = [f"{RUN}-{step}" for step in range(max(1, first - KEEP - 2), found + 1)]
-    cleanup.clean_up_checkpoints(root, JOB, RUN, keep=KEEP, aborted=[f"{RUN}-{found + 1}"], kept=ids)
+    ids = tuple(f"{RUN}-g1n{step}" for step in range(1, found + 1))
+    failed = CheckpointFailed(checkpoint=f"{RUN}-g2n1", reason="")
+    cleanup.clean_up_checkpoints(root, JOB, RUN, keep=KEEP, catalog=Catalog(ids, failed=failed))
     for path in (root / JOB).iterdir():
         assert (path / MANIFEST).exists(), f"{path} is left over"
         for file in path.iterdir():

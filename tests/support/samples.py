@@ -53,7 +53,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         last_call=1.5,
         resume=True,
         seed=3,
-        checkpoint_overhead=0.05,
         keep_best="max:accuracy",
         mode="restart",
         stop_on_repeat=False,
@@ -263,24 +262,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         loss=2.5,
         steps=4,
     ),
-    events.CheckpointRequested(checkpoint="c7", at_step=100, reason="every 100 steps"),
-    events.CheckpointWritten(
-        checkpoint="c7",
-        step=100,
-        worker="n1-0",
-        file="chunk-3",
-        chunk=3,
-        chunks=8,
-        bytes=2**33,
-        hash="0" * 32,
-        generation=3,
-        chain=_BIG,
-        seconds=0.5,
-        writers=("n1-0", "n2-0"),
-    ),
-    events.CheckpointHeld(
-        checkpoint="c7", step=100, worker="n2-0", chunks=1, generation=3, chain=_BIG, writers=("n1-0", "n2-0")
-    ),
+    events.CheckpointRequested(at_step=100, reason="before maintenance"),
     events.CheckpointCommitted(checkpoint="c7", step=100, path="/data/ckpt/c7", bytes=2**40, seconds=1.5, parent="c6"),
     events.CheckpointFailed(checkpoint="c8", reason="no space left on device", step=200, worker="n2-0"),
     events.CheckpointRestored(

@@ -31,11 +31,8 @@ from typing import Any, Literal, Self
 
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
-from reknit.checkpoint.manifest import is_last_checkpoint
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
 from reknit.events import (
-    CheckpointCommitted,
-    CheckpointWritten,
     Event,
     JobSubmitted,
     Member,
@@ -101,7 +98,7 @@ class WorkerGroup:
 
     def __enter__(self) -> Self:
         self.bus.start()
-        self.bus.follow(self._on_event, job=self.job)
+        self.bus.follow(self.events.append, job=self.job)
         self.bus.call(
             lambda bus: bus.subscribe_heartbeats(lambda _job, heartbeat: self._on_heartbeat(heartbeat), job=self.job)
         )
@@ -114,16 +111,6 @@ class WorkerGroup:
                 process.kill()
             process.join(10.0)
         self.bus.close(0.0)
-
-    def _on_event(self, received: Received) -> None:
-        """Record an event, and confirm a complete final checkpoint in place of the checkpoint service."""
-        self.events.append(received)
-        file = received.event
-        if isinstance(file, CheckpointWritten) and is_last_checkpoint(file.checkpoint):
-            chunks = {other.chunk for other in self.of(CheckpointWritten) if other.checkpoint == file.checkpoint}
-            if len(chunks) == file.chunks + 1:
-                committed = CheckpointCommitted(checkpoint=file.checkpoint, step=file.step, path="", bytes=0, seconds=0)
-                self.bus.post(self.job, committed)
 
     def _on_heartbeat(self, heartbeat: object) -> None:
         if isinstance(heartbeat, WorkerHeartbeat):

@@ -18,11 +18,12 @@ from pathlib import Path
 
 import msgspec
 
-from reknit.checkpoint.manifest import rank_checkpoint_generation, run_of
+from reknit.checkpoint.manifest import generation_of, run_of
 from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
 from reknit.events import (
     CheckpointCommitted,
+    CheckpointRequested,
     Event,
     JobSubmitted,
     NodeProgress,
@@ -193,14 +194,15 @@ class Ranks:
         asyncio.get_running_loop().add_reader(process.channel, self._receive, worker)
 
     def on_event(self, event: Event) -> None:
-        """Track the highest step that training has reached, and tell the ranks about reduction servers."""
+        """Track the highest step that training has reached, and forward requests and reduction servers to the ranks."""
         if isinstance(event, JobSubmitted) and (event.first_run or event.run) != self._first_run:
             self._first_run, self._reached_step = event.first_run or event.run, 0
         elif isinstance(event, WorkerExited):
             self._reached_step = max(self._reached_step, event.last_step)
         elif isinstance(event, CheckpointCommitted) and run_of(event.checkpoint) == self._context.run:
-            generation = rank_checkpoint_generation(event.checkpoint)
-            self._latest_checkpoint = None if generation is None else (generation, event.step)
+            self._latest_checkpoint = generation_of(event.checkpoint), event.step
+        elif isinstance(event, CheckpointRequested):
+            self._send_to_attached(agent_channel.SaveRequested(event.at_step))
         if not isinstance(event, ReductionServerJoined | ReductionServerLeft) or event.run != self._context.run:
             return
         if isinstance(event, ReductionServerJoined):
@@ -496,7 +498,7 @@ class Ranks:
             case agent_channel.ReleaseFile(name=name):
                 self._snapshots.release(name)
             case agent_channel.CheckpointEnded(event=event):
-                self._post(Post(event, f"{event.checkpoint}-ended"))
+                self._post(Post(event, f"{event.checkpoint}-{type(event).__name__}"))
             case agent_channel.ReplicationChanged():
                 process.replication_error = message.error
             case agent_channel.ResultChanged():
@@ -544,7 +546,6 @@ class Ranks:
             self._snapshots.listen(),
             self._spec.checkpoint_every_steps,
             self._spec.checkpoint_every_seconds,
-            self._spec.checkpoint_overhead,
             tuple(self._servers.values()),
             self._spec.on_resume_mismatch,
             self._spec.test_resume,
@@ -569,7 +570,6 @@ def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
         "--keep-best": spec.keep_best,
         "--checkpoint-every-steps": spec.checkpoint_every_steps,
         "--checkpoint-every-seconds": spec.checkpoint_every_seconds,
-        "--checkpoint-overhead": spec.checkpoint_overhead,
         "--on-resume-mismatch": spec.on_resume_mismatch == "stop",
         "--gradient-dtype": spec.gradient_dtype == "bf16",
         "--reduction": spec.reduction == "servers",

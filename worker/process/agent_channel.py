@@ -92,7 +92,6 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     address: str  # Where the agent serves these files.
     checkpoint_steps: int
     checkpoint_seconds: float
-    checkpoint_overhead: float
     servers: tuple[ReductionServerJoined, ...] = ()  # The reduction servers that have been offered so far.
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
     test_resume: bool = False
@@ -130,6 +129,12 @@ class ReleaseFile(msgspec.Struct, frozen=True, tag=True):
     """Message that tells the agent that a rank no longer needs a snapshot file."""
 
     name: str
+
+
+class SaveRequested(msgspec.Struct, frozen=True, tag=True):
+    """Message from the agent that forwards a user's request for a checkpoint with at least ``step`` steps."""
+
+    step: int
 
 
 class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
@@ -232,7 +237,7 @@ Message = (
     Start | Connecting | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating | MilestonePassed
-    | EventLogReplaced | ResultChanged | ReplicationChanged
+    | EventLogReplaced | ResultChanged | SaveRequested | ReplicationChanged
     | Peers | FinalSaveStarted | FinalSaveEnded | SaverChanged | SaverEnded
 )  # fmt: skip
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any
 
-from reknit.checkpoint.policy import RESTART_MODE_SCHEDULE, CheckpointSchedule
+from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.run.grace import pending_checkpoint_timeout
 from reknit.runtime import log
@@ -85,11 +85,9 @@ class Coordinator:
         attached = agent_channel.attach(agent, self._step_counter.descriptor)
         reporter = agent if self.group.rank == 0 else None
         self._milestones = Milestones(reporter, attached, self._context.run, self._step_counter.descriptor)
-        checkpoints = CheckpointSchedule(
-            attached.checkpoint_steps, attached.checkpoint_seconds, attached.checkpoint_overhead
-        )
-        is_set = checkpoints != CheckpointSchedule()
-        self._intervals = schedule.Intervals(snapshot_every, checkpoints if is_set else RESTART_MODE_SCHEDULE)
+        checkpoints = CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
+        self._intervals = schedule.Intervals(snapshot_every, checkpoints)
+        self._requested_step = 0
         self._generation, self._snapshot_count = attached.generation, 0
         self._memory = ReplicatedSnapshots(self.group, agent, attached, self._context)
         agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
@@ -390,6 +388,8 @@ class Coordinator:
                     self._stop = message
                 elif isinstance(message, agent_channel.SaverChanged):
                     self._saver = message.status
+                elif isinstance(message, agent_channel.SaveRequested):
+                    self._requested_step = message.step
                 elif isinstance(message, agent_channel.Terminating):
                     self._terminating = True
                 elif isinstance(message, agent_channel.ServerChanged):
@@ -422,7 +422,7 @@ class Coordinator:
             since_snapshot=now - self._snapshot_at,
             since_checkpoint=now - self._checkpoint_at,
             servers_changed=self._servers is not None and self._servers.is_outdated,
-            checkpoint_seconds=self._snapshot_seconds + self._checkpoints.cpu_seconds,
+            requested_step=self._requested_step,
             signaled=self.sigterm.is_pending,
             mismatch=self._check.has_mismatch(),
             testing=self._check.is_testing,
@@ -487,16 +487,16 @@ class Coordinator:
         self._next_coordination = plan.next_coordination
 
     def _advance_checkpoints(self, measured: schedule.Measurements) -> schedule.Measurements:
-        """Commit a checkpoint whose files are complete, and give the storage a moment if the next one is due."""
+        """Conclude a checkpoint whose files are complete, and give the storage a moment if the next one is due."""
         if measured.stop_requested and measured.saver_succeeded:
-            self._checkpoints.cancel()  # The savers have superseded them, and removed their files.
+            self._checkpoints.cancel()  # The savers have superseded them.
         if measured.writing:
             self._checkpoints.warn_if_slow()
         is_due = self._intervals.checkpoints.is_due_by_steps(self._step, self._checkpoint_step)
         if is_due and not measured.stop_requested:
             return dataclasses.replace(measured, writing=not self._checkpoints.wait(schedule.Wait.BRIEFLY))
         if self._checkpoints.has_pending and not measured.writing:
-            self._checkpoints.commit_oldest()
+            self._checkpoints.conclude_oldest()
             return dataclasses.replace(measured, writing=self._checkpoints.has_pending)
         return measured
 

@@ -46,7 +46,7 @@ class Measurements:
     digest_seconds: float  # The duration of a digest of the weights.
     since_snapshot: float
     since_checkpoint: float
-    checkpoint_seconds: float = 0.0  # The cost of a checkpoint; 0 before the first one.
+    requested_step: float = 0.0  # The minimum step of the latest checkpoint that a user has requested.
     servers_changed: float = 0.0  # The connections to the reduction servers have changed.
     signaled: float = 0.0  # A rank has received SIGTERM directly.
     mismatch: float = 0.0  # A repeated step has given a different result.
@@ -145,8 +145,9 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
         return Plan(
             snapshot=False, checkpoint=False, stop=False, next_coordination=step + 1, digest_interval=digest_interval
         )
-    is_due_by_time = intervals.checkpoints.is_due_by_time(measured.since_checkpoint, measured.checkpoint_seconds)
-    is_due = is_due_by_time or intervals.checkpoints.is_due_by_steps(step, checkpoint_step)
+    is_due = intervals.checkpoints.is_due(
+        step, checkpoint_step, measured.since_checkpoint, requested_step=int(measured.requested_step)
+    )
     checkpoint = is_due and not measured.writing
     if not intervals.in_memory:
         snapshot = False

@@ -13,7 +13,6 @@ from reknit.bus.bus import Received
 from reknit.events import (
     AgentJoined,
     CheckpointCommitted,
-    CheckpointWritten,
     JobFinished,
     NodeQuarantined,
     NodeReady,
@@ -91,8 +90,6 @@ class Observer:
                 self._announce("recovery")
             case WorldChanged() if not event.planned and (event.removed or event.status == "paused"):
                 self._announce("recovery")
-            case CheckpointWritten():
-                self._announce("snapshot")
             case CheckpointCommitted():
                 self.checkpoint_at = time.time()
             case NodeQuarantined():

@@ -70,7 +70,7 @@ def snapshot(view: View, now: float | None) -> JsonObject:
             "servers": {s["server"]: s for s in details["reduction"]["servers"]},
             "reduction": details["reduction"]["reason"],
             "alerts": {f"{a['alert']} {a['subject']}": a for a in details["alerts"]},
-            "checkpoint": _without_none({name: details["checkpoint"][name] for name in ("in_flight", "failed")}),
+            "checkpoint": _without_none({name: details["checkpoint"][name] for name in ("requested", "failed")}),
             **_history_fields(view.history, status, live=now is not None),
         }
     )

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.checkpoint.policy import RESTART_MODE_SCHEDULE, interval_for_overhead
+from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.runtime.formatting import format_count
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.status.alerts import AlertType
-from reknit.status.status import Status
 
 from .rule import Rule
 
@@ -42,30 +41,19 @@ def check_overdue(view: View, now: float) -> Iterable[Finding]:
     first_step, started_at = saving.started or (0, 0.0)
     saved_step = max(saving.step, saving.restored, first_step)
     # A script without `State` has no step, and one that has saved its last step may do other work for hours.
-    if step is None or (status.mode != "ring" and step <= saved_step):
+    if step is None or step <= saved_step:
         return
     elapsed = now - max(saving.at or 0.0, started_at, status.began, view.listening)
     steps = step - saved_step
-    interval = _interval(status)
+    interval = CheckpointSchedule(spec.checkpoint_every_steps, spec.checkpoint_every_seconds).seconds
     reason = ""
-    if interval > 0 and elapsed > OVERDUE_FACTOR * interval:
+    if elapsed > OVERDUE_FACTOR * interval:
         reason = f"no checkpoint for {elapsed:.0f} s; the interval is {interval:.0f} s"
     elif 0 < spec.checkpoint_every_steps * OVERDUE_FACTOR < steps and elapsed > MIN_OVERDUE_SECONDS:
         reason = f"no checkpoint for {steps} steps; the interval is {spec.checkpoint_every_steps} steps"
     if reason:
         hint = "check that the checkpoint storage responds; if saves are that slow, use a longer interval"
         yield Finding(AlertType.CHECKPOINT_OVERDUE, view.job, reason, hint)
-
-
-def _interval(status: Status) -> float:
-    """Return the longest time that should pass between two checkpoints, or 0 if time does not matter."""
-    spec = status.spec
-    assert spec is not None
-    if spec.checkpoint_every_seconds or spec.checkpoint_every_steps or status.mode == "ring":
-        return spec.checkpoint_every_seconds
-    # Only the ranks know the cost of a checkpoint for `--checkpoint-overhead`, so its duration stands in for it.
-    for_overhead = interval_for_overhead(status.saving.seconds, spec.checkpoint_overhead)
-    return max(RESTART_MODE_SCHEDULE.every_seconds, for_overhead)
 
 
 def check_replication(view: View, now: float) -> Iterable[Finding]:

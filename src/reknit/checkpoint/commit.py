@@ -1,4 +1,4 @@
-"""Commits a checkpoint by writing its manifest, on behalf of the checkpoint service or a worker."""
+"""Commits a checkpoint by writing its manifest."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from .manifest import (
     MANIFEST,
     Manifest,
     encode_manifest,
-    is_offline_checkpoint,
     list_manifests,
     parse_directory,
     read_manifest,
@@ -29,8 +28,8 @@ from .run_record import FENCED, is_fenced
 from .storage import StoragePath, claim, exists
 
 
-class FileNotVisible(CheckpointError):
-    """A file that a worker has written does not exist on the machine that commits the checkpoint."""
+class Superseded(CheckpointError):
+    """A checkpoint is no longer needed, because its run has committed a later state."""
 
 
 def commit(
@@ -60,12 +59,12 @@ def commit(
     if isinstance(path, ObjectPath):
         number = claim(path.parent, path.name, manifest.number)
         (path / MANIFEST).create(encode_manifest(msgspec.structs.replace(manifest, number=number)))
-        return make_durable(path, read_manifest(path))  # Another service instance may have committed it first.
+        return make_durable(path, read_manifest(path))  # Another process may have committed it first.
     assert isinstance(path, Path)
     try:
         write_manifest(path, manifest)
     except FileNotFoundError:
-        manifest = read_manifest(path)  # Another service instance committed it and removed our temporary file.
+        manifest = read_manifest(path)  # Another process committed it and removed our temporary file.
     return make_durable(path, manifest)
 
 
@@ -83,17 +82,15 @@ def _superseded(job: Path, draft: Manifest) -> set[str]:
 
 
 def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
-    """Raise `CheckpointError` if a broker outage delayed a checkpoint until after a newer one was committed.
+    """Raise `Superseded` if a checkpoint was delayed until after a newer one was committed.
 
     Without this check, a run would resume from the older checkpoint, because checkpoints are ordered by commit time.
     """
+    if draft.after_failure and draft.parts:
+        return  # If the code after a loop has failed in restart mode, the next run must repeat the last iteration.
     for other in committed:
-        offline = is_offline_checkpoint(draft.checkpoint) or is_offline_checkpoint(other.checkpoint)
-        if offline and other.run == draft.run and (other.generation, other.step) > (draft.generation, draft.step):
-            raise CheckpointError(
-                f"the checkpoint of step {draft.step} was delayed by a broker outage and is no longer needed, "
-                f"because step {other.step} is already saved"
-            )
+        if other.run == draft.run and (other.generation, other.step) > (draft.generation, draft.step):
+            raise Superseded(f"step {draft.step} is no longer needed, because step {other.step} is already saved")
 
 
 def _check_files(path: StoragePath, draft: Manifest, on_checked: Callable[[str], None]) -> None:
@@ -109,10 +106,10 @@ def _check_files(path: StoragePath, draft: Manifest, on_checked: Callable[[str],
         try:
             size = listed.get(stored.file, path / stored.file).stat().st_size
         except FileNotFoundError as error:
-            raise FileNotVisible(
+            raise CheckpointError(
                 f"{stored.file}, written by {stored.worker}, is not visible in {path} on this machine: "
                 f"{error.strerror}",
-                hint="all nodes and the checkpoint service must see the same checkpoint directory",
+                hint="all nodes must see the same checkpoint directory",
             ) from error
         except OSError as error:
             raise CheckpointError(f"failed to check {path / stored.file}: {error.strerror}") from error

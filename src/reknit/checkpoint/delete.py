@@ -7,13 +7,25 @@ files is kept.
 from __future__ import annotations
 
 import contextlib
+import os
 from pathlib import Path
 
 from reknit.runtime.atomic_file import TEMP_SUFFIX, sync_directory
 from reknit.runtime.errors import CheckpointError
 
 from .manifest import MANIFEST, PIN, is_checkpoint_file, read_manifest
-from .storage import StoragePath
+from .reports import remove_reports
+from .storage import StoragePath, exists
+
+
+def has_manifest(path: StoragePath) -> bool:
+    """Return whether a checkpoint is committed, even if another machine has only just committed it."""
+    if isinstance(path, Path):
+        # Opening a directory makes an NFS client revalidate the names that it has cached as missing.
+        for directory in (path.parent, path):
+            with contextlib.suppress(FileNotFoundError):
+                os.close(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
+    return exists(path / MANIFEST)
 
 
 def delete(path: StoragePath) -> None:
@@ -29,6 +41,7 @@ def delete(path: StoragePath) -> None:
         sync_directory(path)
     for name in (*files, PIN):
         (path / name).unlink(missing_ok=True)
+    remove_reports(path)
     remove_leftover_files(path, frozenset())
     remove_directory(path)
 

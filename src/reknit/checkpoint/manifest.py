@@ -126,7 +126,6 @@ def draft_manifest(
     """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
 
     The fields `number` and `created` are assigned at commit time. Each optional argument applies to one mode.
-    This function must have no side effects, because the checkpoint service also calls it while replaying events.
     """
     index, *chunks = sorted(files, key=lambda stored: stored.number)
     schedule = known_schedule(terms)
@@ -176,54 +175,29 @@ class Listed:
     pinned: bool = False  # True if the checkpoint is exempt from retention.
 
 
-def checkpoint_id(run: str, number: int) -> str:
-    """Return the ID of a run's checkpoint with the given number."""
-    return f"{run}-{number}"
+def checkpoint_id(run: str, generation: int, number: int, saver: int | None = None) -> str:
+    """Return the ID of a checkpoint, given the generation of its snapshot and a number that is unique within it.
 
-
-def last_checkpoint_id(run: str, step: int, generation: int, attempt: int = 0) -> str:
-    """Return the ID of the final checkpoint, which the workers save when they all stop at `step`.
-
-    The ID includes the generation (a counter of membership changes), because a run can reach the same step again after
-    all of its workers have failed. `attempt` counts the earlier attempts to save this step.
-    """
-    return f"{run}-end{step}g{generation}" + (f"x{attempt}" if attempt else "")
-
-
-def is_last_checkpoint(checkpoint: str) -> bool:
-    """Return whether a checkpoint ID is a result of `last_checkpoint_id`."""
-    return checkpoint.rpartition("-")[2].startswith("end")
-
-
-def measured_checkpoint_id(run: str, step: int, generation: int) -> str:
-    """Return the ID of the checkpoint that the workers save after an evaluation when `--keep-best` is set."""
-    return f"{run}-measured{step}g{generation}"
-
-
-def offline_checkpoint_id(run: str, step: int, generation: int, attempt: int = 0) -> str:
-    """Return the ID of a checkpoint that one worker writes and commits because the broker is unreachable."""
-    return f"{run}-offline{step}g{generation}" + (f"x{attempt}" if attempt else "")
-
-
-def is_offline_checkpoint(checkpoint: str) -> bool:
-    """Return whether a checkpoint ID denotes a checkpoint that was saved while the broker was unreachable."""
-    return checkpoint.rpartition("-")[2].startswith("offline")
-
-
-def rank_checkpoint_id(run: str, generation: int, number: int, saver: int | None = None) -> str:
-    """Return the ID of a checkpoint of restart mode, given the generation and the number of its snapshot.
-
-    `saver` distinguishes each attempt to save that snapshot without the script. The ranks may be writing it too, and
-    the checkpoint service deletes the files of an attempt that has failed.
+    `saver` distinguishes each attempt to save that snapshot without the script, because the workers may write it too.
     """
     suffix = "" if saver is None else f"s{saver}"
     return f"{run}-g{generation}n{number}{suffix}"
 
 
-def rank_checkpoint_generation(checkpoint: str) -> int | None:
-    """Return the generation in an ID from `rank_checkpoint_id`, or None for any other ID."""
-    match = re.search(r"-g(\d+)n\d+(?:s\d+)?$", checkpoint)
-    return int(match[1]) if match else None
+def final_checkpoint_id(run: str, generation: int, step: int, writers: Sequence[str]) -> str:
+    """Return the ID under which `writers` save the final state of a ring. It changes if one of them is lost."""
+    return f"{checkpoint_id(run, generation, step)}end{xxhash.xxh32_hexdigest(' '.join(writers).encode())}"
+
+
+def is_final_checkpoint(checkpoint: str) -> bool:
+    """Return whether a checkpoint ID is a result of `final_checkpoint_id`."""
+    return "end" in checkpoint.rpartition("-")[2]
+
+
+def generation_of(checkpoint: str) -> int:
+    """Extract the generation from a checkpoint ID. An ID without one precedes all generations."""
+    match = re.match(r"g(\d+)n", checkpoint.rpartition("-")[2])
+    return int(match[1]) if match else 0
 
 
 def run_of(checkpoint: str) -> str:
@@ -264,7 +238,7 @@ def assign(numbers: Iterable[int], workers: Sequence[str]) -> dict[str, tuple[in
     """Divide a checkpoint's files evenly among the workers, and return the file numbers that each worker writes.
 
     Each worker gets a contiguous range, and the first worker also writes the index file. The result is deterministic,
-    so the workers and the checkpoint service can compute it independently.
+    so the workers can compute it independently.
     """
     if not workers:
         raise CheckpointError("no worker is available to write the checkpoint")

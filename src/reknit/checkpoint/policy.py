@@ -24,16 +24,8 @@ from .storage import StoragePath
 
 SNAPSHOT_SHARE = 0.015
 """The fraction of the training time that in-memory snapshots may take."""
-MIN_INTERVAL = 10.0
-"""The minimum number of seconds between two checkpoints that `--checkpoint-overhead` schedules."""
-
-
-def interval_for_overhead(cost: float, share: float) -> float:
-    """Return the seconds between checkpoints that limit saving to the fraction ``share`` of the training time.
-
-    ``cost`` is the time that one checkpoint takes, in seconds. Returns 0 if ``share`` is 0.
-    """
-    return max(MIN_INTERVAL, round(cost / share, 1)) if share > 0 else 0.0
+DEFAULT_INTERVAL = 300.0
+"""The seconds between two checkpoints if no interval is set."""
 
 
 def snapshot_interval(cost: float) -> float:
@@ -52,23 +44,29 @@ class CheckpointSchedule:
 
     every_steps: int = 0
     every_seconds: float = 0.0
-    overhead: float = 0.0  # The fraction of the training time that checkpoints may cost.
 
-    def seconds(self, cost: float) -> float:
-        """Return the seconds between checkpoints if each one costs ``cost`` seconds, or 0 if time does not matter."""
-        return min(filter(None, (self.every_seconds, interval_for_overhead(cost, self.overhead))), default=0.0)
+    @property
+    def seconds(self) -> float:
+        """The seconds between two checkpoints, which are infinite if only an interval in steps is set."""
+        if self.every_seconds:
+            return self.every_seconds
+        return math.inf if self.every_steps else DEFAULT_INTERVAL
 
-    def is_due_by_steps(self, step: int, saved_step: int) -> bool:
-        """Return whether a checkpoint is due after ``step``, given the step of the previous one."""
-        return passed_multiple(step, saved_step, self.every_steps)
+    def is_due_by_steps(self, step: int, previous_step: int) -> bool:
+        """Return whether the interval in steps ends after ``step``, given the step of the previous checkpoint."""
+        return passed_multiple(step, previous_step, self.every_steps)
 
-    def is_due_by_time(self, elapsed: float, cost: float) -> bool:
-        """Return whether a checkpoint is due ``elapsed`` seconds after the previous one."""
-        return 0 < self.seconds(cost) <= elapsed
+    def is_due(self, step: int, previous_step: int, elapsed: float, *, requested_step: int) -> bool:
+        """Return whether a checkpoint is due after ``step`` steps.
 
-
-RESTART_MODE_SCHEDULE = CheckpointSchedule(every_seconds=300.0)
-"""The schedule of restart mode if no interval is set."""
+        Args:
+            step: The number of completed steps.
+            previous_step: The step of the latest checkpoint that was started, even if it has failed.
+            elapsed: The seconds since then.
+            requested_step: The minimum step of the latest request.
+        """
+        is_requested = previous_step < requested_step <= step
+        return is_requested or elapsed >= self.seconds or self.is_due_by_steps(step, previous_step)
 
 
 def metric_of(goal: str) -> str:

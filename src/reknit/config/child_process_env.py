@@ -74,7 +74,6 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     # The checkpoint intervals. Workers in ring mode apply them only while the broker is unreachable.
     checkpoint_every_steps: int = 0
     checkpoint_every_seconds: float = 0.0
-    checkpoint_overhead: float = 0.0
     keep_best: str = ""  # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.
     checkpoint_keep: int = 3  # Number of object store checkpoints to keep in the node's local cache.
     upload_limit: float = 0.0  # Upload bandwidth limit per node in MiB/s. 0 means no limit.

@@ -42,7 +42,6 @@ from .value_types import (
     NonNegativeFloat,
     NonNegativeInt,
     OptionalIndex,
-    Overhead,
     Port,
     PositiveFloat,
     PositiveInt,
@@ -447,15 +446,8 @@ class CheckpointSettings:
     checkpoint_every_seconds: NonNegativeFloat = _setting(
         0.0,
         "Save a checkpoint at this interval, in seconds. 0 disables this schedule. If no schedule is set, "
-        "reknit.State saves every 300 seconds.",
+        "reknit saves every 300 seconds.",
         modes=BOTH,
-    )
-    checkpoint_overhead: Overhead = _setting(
-        0.0,
-        "Save checkpoints as often as possible without spending more than this fraction of the training time on "
-        "them, such as 1%. 0 disables this schedule.",
-        modes=BOTH,
-        metavar="SHARE",
     )
     keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.", modes=BOTH)
     keep_best: MetricGoal = _setting(

@@ -89,10 +89,6 @@ def _worker_count(value: Any) -> Any:
     return _lowercase(value) if isinstance(value, str) and value.strip().isalpha() else convert(value, PositiveInt)
 
 
-def _percentage(value: Any) -> Any:
-    return float(value.strip()[:-1]) / 100 if isinstance(value, str) and value.strip().endswith("%") else value
-
-
 def _duration(value: Any) -> float:
     text = str(value).strip()
     if match := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", "0s" if text == "0" else text):
@@ -159,7 +155,6 @@ OptionalIndex = Annotated[int, _integer(-1)]  # -1 means that the value is not s
 Port = Annotated[int, _integer(0, 65535)]
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
 PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
-Overhead = Annotated[float, Meta(ge=0, le=0.5, description="a fraction of at most 50%, such as 1%"), _percentage]
 Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or 1d"), _duration]
 
 JobName = Annotated[str, _name(MAX_NAME)]

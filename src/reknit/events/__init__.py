@@ -21,10 +21,8 @@ from .checkpoint import (
     CheckpointCommitted,
     CheckpointDeleted,
     CheckpointFailed,
-    CheckpointHeld,
     CheckpointRequested,
     CheckpointRestored,
-    CheckpointWritten,
 )
 from .common import (
     Content,

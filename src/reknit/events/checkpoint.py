@@ -6,49 +6,10 @@ from .common import Event
 
 
 class CheckpointRequested(Event, frozen=True, tag="checkpoint.requested"):
-    """The checkpoint service requested a checkpoint. The workers agree among themselves on the step to save."""
+    """A user requested a checkpoint. The workers agree among themselves on the step to save."""
 
-    checkpoint: str  # Checkpoint ID, unique within the job.
-    at_step: int = 0  # Minimum number of committed steps that the checkpoint must contain.
+    at_step: int  # Minimum number of committed steps that the checkpoint must contain.
     reason: str = ""
-    final: bool = False  # The workers are about to stop or leave, and wait for this checkpoint.
-
-
-class CheckpointWritten(Event, frozen=True, tag="checkpoint.written"):
-    """A worker has written one checkpoint file, either to disk (with fsync) or to the object store."""
-
-    checkpoint: str
-    step: int  # Number of committed steps in the saved state, which is also the next step to run.
-    worker: str
-    file: str  # File name within the checkpoint directory.
-    chunk: int  # Chunk number, or -1 for the index file.
-    chunks: int  # Total number of chunks in the checkpoint.
-    bytes: int
-    hash: str  # Hexadecimal XXH3-128 hash of the file.
-    generation: int = 0
-    chain: int = 0
-    seconds: float = 0.0
-    writers: tuple[str, ...] = ()
-    """The workers among which the files of the checkpoint are divided, in ring order."""
-    finite: bool = True  # False in one of a writer's reports if any of its files has a weight that is NaN or Inf.
-    cost: float = 0.0  # Seconds of training time that the write cost this worker (main thread and CPU time).
-    waits: bool = False  # True if the file is only on the node's disk. The event is repeated after the upload.
-    layout: int = 0  # Digest of the writer's tensor layout, which must be equal for all files of a checkpoint.
-
-
-class CheckpointHeld(Event, frozen=True, tag="checkpoint.held"):
-    """Reports that the workers have taken a checkpoint, and that this worker was assigned none of its files.
-
-    The service needs this event to notice the loss of a writer that has not reported any file.
-    """
-
-    checkpoint: str
-    step: int  # Number of committed steps in the saved state, which is also the next step to run.
-    worker: str
-    chunks: int  # Total number of chunks in the checkpoint.
-    generation: int = 0
-    chain: int = 0
-    writers: tuple[str, ...] = ()  # The workers among which the files are divided, in ring order.
 
 
 class CheckpointCommitted(Event, frozen=True, tag="checkpoint.committed"):
@@ -58,21 +19,20 @@ class CheckpointCommitted(Event, frozen=True, tag="checkpoint.committed"):
     step: int  # Number of committed steps in the saved state, which is also the next step to run.
     path: str  # Path or object store URL of the checkpoint's directory.
     bytes: int  # Total size of the checkpoint's files in bytes.
-    seconds: float  # Time taken to write the checkpoint, or 0 if the service found it already complete in storage.
+    seconds: float  # Time taken to write the checkpoint.
     parent: str = ""  # ID of the preceding checkpoint, or empty if there is none.
     finite: bool = True  # False if any weight is NaN or Inf.
+    cost: float = 0.0  # Ring mode: the seconds of training time that the copy of the state took.
 
 
 class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
-    """A checkpoint was aborted. Earlier checkpoints are not affected."""
+    """A checkpoint was not saved. Earlier checkpoints are not affected."""
 
     checkpoint: str
     reason: str
     step: int = -1
     worker: str = ""
-    superseded: bool = False  # The job has stopped or resumed before any worker reported on this checkpoint.
-    lost: tuple[str, ...] = ()  # The writers that were lost, if that is why the checkpoint failed.
-    unshared: bool = False  # The committer cannot see the written files, and the run has no earlier checkpoint.
+    unshared: bool = False  # Ring mode: the nodes do not share the directory, and the run has no earlier checkpoint.
 
 
 class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):

@@ -30,7 +30,6 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     checkpoint_dir: str = ""  # Directory or object store URL under which checkpoints are stored.
     checkpoint_every_steps: int = 0  # Steps between periodic checkpoints. 0 disables this schedule.
     checkpoint_every_seconds: float = 0.0  # Seconds between periodic checkpoints. 0 disables this schedule.
-    checkpoint_overhead: float = 0.0  # Fraction of training time that checkpoints may cost. 0 disables this policy.
     checkpoint_keep: int = 3  # Number of recent checkpoints to retain.
     keep_best: str = ""  # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
     mode: Mode = "ring"  # Whether the run uses restart mode or ring mode.

@@ -90,7 +90,6 @@ _STORAGE_CHECK_INTERVAL = 5.0
 _STARTUP_SECONDS = 10.0  # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
 _FINISH_EVENT_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
 _LINGER = 10.0  # Seconds that the broker stays up after the job, for other nodes to exit.
-_COMMIT_TIMEOUT = 10.0  # Seconds to wait for the commit of the final checkpoint.
 _RECORD_TIMEOUT = 15.0  # Seconds to wait for the checkpoint directory to record that the run has completed.
 _MARGIN = 10.0  # Seconds that the agent may take to exit, beyond its grace period.
 _SUMMARY_AREAS = ("job", "node", "worker", "world", "checkpoint")
@@ -260,7 +259,7 @@ class Launch:
         outcome, reason = await self._determine_outcome(bus)
         if outcome == "completed":
             await self._record_completion(bus)
-        await self._observer.find_offline_checkpoint()
+        await self._observer.find_unannounced_checkpoint()
         interrupted = outcome == "failed" and bool(self._fatal) and self._observer.status.finished is None
         self._ended = summarize_outcome(self._observer.status, "stopped" if interrupted else outcome)
         await self._close(bus, outcome, reason)
@@ -607,8 +606,6 @@ class Launch:
     async def _close(self, bus: Bus, outcome: str, reason: str) -> None:
         if self._plane.ours:
             await self._wait_for_other_nodes(bus, outcome)
-        if outcome in {"completed", "stopped"}:
-            await self._wait_for_checkpoint()
         readable = outcome != "drained" and bus.connected
         proof = await verify_ledger(bus, self._order.job, self._notify) if readable else None
         await bus.flush(2.0)
@@ -629,12 +626,6 @@ class Launch:
             if outcome == "drained" and not self._observer.all_leaving(others):
                 return  # The other nodes wait for a replacement of this node.
             await asyncio.sleep(_POLL_INTERVAL)
-
-    async def _wait_for_checkpoint(self) -> None:
-        """Wait until the checkpoint that is being written has been committed or has failed."""
-        deadline = time.monotonic() + _COMMIT_TIMEOUT
-        while self._observer.status.saving.begun and time.monotonic() < deadline:  # noqa: ASYNC110 - set by a bus callback
-            await asyncio.sleep(0.02)
 
     async def _shut_down(self) -> None:
         await self._background.stop()

@@ -10,7 +10,6 @@ from reknit.bus.bus import Bus, Received
 from reknit.bus.connection import Listener
 from reknit.checkpoint.deadline import in_thread, list_within
 from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.manifest import is_offline_checkpoint
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -235,10 +234,10 @@ class Observer:
             self._logged_throughput = self._logged_throughput or just_started
             self._screen.note(live_line(self.status, started=started))
 
-    async def find_offline_checkpoint(self) -> None:
+    async def find_unannounced_checkpoint(self) -> None:
         """Update the job's status with a checkpoint that was saved while the broker was down, if it is the latest.
 
-        Such checkpoints do not appear in the event log, so the checkpoint directory is listed. In restart mode, the
+        Such checkpoints may be missing from the event log, so the checkpoint directory is listed. In restart mode, the
         same applies to the checkpoint from which the run has resumed.
         """
         spec = self.spec
@@ -254,10 +253,9 @@ class Observer:
         if not usable or (latest := usable[0].manifest) is None:
             return
         saving = self.status.saving
-        is_unannounced = is_offline_checkpoint(latest.checkpoint) if is_ring else latest.step > saving.step
         if latest.run != spec.run:
             self.status = dataclasses.replace(self.status, saving=dataclasses.replace(saving, restored=latest.step))
-        elif is_unannounced:
+        elif latest.step > saving.step:
             saving = saving.after_commit(
                 latest.step, latest.checkpoint, str(usable[0].path), None, finite=latest.finite
             )

@@ -428,8 +428,6 @@ def unsaved(status: Status, outcome: str) -> str:
         return _failed(saving)
     if saving.step >= 0 or outcome == "drained" or steps <= max(saving.restored, 0):
         return ""
-    if saving.in_flight:
-        return "no checkpoint was written: the first checkpoint was still incomplete when the run stopped"
     return _no_checkpoint_warning(saving, steps) if outcome == "stopped" else ""
 
 

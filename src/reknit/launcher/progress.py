@@ -8,7 +8,6 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRestored,
-    CheckpointWritten,
     Event,
     JobScaled,
     ReductionSelected,
@@ -204,8 +203,6 @@ def line_of(  # noqa: PLR0911 - one return per event type
             return _world(event, slots, awaited=awaited)
         case RingRepaired(without=dead):
             return f"recovered at step {event.step} without {', '.join(dead)}", "yellow"
-        case CheckpointWritten(waits=True, chunk=manifest.INDEX_NUMBER):
-            return ("uploading the final checkpoint", "") if manifest.is_last_checkpoint(event.checkpoint) else None
         case CheckpointCommitted():
             return f"saved a checkpoint at step {event.step}: {event.path}", ""
         case CheckpointFailed():

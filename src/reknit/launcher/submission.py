@@ -253,7 +253,7 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
         _log.warning("the checkpoint directory is unavailable; joining without checking it", error=str(error))
         return ""
     message = f"this node cannot write to {where}, the checkpoint directory of job {job}: {fault}"
-    if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.checkpoint_overhead or spec.keep_best:
+    if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.keep_best:
         raise UsageError(message, hint="mount the same directory at that path on all nodes")
     return f"{message}; a graceful stop will not save a final checkpoint"
 

@@ -98,4 +98,4 @@ def _avoidable_costs(report: dict[str, Any], incidents: Sequence[dict[str, Any]]
         )
     saving = next(phase for phase in report["phases"] if phase["phase"] == "saving")
     if (saving["share"] or 0.0) > MIN_SAVING_SHARE:
-        yield saving["seconds"], "Saving took {}. `--checkpoint-overhead` limits the time for checkpoints."
+        yield saving["seconds"], "Saving took {}. A longer `--checkpoint-every-seconds` reduces that time."

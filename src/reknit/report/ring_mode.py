@@ -12,7 +12,7 @@ import sys
 from reknit.events import (
     AgentJoined,
     AgentLeft,
-    CheckpointWritten,
+    CheckpointCommitted,
     Event,
     StepsCommitted,
     WorkerExited,
@@ -31,7 +31,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
     match event:
         case StepsCommitted() if event.run == status.run:
             return _committed(timeline, event, at - event.age)
-        case CheckpointWritten(waits=False) if event.writers[:1] == (event.worker,) and _is_training(timeline):
+        case CheckpointCommitted() if _is_training(timeline):
             return dataclasses.replace(timeline, saving_seconds=timeline.saving_seconds + event.cost)
         case WorldChanged() if status.world is event and event.status != "finished":
             return _update_phase(_changed(timeline, event, status, at), status, at)

@@ -15,7 +15,7 @@ _SERVICES = ("membership", "shards", "checkpoint", "monitor")
 
 _EVENTS = {
     "worker": {
-        "checkpoint": "written held failed restored",
+        "checkpoint": "committed failed restored",
         "evaluation": "part finished differs",
         "job": "inexact unverified",
         "reduction": "selected",

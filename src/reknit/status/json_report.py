@@ -101,7 +101,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "leases": progress_of(status.leases),
         "checkpoint": {
             "id": status.saving.checkpoint,
-            **_fields(status.saving, "step path in_flight failed"),
+            **_fields(status.saving, "step path requested failed"),
             "warning": status.saving.non_finite_warning,
             "memory": _in_memory(status),
         },

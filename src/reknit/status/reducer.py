@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Iterator
 
-from reknit.checkpoint.manifest import is_last_checkpoint
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -20,7 +19,6 @@ from reknit.events import (
     CheckpointFailed,
     CheckpointRequested,
     CheckpointRestored,
-    CheckpointWritten,
     Event,
     HostsListed,
     JobFinished,
@@ -153,7 +151,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
                 change(w, recovered=event.seconds) if w.generation == event.generation else w for w in status.worlds
             )
             return change(status, worlds=worlds, committed_in=max(event.generation, status.committed_in))
-        case CheckpointRequested() | CheckpointWritten() | CheckpointCommitted() | CheckpointFailed():
+        case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
             return change(status, saving=_saving(status.saving, event, now))
         case Alert():
             return with_alert(status, event, wall)
@@ -291,37 +289,18 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
 
 
 def _saving(
-    saving: CheckpointStatus,
-    event: CheckpointRequested | CheckpointWritten | CheckpointCommitted | CheckpointFailed,
-    now: float,
+    saving: CheckpointStatus, event: CheckpointRequested | CheckpointCommitted | CheckpointFailed, now: float
 ) -> CheckpointStatus:
     match event:
         case CheckpointRequested():
-            return dataclasses.replace(
-                saving, in_flight=event.checkpoint, begun=saving.begun and saving.in_flight == event.checkpoint
-            )
-        case CheckpointWritten():
-            if is_last_checkpoint(event.checkpoint) and event.checkpoint != saving.checkpoint:
-                # The final checkpoint is written without a request.
-                return dataclasses.replace(saving, in_flight=event.checkpoint, begun=True)
-            begun = saving.begun or event.checkpoint == saving.in_flight
-            return saving if begun == saving.begun else dataclasses.replace(saving, begun=begun)
+            return dataclasses.replace(saving, requested=event.at_step > saving.step)
         case CheckpointCommitted():
-            saving = saving.after_commit(event.step, event.checkpoint, event.path, now, finite=event.finite)
-            return dataclasses.replace(saving, seconds=event.seconds)
+            return saving.after_commit(event.step, event.checkpoint, event.path, now, finite=event.finite)
         case CheckpointFailed() if event.checkpoint in (saving.checkpoint, saving.failed_id):
             return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
         case CheckpointFailed():
-            in_flight = "" if saving.in_flight == event.checkpoint else saving.in_flight
-            # A request that is no longer needed does not count as a failure.
-            counts = not event.superseded
             return dataclasses.replace(
-                saving,
-                in_flight=in_flight,
-                begun=saving.begun and bool(in_flight),
-                failed=event.reason if counts else saving.failed,
-                failed_id=event.checkpoint,
-                failures=saving.failures + counts,
+                saving, requested=False, failed=event.reason, failed_id=event.checkpoint, failures=saving.failures + 1
             )
 
 

@@ -67,17 +67,17 @@ def checkpoint(status: Status, reason: str) -> CheckpointRequested:
     """Return the event that requests an immediate checkpoint.
 
     Raises:
-        UsageError: If the run has no checkpoint directory, or a checkpoint is already being written.
+        UsageError: If the run has no checkpoint directory, or its script has no state that reknit can save.
     """
     if status.spec is None or not status.spec.checkpoint_dir:
         raise UsageError(f"job {status.job!r} has no checkpoint directory", hint="start the run with --checkpoint-dir")
-    if status.saving.in_flight:
+    step = status.committed if status.mode == "ring" else status.reported.step
+    if step is None:
         raise UsageError(
-            f"checkpoint {status.saving.in_flight} is being written",
-            hint="wait for that checkpoint to complete, and then try again",
+            f"job {status.job!r} has not reported a step",
+            hint="reknit can save only while the script is in a loop of reknit.State",
         )
-    # A checkpoint ID starts with the run ID. The suffix distinguishes it from the run's numbered checkpoints.
-    return CheckpointRequested(checkpoint=f"{status.run}-asked{status.committed}", reason=reason)
+    return CheckpointRequested(at_step=step + 1, reason=reason)
 
 
 def silence(alert: str, subject: str = "", *, seconds: float, now: float, reason: str = "") -> AlertSilenced:

@@ -121,22 +121,20 @@ class MembershipRecord:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CheckpointStatus:
-    """The latest committed checkpoint of a run, and any checkpoint that is in progress or has failed since."""
+    """The latest committed checkpoint of a run, and any checkpoint that was requested or has failed since."""
 
     step: int = -1
     checkpoint: str = ""
     path: str = ""
     at: float | None = None  # Monotonic time at which the latest checkpoint was committed.
-    in_flight: str = ""
+    requested: bool = False  # Whether a user has requested a checkpoint since the latest commit or failure.
     failed: str = ""  # Reason for the latest failure. It is cleared by the next commit.
     failed_id: str = ""  # ID of the latest failed checkpoint.
     failures: int = 0  # Number of failed checkpoints since the latest commit.
-    begun: bool = False  # Whether a file of the checkpoint in progress has been written.
     restored: int = -1  # Step from which the run resumed, or -1. It is reset when the run commits a checkpoint.
     finite: bool = True  # False if the weights in the latest checkpoint contain NaN or Inf.
     # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if there is one.
     last_good: tuple[int, str] | None = None
-    seconds: float = 0.0  # The time that the latest checkpoint took to write.
     # Restart mode: the step at which the ranks have started since that checkpoint, and the monotonic time.
     started: tuple[int, float] | None = None
 

@@ -191,7 +191,7 @@ def test_ctrl_c_between_the_control_messages_of_two_workers_does_not_use_up_the_
     run = start(sandbox, SLOW_LAST_WORKER, 2, "--no-shared-memory", "--grace", "86400")
     run.until("] blocked", TIMEOUT)
     run.signal(signal.SIGINT)
-    poll(lambda: events(sandbox, "t", "checkpoint.requested"), "the request for the final checkpoint")
+    poll(lambda: events(sandbox, "t", "worker.leaving"), "the request to leave")
     (sandbox.directory / "release").touch()
     assert run.wait(TIMEOUT) == 130, run.shown
     last_step = max(map(int, re.findall(r"\] training (\d+)", run.shown)))

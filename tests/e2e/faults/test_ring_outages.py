@@ -11,13 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.manifest import is_final_checkpoint, list_manifests
 from reknit.checkpoint.run_record import read_record
 from reknit.events import JobSubmitted
 from support.agents import until
 from support.faulty_file_system import FaultyFileSystem, mount_or_skip
 from support.launchers import Command, Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
+from support.runs.probes import events
 from support.timeouts import TIMEOUT
 
 SCRIPT = Path(__file__).parents[2] / "support/scripts/disturbed_ring.py"
@@ -51,7 +52,7 @@ def test_final_checkpoint_outlasts_storage_errors(sandbox: Sandbox, storage: Fau
     node = start_on(sandbox, storage)
     storage.fail()
     sandbox.open("gate")
-    node.until("x2: Input/output error")
+    node.until(": Input/output error")
     if killed:
         kill_workers(sandbox)
     storage.heal()
@@ -136,3 +137,21 @@ def test_survivor_saves_and_exits_after_join_timeout(sandbox: Sandbox, lost: int
     sandbox.open("gate")
     finish(nodes[0], 69)
     assert saved_step(sandbox.directory / "saved") > 0, nodes[0].shown
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+def test_survivor_saves_when_a_writer_of_the_final_checkpoint_dies(
+    sandbox: Sandbox, storage: FaultyFileSystem, stopped: bool
+) -> None:
+    node = start_on(sandbox, storage, "--grace=300", PADDING_BYTES=str(20 << 20))
+    storage.fail()
+    if stopped:
+        node.signal(signal.SIGTERM)
+        until(lambda: events(sandbox, JOB, "worker.leaving"), "the request to leave", TIMEOUT)
+    sandbox.open("gate")
+    node.until(": Input/output error")
+    os.kill(min(int(file.name.removeprefix("pid-")) for file in sandbox.directory.glob("pid-*")), signal.SIGKILL)
+    storage.heal()
+    assert node.wait() == (143 if stopped else 0), node.shown
+    assert saved_step(storage.backing) > 0
+    assert any(is_final_checkpoint(item.path.name) for item in list_manifests(storage.backing, JOB))

@@ -99,7 +99,7 @@ def test_each_incident_has_one_root_and_no_other_traces_are_exported(job: Traced
         assert min(spans, key=lambda s: s.start) is root, describe(spans)
         roots.append(root.name)
     # At the end, the first worker that leaves can cause another membership change.
-    expected = ["checkpoint.asked", "node.started", "worker.died", "worker.started"]
+    expected = ["checkpoint", "node.started", "worker.died", "worker.started"]
     assert sorted(name for name in roots if name != "worker.left") == expected
 
 
@@ -119,7 +119,7 @@ def test_spans_identify_their_job_and_process(job: TracedJob) -> None:
     for span in spans:
         assert {"host.id", "host.name", "host.ip", "ip", "service.version"} <= set(span.resource)
         assert (span.resource["reknit.job"], span.resource["service.namespace"]) == ("t", "reknit")
-    assert {s.instance for s in spans} == {"n", "n-0", "n-1", "n-2", "membership", "shards", "monitor", "checkpoint"}
+    assert {s.instance for s in spans} == {"n", "n-0", "n-1", "n-2", "membership", "shards", "monitor"}
     assert {s.resource["reknit.node"] for s in spans if s.service == "reknit-worker"} == {"n"}
 
 

@@ -25,11 +25,10 @@ from reknit.checkpoint.lookup import find
 from reknit.checkpoint.manifest import Manifest, list_manifests, read_manifest, verify
 from reknit.checkpoint.object_store import ObjectPath, storage_path
 from reknit.checkpoint.storage import KEPT_CLAIMS, claim
-from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.services.checkpoint import cleanup
-from reknit.worker.state.checkpoints.writer import Writer
-from support.checkpoints import JOB, RUN, manifest_of, save, snapshot, write_files
+from reknit.services.checkpoint.decide import Catalog
+from support.checkpoints import JOB, RUN, Saver, save, write_files
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
 from support.servers.object_server import BUCKET, ObjectServer
@@ -219,20 +218,13 @@ def test_directory_copied_from_store_is_valid_checkpoint_directory(server: Objec
 
 
 def draft(step: int) -> Manifest:
-    """Have workers write and upload a checkpoint; return the manifest that the service would write."""
-    events = write_files(ADDRESS, step, f"{RUN}-{step}", ["w0", "w1"])
-    uploaded = [event for event in events if isinstance(event, CheckpointWritten) and not event.waits]
-    assert {event.file for event in uploaded} == {
-        event.file for event in events if isinstance(event, CheckpointWritten)
-    }
-    assert len(events) == 2 * len(uploaded), "each file must be reported once on disk and once after upload"
-    return msgspec.structs.replace(manifest_of(Path("/nonexistent"), uploaded), number=0)
+    return write_files(ADDRESS, step, f"{RUN}-{step}", ["w0", "w1"])
 
 
 @pytest.mark.slow
 def test_commit_is_idempotent_and_retention_follows_commit_order(server: ObjectServer) -> None:
     root = storage_path(ADDRESS)
-    assert cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2) == cleanup.CleanupResult()
+    assert cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2, catalog=Catalog()) == {}
     drafts = [draft(step) for step in (10, 20, 30)]
     committed = [commit(root, one) for one in drafts]
     assert [manifest.number for manifest in committed] == [1, 2, 3]
@@ -241,10 +233,8 @@ def test_commit_is_idempotent_and_retention_follows_commit_order(server: ObjectS
     list_manifests(root, JOB)
     assert commit(root, draft(40)).number == 4
     ids = [f"{RUN}-{step}" for step in (10, 20, 30, 40)]
-    swept = cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2, kept=ids)
-    assert [checkpoint for checkpoint, _ in swept.deleted] == ids[:2], (
-        "retention must count the latest checkpoint even if it is not listed yet"
-    )
+    swept = cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2, catalog=Catalog(tuple(ids)))
+    assert list(swept) == ids[:2], "retention must count the latest checkpoint even if it is not listed yet"
     server.list_late(False)
     assert [item.manifest and item.manifest.step for item in list_manifests(root, JOB)] == [40, 30]
     draft(50)
@@ -274,9 +264,9 @@ def test_local_only_checkpoint_is_used_until_later_generation_commits(server: Ob
     ]
     assert read_latest(ADDRESS, JOB, verify)[0].step == 20  # type: ignore[union-attr]
     elsewhere = msgspec.structs.replace(draft(15), generation=2)
-    commit(storage_path(ADDRESS), elsewhere)
+    latest = commit(storage_path(ADDRESS), elsewhere)
     assert read_latest(ADDRESS, JOB, verify)[0].step == 15  # type: ignore[union-attr]
-    mark_uploaded(ADDRESS, commit(storage_path(ADDRESS), only))
+    mark_uploaded(ADDRESS, latest)
     assert describe_location(list_checkpoints(ADDRESS, JOB)[0]) == "uploaded and cached"
 
 
@@ -292,15 +282,15 @@ def test_cache_pruning_keeps_checkpoints_that_were_never_uploaded(server: Object
     assert left == ["step-00000020-old-20", f"step-00000040-{RUN}-40", f"step-00000050-{RUN}-50"]
 
 
-def test_writer_reports_failed_upload(server: ObjectServer) -> None:
-    events: list[CheckpointWritten | CheckpointFailed] = []
-    server.refused = frozenset({"PUT"})
-    writer = Writer("w0", job=JOB, checkpoint_dir=ADDRESS, post=events.append)
-    writer.write(snapshot(5), "c", (-1, 0))
-    assert writer.close(60)
-    assert [event.waits for event in events[:-1] if isinstance(event, CheckpointWritten)] == [True, True]
-    assert isinstance(events[-1], CheckpointFailed)
-    assert events[-1].reason.startswith(f"w0: failed to access {ADDRESS}/{JOB}/step-00000005-c/")
+@pytest.mark.parametrize("location", ["uploaded and cached", "local only"])
+def test_checkpoint_of_two_writers_is_usable_even_if_its_upload_fails(server: ObjectServer, location: str) -> None:
+    if location == "local only":
+        server.refused = frozenset({"PUT"})
+    for name in "ba":
+        saver = Saver(name, ADDRESS)
+        pending = saver.reach(saver.save(5, "ab", commits_locally=True))
+        assert (f"failed to access {ADDRESS}" in str(pending.error)) == bool(server.refused)
+    assert [describe_location(item) for item in list_checkpoints(ADDRESS, JOB)] == [location]
 
 
 def test_uploads_respect_rate_limit(server: ObjectServer) -> None:

@@ -10,51 +10,33 @@ from pathlib import Path
 import pytest
 
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.manifest import assign, file_numbers
 from reknit.checkpoint.restore import latest_state
-from reknit.checkpoint.tensor_layout import chunk_count
-from reknit.events import CheckpointWritten
 from reknit.services.checkpoint import cleanup
 from reknit.worker.ring.training.serialization import load
 from reknit.worker.ring.training.tracked import Tracked
-from reknit.worker.state.checkpoints import writer as chunk_writer
-from reknit.worker.state.checkpoints.writer import Writer
-from support.checkpoints import JOB, RUN, Model, manifest_of, snapshot
+from support.checkpoints import JOB, RUN, Model, catalog_after, write_files
 from support.worker.power_cut import Killed, Recorder, Tree, cuts, lay
 
 CHUNK = 16384
 """Chunk size in bytes. The test state then has two chunks and an index."""
 
 
+def clean_up(root: Path, step: int) -> None:
+    cleanup.clean_up_checkpoints(root, JOB, RUN, keep=1, catalog=catalog_after(f"{RUN}-{step}", step))
+
+
 def save(root: Path, recorder: Recorder, step: int) -> None:
-    """Simulate two workers and the service writing a checkpoint and deleting the previous one, despite crashes."""
-    checkpoint, copied, events = f"{RUN}-{step}", snapshot(step), list[CheckpointWritten]()
-    before = [f"{RUN}-{earlier}" for earlier in range(1, step)]
-    numbers = file_numbers(chunk_count(copied.layout.total, CHUNK))
-    parts = assign(numbers, ["w0", "w1"])
-    while missing := set(numbers) - {written.chunk for written in events}:
-        for worker, part in parts.items():
-            writer = Writer(worker, job=JOB, checkpoint_dir=root, post=events.append, chunk_bytes=CHUNK)  # type: ignore[arg-type]
-            writer.write(copied, checkpoint, sorted(missing & {*part}))
-            assert writer.close(30)
-            if recorder.killed:
-                recorder.restart()
-                parts = {"w1": tuple(numbers)}  # The other worker also has a snapshot.
-                break
-    draft = manifest_of(root, events)
+    """Simulate two workers that write a checkpoint and the service that deletes the previous one, despite crashes."""
+    draft = None
     while True:
         with contextlib.suppress(Killed):
+            draft = draft or write_files(root, step, f"{RUN}-{step}", ["w0", "w1"], chunk_bytes=CHUNK)
             commit(root, draft)
             recorder.promise(step)
-            cleanup.clean_up_checkpoints(root, JOB, RUN, keep=1, kept=[*before, checkpoint])
+            clean_up(root, step)
             return
         recorder.restart()
-        # The restarted service cleans up first, and may abort a checkpoint that was almost committed.
-        aborted = [checkpoint] if step % 2 else []
-        for manifest in cleanup.clean_up_checkpoints(root, JOB, RUN, keep=1, aborted=aborted, kept=before).found:
-            recorder.promise(manifest.step)
-        if aborted:
-            return
+        clean_up(root, step - 1)  # The service may find a manifest that is not durable yet.
 
 
 def resumable_step(directory: Path) -> int:
@@ -77,8 +59,7 @@ def check_disk_state(seen: set[object], promised: int, tree: Tree, directory: Pa
     lay(tree, directory)
     step_found = resumable_step(directory)
     assert step_found >= promised, f"step {promised} was announced, but step {step_found} was found in {sorted(tree)}"
-    kept = [f"{RUN}-{step}" for step in range(1, step_found + 1)]
-    cleanup.clean_up_checkpoints(directory, JOB, RUN, keep=1, aborted=[f"{RUN}-{step_found + 1}"], kept=kept)
+    clean_up(directory, step_found)
     assert resumable_step(directory) == step_found
 
 
@@ -91,7 +72,6 @@ def test_announced_checkpoint_survives_power_failure(
     # Manifests contain a timestamp. Fixing it lets identical disk states be deduplicated.
     monkeypatch.setattr(time, "time", lambda: 1.0)
     monkeypatch.setattr(os, "fsync", lambda _: None)  # The disk is simulated.
-    monkeypatch.setattr(chunk_writer, "MAX_THREADS", 1)  # A single thread makes the order of operations deterministic.
     seen: set[object] = set()
     kills = [-1]
     for kill in kills:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +19,7 @@ from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.runtime.atomic_file import DurableFile
 from reknit.worker.process import agent_channel
 from reknit.worker.state.capture import capture
-from reknit.worker.state.checkpoints import rank_checkpoints
+from reknit.worker.state.checkpoints import committer, rank_checkpoints
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items
@@ -74,7 +75,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SlowCommits:
         monkeypatch.setenv(name, value)
     clock = SlowCommits()
     monkeypatch.setattr(rank_checkpoints, "time", clock)
-    monkeypatch.setattr(rank_checkpoints, "commit", clock.commit)
+    monkeypatch.setattr(committer, "time", clock)
+    monkeypatch.setattr(committer, "commit", clock.commit)
     monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.01)
     return clock
 
@@ -110,6 +112,7 @@ def start(checkpoints: Checkpoints, step: int) -> None:
 
 
 def test_long_step_does_not_use_up_the_time_for_the_commit(checkpoints: Checkpoints, clock: SlowCommits) -> None:
+    clock.commits_resume_at = math.inf
     start(checkpoints, 1)
     assert checkpoints.is_written_within(None)
     clock.advance(10 * STALL_TIMEOUT)
@@ -118,6 +121,7 @@ def test_long_step_does_not_use_up_the_time_for_the_commit(checkpoints: Checkpoi
 
 
 def test_stall_that_has_ended_does_not_shorten_the_final_save(checkpoints: Checkpoints, clock: SlowCommits) -> None:
+    clock.commits_resume_at = math.inf
     start(checkpoints, 1)
     assert checkpoints.is_written_within(None)
     clock.commits_resume_at = clock.monotonic() + 3 * STALL_TIMEOUT
@@ -155,6 +159,7 @@ def test_upload_limit_extends_the_wait(
     checkpoints: Checkpoints, clock: SlowCommits, is_saved: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.001)
+    clock.commits_resume_at = math.inf
     start(checkpoints, 1)
     assert checkpoints.is_written_within(None)
     clock.commits_resume_at = clock.monotonic() + 1.2 * OUTAGE_TIMEOUT
@@ -174,22 +179,6 @@ def test_removal_during_a_commit_leaves_no_manifest(
     start(checkpoints, 1)
     assert not checkpoints.finish()
     assert not list_manifests(tmp_path, JOB)
-
-
-def test_commit_during_a_removal_leaves_no_manifest(
-    checkpoints: Checkpoints, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def commit_and_remove(path: Path, keep: frozenset[str]) -> None:
-        (path / MANIFEST).touch()
-        remove_leftover_files(path, keep)
-
-    monkeypatch.setattr(rank_checkpoints, "remove_leftover_files", commit_and_remove)
-    start(checkpoints, 1)
-    assert checkpoints.is_written_within(None)
-    checkpoints.cancel()
-    start(checkpoints, 2)
-    assert checkpoints.finish()
-    assert len(list_manifests(tmp_path, JOB)) == 1
 
 
 @pytest.mark.parametrize(("unreadable", "is_saved"), [(0, False), (1, True)])

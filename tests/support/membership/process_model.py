@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
+from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.events import Range
-from reknit.worker.ring.protocol.checkpoint_timing import CheckpointPolicy, LeaveCheckpoint
+from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
 from reknit.worker.ring.protocol.recovery_plan import Report
 
 GRACE = 30.0
@@ -16,16 +17,16 @@ GRACE = 30.0
 class Copy:
     """A snapshot of the training state after `step` steps, taken for a checkpoint."""
 
-    checkpoint: str
     step: int
     writers: tuple[str, ...]
     generation: int
+    is_final: bool = False
 
 
 class Process:
     """A modeled worker process with its training progress and its pending checkpoint and leave requests."""
 
-    def __init__(self, node: str, incarnation: int, run: str, total: int) -> None:
+    def __init__(self, node: str, incarnation: int, run: str, total: int, *, every: int, now: float) -> None:
         self.run = run
         self.node, self.name, self.incarnation = node, f"{node}-0", incarnation
         self.step, self.total = 0, total
@@ -33,15 +34,12 @@ class Process:
         self.has_state = self.synced = False
         self.owners: tuple[Range, ...] = ()
         self.leaving = ""
-        self.stays_until = 0.0
         self.stopping = False
-        self.last_save = LeaveCheckpoint(CheckpointPolicy(enabled=True, grace=GRACE))
-        self.asked, self.asked_from = "", 0
-        self.settled: set[str] = set()
-        self.taken, self.taken_at = "", -1
-        self.copied: Copy | None = None
-        self.lost_writers: set[str] = set()  # The writers that the run's last checkpoint has lost.
+        self.saving = CheckpointRequests(CheckpointSchedule(every), GRACE, now)
+        self.copied: Copy | None = None  # It waits for the step that verifies it.
+        self.final: Copy | None = None  # The latest attempt to save the final state.
         self.writing = 0
+        self.committing = 0
         self.out_of_loop = self.gone = self.killed = False
 
     @property

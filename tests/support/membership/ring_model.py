@@ -9,17 +9,12 @@ from __future__ import annotations
 
 import dataclasses
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
-from reknit.checkpoint.manifest import assign, chunk_file, file_numbers, last_checkpoint_id
 from reknit.events import (
     CheckpointCommitted,
-    CheckpointFailed,
-    CheckpointHeld,
-    CheckpointRequested,
     CheckpointRestored,
-    CheckpointWritten,
     Event,
     JobStopRequested,
     JobSubmitted,
@@ -28,10 +23,16 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.ring.collective.step_agreement import Plan, StepDecision, StepRequests, can_exit, merge
+from reknit.worker.ring.collective.step_agreement import (
+    Committed,
+    Plan,
+    SaveActivity,
+    StepDecision,
+    StepRequests,
+    can_exit,
+    merge,
+)
 from reknit.worker.ring.protocol import recovery_plan
-from reknit.worker.ring.protocol.leaving import LAST_CHECKPOINT_TIMEOUT
-from reknit.worker.ring.training.checkpointing import STANDBY_WRITERS
 from support.membership.fake_cluster import FakeCluster
 from support.membership.process_model import Copy, Process
 
@@ -49,6 +50,7 @@ class Workers(FakeCluster):
 
     Attributes:
         reported: Highest step of any checkpoint of the latest run that was reported as committed.
+        disk: Restorable checkpoints as (run, checkpoint ID, step).
         furthest: Step that the run has reached since it was last restored.
         violations: Descriptions of the guarantees that were violated.
         sync_seconds: Time that a joining worker takes to receive the training state.
@@ -64,6 +66,8 @@ class Workers(FakeCluster):
         self.reported = self.furthest = 0
         self.violations: list[str] = []
         self._delivered_at: dict[str, float] = {}
+        self.disk: list[tuple[str, str, int]] = []
+        self._reports: dict[tuple[str, Copy], dict[str, Process]] = {}
         self._linked = self._due = 0
         self._due_at = self._flushed_at = 0.0
         self._leavers: frozenset[str] = frozenset()
@@ -98,33 +102,20 @@ class Workers(FakeCluster):
     # Single worker
 
     def _on_event(self, process: Process, event: Any) -> None:
-        if not isinstance(event, JobStopRequested):
-            process.last_save.observe(event)
         match event:
             case JobStopRequested():
                 process.stopping = True
-                process.stays_until = self.now + (0.0 if event.at_once else LAST_CHECKPOINT_TIMEOUT)
                 self._leave(process)
-            case CheckpointRequested():
-                if event.checkpoint not in process.settled:
-                    process.asked, process.asked_from = event.checkpoint, event.at_step
-                if process.stopping:
-                    process.stays_until = 0.0
-            case CheckpointCommitted() | CheckpointFailed():
-                self._mark_settled(process, event.checkpoint)
-
-    def _mark_settled(self, process: Process, checkpoint: str) -> None:
-        process.settled.add(checkpoint)
-        if process.asked == checkpoint:
-            process.asked = ""
+            case CheckpointCommitted():
+                process.saving.committed(event.step)
 
     def _leave(self, process: Process) -> None:
         """Handle a leave request, like `Run.leave`."""
         if process.gone or process.leaving:
             return
         process.leaving = "asked"
-        process.last_save.leave_requested(self.now, process.step)
-        unsaved = process.has_state and process.last_save.is_due(self.now, process.step)
+        process.saving.leave_requested(self.now, process.step)
+        unsaved = process.has_state and process.saving.is_unsaved(self.now, process.step)
         if process.name in self.workers and self.workers[process.name].incarnation == process.incarnation:
             self._publish_from(
                 process, WorkerLeaving(worker=process.name, incarnation=process.incarnation, unsaved=unsaved)
@@ -143,74 +134,52 @@ class Workers(FakeCluster):
         process.step = max(state_sources)
         super().caught_up(worker)
 
-    def _write(self, process: Process, copy: Copy, numbers: Sequence[int]) -> None:
-        for number in numbers:
-            file = CheckpointWritten(
-                checkpoint=copy.checkpoint,
-                step=copy.step,
-                worker=process.name,
-                file=chunk_file(number, process.name),
-                chunk=number,
-                chunks=2,
-                bytes=10,
-                hash="00",
-                generation=copy.generation,
-                chain=copy.step,
-                writers=copy.writers,
-            )
+    def _write(self, process: Process, copy: Copy | None) -> None:
+        """Model the `Committer`: store a worker's share, and let the first writer commit after the last report."""
+        if copy is not None and process.name in copy.writers:
             process.writing += 1
-            self.later(self.rng.uniform(0.01, 0.3), lambda file=file: self._written(process, file))
+            self.later(self.rng.uniform(0.01, 0.3), lambda: self._report(process, copy))
 
-    def _written(self, process: Process, file: CheckpointWritten) -> None:
+    def _report(self, process: Process, copy: Copy) -> None:
         process.writing -= 1
-        if not process.gone:
-            self._publish_from(process, file)
-
-    def _write_snapshot(self, process: Process) -> None:
-        """Write a worker's pending snapshot once the following step or the whole run has finished."""
-        copy, process.copied = process.copied, None
-        if copy is None or process.name not in copy.writers:
-            return
-        mine = assign(file_numbers(2), copy.writers).get(process.name, ())
-        self._write(process, copy, mine)
-        if not mine and process.name in copy.writers[: 1 + STANDBY_WRITERS]:
-            held = CheckpointHeld(
-                checkpoint=copy.checkpoint,
-                step=copy.step,
-                worker=process.name,
-                chunks=2,
-                generation=copy.generation,
-                chain=copy.step,
-                writers=copy.writers,
-            )
-            self._publish_from(process, held)
-
-    def _end(self, process: Process) -> None:
-        """Model `Replica.end`: save the final state, and wait for the checkpoint if the worker is leaving."""
         if process.gone:
             return
-        last, first = process.last, not process.out_of_loop
-        failure = process.last_save.failure(process.taken) if process.taken_at == process.total else None
-        lost = None if failure is None or failure.worker else failure.lost
-        process.lost_writers.update(lost or ())
-        process.out_of_loop, again = True, False
-        if last is not None and last.step == process.total:
-            writers = tuple(writer for writer in last.writers if writer not in process.lost_writers)
-            own = last_checkpoint_id(process.run, last.step, last.generation, len(last.writers) - len(writers))
-            again = lost is not None and process.last_save.saved < process.total and process.taken != own
-            if writers and (again or process.taken_at != process.total):
-                process.taken, process.taken_at = own, last.step
-                process.copied = dataclasses.replace(last, checkpoint=own, writers=writers)
-        if first or again:
-            self._write_snapshot(process)
-            process.last_save.run_finished(self.now, process.taken)
-        waits = (
-            process.taken_at == process.total > process.last_save.saved and process.last_save.remaining(self.now) > 0
-        )
-        if (waits and not process.last_save.failed) or process.writing:
-            self.later(0.02, lambda: self._end(process))
+        reports = self._reports.setdefault((process.run, copy), {})
+        reports[process.name] = process
+        if len(reports) == len(copy.writers):
+            committer = reports[copy.writers[0]]
+            committer.committing += 1
+            self.later(self.rng.uniform(0.01, 0.2), lambda: self._write_manifest(committer, copy))
+
+    def _write_manifest(self, process: Process, copy: Copy) -> None:
+        process.committing -= 1
+        if process.gone:
             return
-        self._schedule_delivery(f"from {process.name}", lambda: self._finish(process))
+        checkpoint = f"{process.run}-{len(self.disk)}"
+        self.disk.append((process.run, checkpoint, copy.step))
+        process.saving.committed(copy.step)
+        committed = CheckpointCommitted(checkpoint=checkpoint, step=copy.step, path="", bytes=1, seconds=0.0)
+        self._publish_from(process, committed)
+
+    def _final_writers(self, last: Copy) -> tuple[str, ...]:
+        alive = tuple(p.name for p in self._processes() if p.last == last)
+        return tuple(writer for writer in last.writers if writer in alive) or alive[:1]
+
+    def _end(self, process: Process) -> None:
+        """Model `FinalCheckpoint`: save the final state, and divide it again if a writer is lost."""
+        if process.gone:
+            return
+        process.out_of_loop = True
+        last = process.last
+        is_unsaved = last is not None and last.step == process.total > self._restorable()
+        if not is_unsaved or process.saving.remaining_grace(self.now) <= 0:
+            self._schedule_delivery(f"from {process.name}", lambda: self._finish(process))
+            return
+        attempt = dataclasses.replace(last, writers=self._final_writers(last), is_final=True)
+        if attempt != process.final:
+            process.final = attempt
+            self._write(process, attempt)
+        self.later(0.02, lambda: self._end(process))
 
     def _finish(self, process: Process) -> None:
         if not process.gone:
@@ -265,7 +234,7 @@ class Workers(FakeCluster):
 
     def _is_needed(self, process: Process) -> bool:
         """Return whether a leaving member must stay, because the ring is running or its state is unsaved."""
-        unsaved = process.has_state and process.last_save.is_due(self.now, process.step)
+        unsaved = process.has_state and process.saving.is_unsaved(self.now, process.step)
         return self.world.status == "running" or unsaved
 
     def _handshake(self, world: WorldChanged, ring: list[Process]) -> None:
@@ -280,7 +249,7 @@ class Workers(FakeCluster):
             kept = leader.has_state and leader.step >= max(1, restorable)
             if not kept:
                 leader.step = max(restorable, 0)
-                leader.last_save.saved = leader.step
+                leader.saving.restored(self.now, leader.step, is_saved=True)
             leader.has_state, leader.owners = True, ()
             leader.synced = leader.step > 0
             if leader.step or world.generation > 1:
@@ -350,32 +319,30 @@ class Workers(FakeCluster):
         for process in ring:
             if settled.stop:
                 process.total = min(process.total, step + 1)
-            if settled.checkpoint:
-                self._mark_settled(process, settled.checkpoint)
+            process.saving.follow(self.now, Committed(step, world.generation, owners, settled, 0, 0))
             if process.has_state:
-                self._commit(process, settled, Copy(settled.checkpoint, step + 1, writers, world.generation))
+                self._commit(process, settled, Copy(step + 1, writers, world.generation))
             self._release_if_idle(process, settled, owners, short)
 
     def _step_requests(self, process: Process, *, fed: bool) -> StepRequests:
         """Build the requests that a worker contributes to a step, like `StepRequestBuilder`."""
-        leaves = bool(process.leaving) and self.now >= process.stays_until
+        activity = SaveActivity.COMMITTING if process.committing else SaveActivity.IDLE
+        if process.writing:
+            activity = SaveActivity.WRITING
         return StepRequests(
-            leaving=self._leavers | (frozenset({process.name}) if leaves else frozenset()),
-            checkpoint=process.asked if process.step + 1 >= process.asked_from else "",
-            has_joining_worker=fed and not process.last_save.is_urgent(self.now),
+            leaving=self._leavers | {process.name} if process.leaving else self._leavers,
+            saving=process.saving.status(self.now, process.step, activity, training_step=process.step),
+            has_joining_worker=fed and not process.saving.is_urgent(self.now),
             stopping=process.stopping,
-            unsaved=not process.stopping and process.last_save.is_due(self.now, process.step + 1),
-            unwritten=not process.stopping and process.last_save.is_unwritten(self.now),
         )
 
     def _commit(self, process: Process, settled: StepDecision, copy: Copy) -> None:
         """Apply the result of a step as the worker's main thread does."""
-        self._write_snapshot(process)
+        self._write(process, process.copied)
         process.step, process.owners, process.last = copy.step, settled.owners, copy
         proc = self.workers[process.name]
         proc.step, proc.in_phase, proc.phase = process.step, 0.0, "compute"
-        if settled.checkpoint not in ("", process.taken):
-            process.taken, process.taken_at, process.copied = settled.checkpoint, copy.step, copy
+        process.copied = copy if settled.checkpoint else None
 
     def _release_if_idle(
         self, process: Process, settled: StepDecision, owners: Any, short: Callable[[Any], bool]
@@ -385,7 +352,7 @@ class Workers(FakeCluster):
         if not process.leaving or process.leaving == "idle" or settled.stop or process.stopping:
             return
         stay = [m.worker for m in self.world.members if m.worker != me and m.worker not in self._leavers]
-        stays = short(stay) and process.last_save.is_unwritten(self.now)
+        stays = short(stay) and process.saving.is_unwritten(self.now)
         if can_exit(me, settled, owners) if me in self._leavers else me not in busy and not stays:
             process.leaving = "idle"
             self._publish_from(process, WorkerLeaving(worker=me, incarnation=process.incarnation, idle=True))

@@ -1,6 +1,6 @@
 """A model of a job's whole lifecycle on a scheduler that starts, terminates and kills nodes.
 
-The run lifecycle, the membership reducer and the checkpoint reducer are the production code. The workers are modeled by
+The run lifecycle and the membership reducer are the production code. The workers are modeled by
 `ring_model`.
 """
 
@@ -16,21 +16,14 @@ from reknit.events import (
     AgentJoined,
     AgentLeft,
     CheckpointCommitted,
-    CheckpointFailed,
-    CheckpointRequested,
     Event,
     JobFinished,
     JobStopRequested,
     JobSubmitted,
-    NodeHeartbeat,
-    WorkerHeartbeat,
 )
 from reknit.run import lifecycle, resume
 from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.runtime.errors import UsageError
-from reknit.service_runner.service import ReducerInput, Tick
-from reknit.services.checkpoint.decide import Commit, decide
-from reknit.services.checkpoint.state import CheckpointState as Saving
 from support.membership.fake_cluster import JOB
 from support.membership.fake_processes import TERMS
 from support.membership.process_model import GRACE, Process
@@ -49,7 +42,7 @@ class Node:
 
 
 class Job(Workers):
-    """A modeled job with its launchers, its workers and the checkpoint service.
+    """A modeled job with its launchers and its workers.
 
     Args:
         rng: Source of random delays.
@@ -61,7 +54,6 @@ class Job(Workers):
     Attributes:
         launchers: Running launchers by node name.
         late: Nodes that exited because the run had already finished.
-        disk: Restorable checkpoints as (run, checkpoint ID, step).
     """
 
     def __init__(
@@ -80,15 +72,12 @@ class Job(Workers):
         super().__init__(rng, spec, epochs)
         self.identity = identity
         self.late: list[str] = []
-        self.disk: list[tuple[str, str, int]] = []
         self._terms = msgspec.structs.replace(TERMS, epochs=epochs)
-        self._service = Saving(JOB)
         self._lifecycle_events: list[LogEntry] = []
         self._last_to_go: Process | None = None
         """The last process to exit among those that had the latest step."""
         self._incarnations: dict[str, int] = {}
         self._runs = 0
-        self.later(0.1, self._tick)
 
     # Scheduler actions
 
@@ -166,7 +155,9 @@ class Job(Workers):
         assert isinstance(decision, StartDecision | JoinDecision)
         run = spec.run if isinstance(decision, StartDecision) else decision.spec.run
         incarnation = self._incarnations[node] = self._incarnations.get(node, 0) + 1
-        launcher.process = Process(node, incarnation, run, self.total)
+        launcher.process = Process(
+            node, incarnation, run, self.total, every=self.spec.checkpoint_every_steps, now=self.now
+        )
         self.later(self.rng.uniform(0.01, 0.05), lambda: self._agent(launcher, run))
 
     def _agent(self, launcher: Node, run: str) -> None:
@@ -245,46 +236,15 @@ class Job(Workers):
         seq = len(self.log)
         if isinstance(event, AgentJoined | AgentLeft | JobSubmitted | JobFinished):
             self._lifecycle_events.append(LogEntry(event, seq))
-        self._schedule_delivery("service", lambda: self._assemble(event, seq))
         if isinstance(event, CheckpointCommitted):
             self.reported = max(self.reported, event.step)
-        if isinstance(event, CheckpointRequested | CheckpointCommitted | CheckpointFailed | JobStopRequested):
+        if isinstance(event, CheckpointCommitted | JobStopRequested):
             for process in self._processes():
                 self._schedule_delivery(process.name, lambda process=process: self._on_event(process, event))
         return True
 
-    def send_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
-        super().send_heartbeat(heartbeat)
-        if isinstance(heartbeat, WorkerHeartbeat):
-            self._assemble(heartbeat)
-
     def _processes(self) -> list[Process]:
         return [n.process for n in self.launchers.values() if n.process is not None and not n.process.gone]
-
-    # Checkpoint service
-
-    def _tick(self) -> None:
-        self.later(0.1, self._tick)
-        self._assemble(Tick())
-
-    def _assemble(self, event: Any, seq: int = 0) -> None:
-        decision = decide(self._service, ReducerInput(JOB, event, self.now, seq=seq))
-        self._service = decision.state
-        for out in decision.out:
-            self.later(self.rng.uniform(0.001, 0.03), lambda out=out: self.publish(out.event, out.id) and None)
-        for action in decision.do:
-            pending = self._service.pending
-            if isinstance(action, Commit) and pending is not None:
-                self.later(
-                    self.rng.uniform(0.01, 0.2),
-                    lambda run=self._service.run, c=pending.checkpoint, step=pending.step: self._on_disk(run, c, step),
-                )
-
-    def _on_disk(self, run: str, checkpoint: str, step: int) -> None:
-        if all(checkpoint != known for _, known, _ in self.disk):
-            self.disk.append((run, checkpoint, step))
-            done = CheckpointCommitted(checkpoint=checkpoint, step=step, path="", bytes=1, seconds=0.0)
-            self.later(0.002, lambda: self.publish(done, f"{checkpoint}-committed") and None)
 
     def _restorable(self) -> int:
         """Return the step of the latest checkpoint that this run can resume from, or -1 if there is none."""

@@ -227,9 +227,7 @@ def test_out_of_memory_restart_budget_and_job_failed_alerts() -> None:
 
 def test_checkpoint_failed_is_raised_until_next_commit() -> None:
     job = MonitoredJob("w1-0")
-    job.publish(
-        CheckpointRequested(checkpoint="c1"), CheckpointFailed(checkpoint="c1", reason="No space left on device")
-    )
+    job.publish(CheckpointRequested(at_step=1), CheckpointFailed(checkpoint="c1", reason="No space left on device"))
     assert job.alert("checkpoint-failed").reason.endswith("No space left on device; there is no earlier checkpoint")
     job.publish(CheckpointCommitted(checkpoint="c2", step=4, path="p", bytes=1, seconds=0.1))
     assert job.alert_log()[-1] == ("checkpoint-failed", "j", "cleared")
@@ -322,7 +320,7 @@ def test_restarted_worker_does_not_inherit_alert_state() -> None:
     job = MonitoredJob("w1-0", "w2-0", stuck_after=20.0)
     job.advance(15)
     job.publish(WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="D uninterruptible", seconds=1))
-    job.publish(CheckpointRequested(checkpoint="c1"))
+    job.publish(CheckpointRequested(at_step=1))
     job.publish(exited("w2-0", code=-9))
     job.change("w1-0", removed=("w2-0",))
     job.incarnations["w2-0"] = 2

@@ -34,10 +34,11 @@ def test_snapshot_is_due_when_its_cost_is_within_the_budget() -> None:
     assert planned(Intervals(), snapshot_seconds=0).snapshot
 
 
-def test_checkpoint_is_due_when_its_cost_is_within_the_overhead() -> None:
-    intervals = Intervals(checkpoints=CheckpointSchedule(overhead=0.01))
-    assert not planned(intervals, checkpoint_seconds=2.0, since_checkpoint=199.0).checkpoint
-    assert planned(intervals, checkpoint_seconds=2.0, since_checkpoint=201.0).checkpoint
+def test_checkpoint_is_due_after_the_default_interval_or_a_request() -> None:
+    assert not planned(Intervals(), since_checkpoint=299.0).checkpoint
+    assert planned(Intervals(), since_checkpoint=301.0).checkpoint
+    assert planned(Intervals(), requested_step=7).checkpoint
+    assert not planned(Intervals(), requested_step=8).checkpoint
 
 
 def test_ranks_coordinate_at_multiples_of_the_intervals() -> None:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 import pytest
 
 from reknit.events import AgentJoined, CheckpointRequested, DrainRequested, JobScaled, JobSubmitted, Terms
 from reknit.runtime.errors import UsageError
 from reknit.status import requests
 from reknit.status.reducer import apply_event
-from reknit.status.status import CheckpointStatus, Status
+from reknit.status.status import Status
 from support.services.history import member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
@@ -36,7 +34,7 @@ def test_valid_request_returns_event() -> None:
     )
     assert requests.scale(job("n-0"), 4) == JobScaled(workers=4)
     requested = requests.checkpoint(job("n-0"), "before lunch")
-    assert requested == CheckpointRequested(checkpoint="r1-asked0", reason="before lunch")
+    assert requested == CheckpointRequested(at_step=1, reason="before lunch")
 
 
 def test_invalid_request_raises_usage_error() -> None:
@@ -51,7 +49,5 @@ def test_invalid_request_raises_usage_error() -> None:
         requests.scale(status, 0)
     with pytest.raises(UsageError, match="cannot scale job 'j' to 5 workers"):
         requests.scale(status, 5)
-    with pytest.raises(UsageError, match="checkpoint r1-1 is being written"):
-        requests.checkpoint(dataclasses.replace(status, saving=CheckpointStatus(in_flight="r1-1")), "")
     with pytest.raises(UsageError, match="no checkpoint directory"):
         requests.checkpoint(Status("j"), "")

@@ -10,6 +10,7 @@ All functions are pure. The field names and the names of the two message classes
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
@@ -49,12 +50,41 @@ class SlotNote:
     accumulates: bool = False  # The optimizer step accumulates another round of slots after this one.
 
 
+class SaveActivity(enum.IntEnum):
+    """What a worker is doing for the checkpoints in progress. The activity of a ring is the maximum."""
+
+    IDLE = 0
+    COMMITTING = 1
+    WRITING = 2
+
+
+class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What one or several workers know about the run's checkpoints, which are identified by their numbers of steps."""
+
+    taken: int = 0  # The latest checkpoint that was started.
+    saved: int = 0  # The latest checkpoint that was committed.
+    awaited: int = 0  # A leaving worker waits until this many steps are saved, in case too few nodes remain.
+    is_due: bool = False
+    activity: SaveActivity = SaveActivity.IDLE
+
+    def merge(self, other: SaveStatus) -> SaveStatus:
+        """Combine two statuses. A new worker that has missed the latest checkpoint cannot make the next one due."""
+        taken, is_due = max((self.taken, self.is_due), (other.taken, other.is_due))
+        return SaveStatus(
+            taken=taken,
+            saved=max(self.saved, other.saved),
+            awaited=max(self.awaited, other.awaited),
+            is_due=is_due,
+            activity=max(self.activity, other.activity),
+        )
+
+
 class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     """The requests and digests that the workers add to the control message at the end of each all-reduce."""
 
     plan: Plan | None = None  # The latest plan that a worker has received.
     leaving: frozenset[str] = frozenset()  # The workers that want no slots from the next step on.
-    checkpoint: str = ""  # The ID of a checkpoint to take after this step.
+    saving: SaveStatus = SaveStatus()
     ledger: int = -1  # The latest step whose ledger record is known to be stored.
     chain: int = 0  # The first owner's rolling hash before this step. Each worker compares it with its own.
     # The first owner's digest of the weights, or 0.
@@ -66,16 +96,12 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     # The first owner's digest of the optimizers' tensors if a checkpoint was taken before this step, or 0.
     state: int = 0
     sent: int = 0  # The digest of the partial sums that the previous worker has sent.
-    unsaved: bool = False  # A leaving worker waits for a last checkpoint, in case no worker remains.
     attempts: tuple[Attempt, ...] = ()  # The results of the redundant computation.
     exact_gradients: bool = True  # All of these workers expect bitwise identical gradients in `attempts`.
     left_loop: frozenset[str] = frozenset()  # The workers whose scripts have left the loop. Their slots are empty.
     # The earliest step at which one of the scripts that have left on their own had entered the loop.
     left_since: int = NEVER
     runs_since: int = NEVER  # The same for the scripts that are still in the loop.
-    unwritten: bool = False  # A leaving worker waits until a checkpoint is on disk, in case too few nodes remain.
-    offline: bool = False  # A worker cannot reach the broker, so the checkpoint service cannot commit checkpoints.
-    offline_checkpoint: str = ""  # Replaces `checkpoint` if `offline` is set.
     servers: bool = False  # A worker's connections to the reduction servers have changed.
     reference: Attempt | None = None  # The digests of a micro-batch, for a joining worker to reproduce.
 
@@ -88,7 +114,8 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
 
     owners: tuple[Range, ...]  # The assignment of the next step, in ring order. It is empty if the run ends.
     leaving: frozenset[str] = frozenset()  # The workers whose request to leave is granted. They have no slots.
-    checkpoint: str = ""  # The checkpoint to take of the state after this step.
+    checkpoint: bool = False  # The owners of this step save the state after it.
+    saving: SaveStatus = SaveStatus()  # Copied from the requests.
     ledger: int = -1  # The ledger records up to this step are stored.
     stop: bool = False  # All workers leave after this step.
     # `chain`, `weights` and `state` are copied from the requests.
@@ -109,7 +136,6 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     weights_of_metrics: tuple[float, ...] = ()  # The total weight of each metric, in the order of `metrics`.
     # The optimizer does not step yet. This gradient is added to the next one.
     accumulates: bool = msgspec.field(default=False, name="goes_on")
-    offline: bool = False  # A worker could not reach the broker in this step.
     servers: bool = False  # The workers agree on the reduction servers again before the next all-reduce.
     reference: Attempt | None = None  # See `StepRequests`.
 
@@ -138,7 +164,7 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
     return StepRequests(
         plan=latest,
         leaving=a.leaving | b.leaving,
-        checkpoint=max(a.checkpoint, b.checkpoint),
+        saving=a.saving.merge(b.saving),
         ledger=max(a.ledger, b.ledger),
         chain=a.chain,
         weights=a.weights,
@@ -147,15 +173,11 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
         switch=min(a.switch, b.switch),  # All active workers must have received the generation.
         has_joining_worker=a.has_joining_worker or b.has_joining_worker,
         stopping=a.stopping or b.stopping,
-        unsaved=a.unsaved or b.unsaved,
         attempts=(*a.attempts, *b.attempts),
         exact_gradients=a.exact_gradients and b.exact_gradients,
         left_loop=a.left_loop | b.left_loop,
         left_since=min(a.left_since, b.left_since),
         runs_since=min(a.runs_since, b.runs_since),
-        unwritten=a.unwritten or b.unwritten,
-        offline=a.offline or b.offline,
-        offline_checkpoint=max(a.offline_checkpoint, b.offline_checkpoint),
         servers=a.servers or b.servers,
         reference=min(filter(None, (a.reference, b.reference)), key=lambda attempt: attempt.slot, default=None),
     )
@@ -176,8 +198,8 @@ def decide(
 
     A new assignment from the shards service is used only if it `is_applicable`. The slots of leaving workers go to the
     remaining workers. If all workers leave, the run stops after this step. Unless the job was asked to stop, leaving is
-    deferred in three cases: a syncing worker still needs the state, the last checkpoint has not been requested yet, or
-    too few workers would remain and the checkpoint is not on disk yet.
+    deferred in two cases: a syncing worker still needs the state, or too few workers would remain and the state is not
+    saved yet.
 
     Args:
         current: The workers that were up to date in the recovery handshake. Others may have caught up since.
@@ -191,27 +213,27 @@ def decide(
     if not staying and not requests.stopping:  # A stopping run needs no successors.
         staying = [w for w in ring if w in current and w not in requests.leaving]
     syncing = requests.has_joining_worker or any(w not in current and w not in requests.leaving for w in ring)
-    checkpoint = requests.offline_checkpoint if requests.offline else requests.checkpoint
-    # Without the broker no request can arrive. The workers save the last step on their own when they stop.
-    waits = requests.unsaved and not checkpoint and not requests.offline
     # A stream's epoch has ended.
     ended = sum(note.lane is not None and note.lane.ended for note in requests.notes) == slots
     accumulates = not ended and any(note.accumulates for note in requests.notes)
-    stop = not staying and not accumulates and (requests.stopping or not (syncing or waits))
+    stop = not staying and not accumulates and (requests.stopping or not syncing)
+    saving = requests.saving
+    is_due = saving.is_due
+    is_awaited = saving.awaited > saving.saved and not requests.stopping
     if stop:
         ranges = ()
-    elif not staying or (
-        requests.unwritten and not requests.stopping and too_few([w for w in ring if w not in requests.leaving])
-    ):
+    elif not staying or (is_awaited and too_few([w for w in ring if w not in requests.leaving])):
         requests = msgspec.structs.replace(requests, leaving=frozenset())
+        is_due |= saving.awaited > saving.taken
     elif len(staying) < len(busy) or not set(staying) <= set(busy):
         ranges = micro_batch_assignment.split(slots, staying)
     metrics = add(note.metrics for note in requests.notes)
     return StepDecision(
         owners=tuple(r for r in ranges if r.end > r.first),
         leaving=requests.leaving,
-        # The last checkpoint of a stopping run must contain its last step.
-        checkpoint=checkpoint if stop or not (requests.stopping or accumulates) else "",
+        # A run that stops saves its final state in any case.
+        checkpoint=is_due and saving.activity is SaveActivity.IDLE and not (stop or requests.stopping or accumulates),
+        saving=saving,
         ledger=requests.ledger,
         stop=stop,
         chain=requests.chain,
@@ -221,7 +243,6 @@ def decide(
         metrics=means(metrics),
         weights_of_metrics=tuple(weight for _, weight in metrics.values()),
         accumulates=accumulates,
-        offline=requests.offline,
         servers=requests.servers,
         reference=requests.reference,
         nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes if note.nonfinite),

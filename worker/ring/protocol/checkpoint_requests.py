@@ -1,89 +1,120 @@
-"""Decides which checkpoint a worker proposes in the control message of a step."""
+"""Decides when a worker proposes a checkpoint to the ring, and for how long a leaving worker waits for one."""
 
 from __future__ import annotations
 
-import collections
+import dataclasses
+import math
 
-from reknit.checkpoint.manifest import offline_checkpoint_id
-from reknit.events import CheckpointCommitted, CheckpointRequested, CheckpointWritten
-from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.checkpoint.policy import CheckpointSchedule
+from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, SaveStatus
 
-from . import events as ev
-from .checkpoint_timing import LeaveCheckpoint, OfflineSchedule
-from .config import Config
-from .output import Output
-from .step_log import StepLog
+# The parts of the grace period after which a leaving worker stops waiting for the ring, and for the storage.
+_AGREEMENT_SHARE = 0.5
+_WRITE_SHARE = 0.9
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _LeaveRequest:
+    step: int
+    time: float
 
 
 class CheckpointRequests:
-    """The checkpoints that the checkpoint service has requested, and those that this worker needs itself."""
+    """One worker's knowledge of the run's checkpoints, which the control message of each step keeps up to date.
 
-    def __init__(self, config: Config, output: Output, log: StepLog) -> None:
-        self.before_leaving = LeaveCheckpoint(config.checkpoints)
-        self.offline = OfflineSchedule(config.checkpoints, config.min_nodes, output.now)
-        self._config = config
-        self._output = output
-        self._log = log
-        self._requested = ""  # The requested checkpoint, which must contain at least `_requested_step` steps.
-        self._requested_step = 0
-        self._closed: collections.deque[str] = collections.deque(maxlen=16)
+    Args:
+        schedule: The run's intervals, or None if it has no checkpoints.
+        grace: The seconds from a request to leave until the worker is killed.
+    """
 
-    def due(self) -> str:
-        """Return the ID of the requested checkpoint if it is due after the step in progress, or else ""."""
-        return self._requested if self._log.step + 1 >= self._requested_step else ""
+    def __init__(self, schedule: CheckpointSchedule | None, grace: float, now: float) -> None:
+        self.grace = grace
+        self.saved = 0  # The number of steps in the latest checkpoint that is known to be committed.
+        self._schedule = schedule
+        self._taken = 0  # The number of steps in the latest checkpoint that was started.
+        self._taken_at = now
+        self._requested = 0
+        self._in_progress: Committed | None = None  # The step after which the ring took an unfinished checkpoint.
+        self._leave: _LeaveRequest | None = None
+        self._has_failed = False  # The checkpoint for which this leaving worker waits cannot be written.
 
-    def due_offline(self, *, leaving: bool) -> str:
-        """Return the ID of the checkpoint that is due after this step if the broker is unreachable, or ""."""
-        log = self._log
-        writer = bool(log.owners) and log.owners[0].worker == log.worker
-        due = self.offline.is_due(self._output.now, log.step + 1, writer=writer, leaving=leaving)
-        return offline_checkpoint_id(self._config.run, log.step + 1, log.generation) if due else ""
+    def request(self, step: int) -> None:
+        """Make a checkpoint due unless one with at least `step` steps has been started."""
+        self._requested = max(self._requested, step)
 
-    def follow(self, commit: Committed, *, leaving: bool) -> None:
-        """Record the checkpoint that the ring has agreed on in a step, if any."""
-        if commit.decision.checkpoint:
-            self._close(commit.decision.checkpoint)
-            if commit.decision.offline:
-                self.offline.restart(self._output.now, commit.step + 1, leaving=leaving)
+    def committed(self, step: int) -> None:
+        """Record that a checkpoint of `step` steps is durable."""
+        self.saved = max(self.saved, step)
 
-    def restored(self, step: int) -> None:
-        """Record that the run continues from a checkpoint of `step` steps."""
-        self.before_leaving.saved = step
-        self.offline.restart(self._output.now, step)
+    def restored(self, now: float, step: int, *, is_saved: bool) -> None:
+        """Record that the run continues after `step` steps."""
+        self._in_progress = None
+        self._taken = step
+        self._taken_at = now
+        if is_saved:
+            self.saved = step
 
-    def on_checkpoint_event_received(self, received: ev.CheckpointEventReceived) -> None:
-        """Open or close a request, or record the progress of a checkpoint."""
-        event = received.event
-        self.before_leaving.observe(event)
-        if isinstance(event, CheckpointRequested):
-            # The ring may have agreed on the checkpoint before this worker received the request.
-            if self._config.checkpoints.enabled and event.checkpoint not in self._closed:
-                self._requested, self._requested_step = event.checkpoint, event.at_step
-        elif isinstance(event, CheckpointWritten):
-            self.before_leaving.file_written(self._output.now)
-        else:
-            self._close(event.checkpoint)
-            if isinstance(event, CheckpointCommitted):
-                self.offline.restart(self._output.now, event.step)
+    def status(self, now: float, step: int, activity: SaveActivity, *, training_step: int | None) -> SaveStatus:
+        """Return this worker's contribution to the control message of `step`."""
+        if self._schedule is None:
+            return SaveStatus()
+        if max(self.saved, self._taken) > step:  # Another worker has restored an earlier state.
+            self.restored(now, 0, is_saved=True)
+        if self._in_progress is not None and training_step is not None and training_step <= self._taken:
+            activity = SaveActivity.WRITING  # The training thread may not have copied the state yet.
+        is_due = self._schedule.is_due(step + 1, self._taken, now - self._taken_at, requested_step=self._requested)
+        awaited = self._leave.step if self._leave is not None and self.is_unwritten(now) else 0
+        return SaveStatus(taken=self._taken, saved=self.saved, awaited=awaited, is_due=is_due, activity=activity)
 
-    def on_final_checkpoint_taken(self, event: ev.FinalCheckpointTaken) -> None:
-        """Start to wait for the final checkpoint."""
-        self.before_leaving.run_finished(self._output.now, event.checkpoint)
+    def follow(self, now: float, commit: Committed) -> None:
+        """Record what the ring has reported and decided in a step."""
+        decision = commit.decision
+        self.committed(decision.saving.saved)
+        if self._in_progress is not None and decision.saving.activity is SaveActivity.IDLE:
+            self._conclude(self._in_progress, commit)
+        taken = decision.saving.taken
+        if decision.checkpoint:
+            self._in_progress = commit
+            taken = commit.step + 1
+        if taken > self._taken:
+            self._taken = taken
+            self._taken_at = now
 
-    def on_offline_checkpoint_started(self, event: ev.OfflineCheckpointStarted) -> None:
-        """Record that this worker is writing a checkpoint without the checkpoint service."""
-        self.offline.writing.add(event.checkpoint)
+    def _conclude(self, start: Committed, end: Committed) -> None:
+        """Repeat a failed checkpoint if it may have lost a writer. After a storage error, the interval applies."""
+        self._in_progress = None
+        step = start.step + 1
+        if self.saved >= step:
+            return
+        if _writers(start) != _writers(end):
+            self.request(step + 1)
+        elif self._leave is not None and step >= self._leave.step:
+            self._has_failed = True
 
-    def on_offline_checkpoint_committed(self, event: ev.OfflineCheckpointCommitted) -> None:
-        """Record the step and the cost of such a checkpoint."""
-        self.before_leaving.saved = max(self.before_leaving.saved, event.step)
-        self.offline.cost = event.cost
+    def leave_requested(self, now: float, step: int) -> None:
+        """Start the grace period of a worker that was asked to leave after `step` committed steps."""
+        if self._leave is None and self._schedule is not None:
+            self._leave = _LeaveRequest(step, now)
 
-    def on_offline_checkpoint_ended(self, event: ev.OfflineCheckpointEnded) -> None:
-        """Allow the next such checkpoint."""
-        self.offline.writing.discard(event.checkpoint)
+    def is_unsaved(self, now: float, step: int) -> bool:
+        """Return whether this leaving worker still waits for a ring that can save its `step` steps."""
+        return self._leave is not None and self.saved < step and not (self._has_failed or self.is_urgent(now))
 
-    def _close(self, checkpoint: str) -> None:
-        self._closed.append(checkpoint)
-        if self._requested == checkpoint:
-            self._requested = ""
+    def is_unwritten(self, now: float) -> bool:
+        """Return whether this leaving worker waits for a commit, in case too few nodes remain without it."""
+        if self._leave is None or self._has_failed:
+            return False
+        return self.saved < self._leave.step and self.remaining_grace(now) > 0
+
+    def is_urgent(self, now: float) -> bool:
+        """Return whether this leaving worker's grace period is too short to keep waiting for other workers."""
+        return self._leave is not None and now >= self._leave.time + _AGREEMENT_SHARE * self.grace
+
+    def remaining_grace(self, now: float) -> float:
+        """Return how many more seconds this worker may spend on checkpoints, which is infinite unless it is leaving."""
+        return math.inf if self._leave is None else self._leave.time + _WRITE_SHARE * self.grace - now
+
+
+def _writers(commit: Committed) -> tuple[int, list[str]]:
+    """Identify the processes that have computed a step. A replacement has the same name, but a later generation."""
+    return commit.generation, [owner.worker for owner in commit.owners]

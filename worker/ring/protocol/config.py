@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from .checkpoint_timing import CheckpointPolicy
+from reknit.checkpoint.policy import CheckpointSchedule
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -20,4 +20,5 @@ class Config:
     verify_weights: bool = True
     exact_gradients: bool = True  # Healthy workers compute bitwise identical gradients, so a mismatch is a fault.
     alone: bool = False  # The job cannot have other workers.
-    checkpoints: CheckpointPolicy = dataclasses.field(default_factory=CheckpointPolicy)
+    checkpoints: CheckpointSchedule | None = None  # None if the run has no checkpoints.
+    grace: float = 0.0  # Seconds from the request to leave until the worker is killed.

@@ -10,18 +10,14 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from reknit.events import (
-    CheckpointCommitted,
-    CheckpointFailed,
-    CheckpointRequested,
     CheckpointRestored,
-    CheckpointWritten,
     WorldChanged,
 )
 from reknit.reduction.block_sum import SlotSum
 from reknit.run.ring_repair_without_broker import ConfirmedExit
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.reduction.flat_layout import Shape
-from reknit.worker.ring.collective.step_agreement import Plan, SlotNote, StepDecision
+from reknit.worker.ring.collective.step_agreement import Plan, SaveActivity, SlotNote, StepDecision
 
 from .recovery_plan import Report
 from .tasks import CopyRequest, Result, Sender, StateCopy
@@ -34,10 +30,10 @@ Phase = Literal["starting", "compute", "reduce", "recover", "wait", "sync", "use
 
 
 class Observations(msgspec.Struct, frozen=True):
-    """The state of the broker connection and of joining workers, which a worker reports in each step."""
+    """The state of the ledger, of checkpoints and of joining workers, which a worker reports in each step."""
 
     ledger_stored: int = -1  # The latest step whose ledger record is known to be stored.
-    offline: bool = False  # The broker is unreachable.
+    saving: SaveActivity = SaveActivity.IDLE
     open_streams: int = 0  # The number of catch-up streams that this worker serves.
     interrupted_streams: int = 0  # The number of its catch-up streams that have ever ended prematurely.
 
@@ -68,10 +64,23 @@ class PlanReceived(Event, frozen=True):
     plan: Plan
 
 
-class CheckpointEventReceived(Event, frozen=True):
-    """A checkpoint was requested, was committed or has failed."""
+class SaveRequested(Event, frozen=True):
+    """A user has requested a checkpoint with at least `step` steps."""
 
-    event: CheckpointRequested | CheckpointWritten | CheckpointCommitted | CheckpointFailed
+    step: int
+
+
+class Saved(Event, frozen=True):
+    """A checkpoint with `step` steps was committed."""
+
+    step: int
+
+
+class PeerLeaving(Event, frozen=True):
+    """A worker has announced that it is leaving, and that it has unsaved steps."""
+
+    worker: str
+    incarnation: int
 
 
 class LeaveRequested(Event, frozen=True):
@@ -81,9 +90,7 @@ class LeaveRequested(Event, frozen=True):
 
 
 class StopRequested(Event, frozen=True):
-    """Signals that the run should stop. If `awaits_checkpoint` is set, a final checkpoint request follows."""
-
-    awaits_checkpoint: bool
+    """Signals that the run should stop."""
 
 
 class RunEnded(Event, frozen=True):
@@ -218,31 +225,6 @@ class CopyFailed(Event, frozen=True):
 
     error: str
     permanent: bool = False
-
-
-class FinalCheckpointTaken(Event, frozen=True):
-    """Signals that the run is complete, and that this worker has copied the final state for `checkpoint`."""
-
-    checkpoint: str
-
-
-class OfflineCheckpointStarted(Event, frozen=True):
-    """This worker has started to write a checkpoint without the checkpoint service."""
-
-    checkpoint: str
-
-
-class OfflineCheckpointCommitted(Event, frozen=True):
-    """Signals that a checkpoint was saved without the broker, at a cost of `cost` seconds of training time."""
-
-    step: int
-    cost: float
-
-
-class OfflineCheckpointEnded(Event, frozen=True):
-    """Signals that a checkpoint written without the broker has either been committed or failed."""
-
-    checkpoint: str
 
 
 # -------------------------------------------------------------------------------- From the state transfer threads

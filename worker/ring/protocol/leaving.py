@@ -9,21 +9,18 @@ from reknit.worker.ring.collective.step_agreement import Committed, can_exit
 
 from . import events as ev
 from . import instructions as op
-from .checkpoint_timing import LeaveCheckpoint
+from .checkpoint_requests import CheckpointRequests
 from .joining import Joining
 from .membership import Membership
 from .output import Output
 from .step_log import StepLog
-
-LAST_CHECKPOINT_TIMEOUT = 10.0
-"""Seconds for which the workers of a stopping run keep training while they wait for the last checkpoint request."""
 
 
 class Leaving:
     """Tracks which members are leaving, and decides when this worker may exit."""
 
     def __init__(
-        self, output: Output, membership: Membership, log: StepLog, joining: Joining, checkpoint: LeaveCheckpoint
+        self, output: Output, membership: Membership, log: StepLog, joining: Joining, checkpoint: CheckpointRequests
     ) -> None:
         self.reason = ""  # Not empty once this worker is leaving.
         self.drained = False  # It has handed over its slots, and has reported that it is idle.
@@ -37,12 +34,11 @@ class Leaving:
         self._joining = joining
         self._checkpoint = checkpoint
         self._leavers: frozenset[str] = frozenset()  # The members that are known to be leaving.
-        self._stay_until = 0.0
+        self._announced: set[tuple[str, int]] = set()  # The incarnations from `PeerLeaving`.
 
     def requests(self) -> frozenset[str]:
         """Return the workers for which this worker asks that they get no further slots."""
-        leaves = bool(self.reason) and self._output.now >= self._stay_until
-        return self._leavers | {self._log.worker} if leaves else self._leavers
+        return self._leavers | {self._log.worker} if self.reason else self._leavers
 
     def may_exit(self, world: WorldChanged) -> bool:
         """Return whether this worker is leaving, and is needed neither to train nor to save its steps."""
@@ -78,14 +74,18 @@ class Leaving:
             )
         )
 
-    def on_stop_requested(self, event: ev.StopRequested) -> None:
+    def on_stop_requested(self, _: ev.StopRequested) -> None:
         """Record that all workers are leaving."""
         self.stopping = True
-        self._stay_until = self._output.now + (LAST_CHECKPOINT_TIMEOUT if event.awaits_checkpoint else 0.0)
 
-    def checkpoint_requested(self) -> None:
-        """Stop waiting for a checkpoint request. If the run is stopping, this request is the last."""
-        self._stay_until = 0.0
+    def on_peer_leaving(self, event: ev.PeerLeaving) -> None:
+        """Request the checkpoint for which a leaving spare waits, because a spare cannot write the control message."""
+        members = {(member.worker, member.incarnation) for member in self._membership.ring_world.members}
+        self._announced = (self._announced | {(event.worker, event.incarnation)}) & members
+        leaving = {worker for worker, _ in self._announced}
+        has_spare = bool(leaving - {owner.worker for owner in self._log.owners})
+        if has_spare and self._membership.too_few(self._membership.nodes.keys() - leaving):
+            self._checkpoint.request(self._log.step + 1)
 
     def on_loop_entered(self, event: ev.LoopEntered) -> None:
         """Record the first step that the script runs."""
@@ -122,7 +122,7 @@ class Leaving:
             self._report_drained()
 
     def _is_unsaved(self) -> bool:
-        return self._joining.has_state and self._checkpoint.is_due(self._output.now, self._log.step)
+        return self._joining.has_state and self._checkpoint.is_unsaved(self._output.now, self._log.step)
 
     def _report_drained(self) -> None:
         if self.drained:

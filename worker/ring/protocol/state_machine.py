@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from reknit.events import CheckpointRequested, WorldChanged
+from reknit.events import WorldChanged
 from reknit.runtime.errors import StaleGeneration
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import StepRequests
@@ -49,7 +49,6 @@ _QUIET_EVENTS = frozenset(
         ev.CopyStarted,
         ev.LedgerStored,
         ev.LoopEntered,
-        ev.OfflineCheckpointStarted,
         ev.PhaseEntered,
         ev.PlanReceived,
         ev.SlotAbandoned,
@@ -78,8 +77,8 @@ class RingProtocol:
         self.stages = stages = Stages(output, membership, log, weights, reporter)
         self.joining = joining = Joining(output, log, weights, audit)
         self.source = StateSource()
-        self.checkpoints = CheckpointRequests(config, output, log)
-        self.leaving = leaving = Leaving(output, membership, log, joining, self.checkpoints.before_leaving)
+        self.checkpoints = CheckpointRequests(config.checkpoints, config.grace, now)
+        self.leaving = leaving = Leaving(output, membership, log, joining, self.checkpoints)
         self.divergence = Divergence(
             config, output, membership=membership, log=log, stages=stages, joining=joining, weights=weights, audit=audit
         )
@@ -221,11 +220,9 @@ class RingProtocol:
             ev.CopyStarted: self._on_copy_started,
             ev.CopyFinished: self.source.on_copy_finished,
             ev.CopyFailed: self.source.on_copy_failed,
-            ev.CheckpointEventReceived: self._on_checkpoint_event_received,
-            ev.FinalCheckpointTaken: self.checkpoints.on_final_checkpoint_taken,
-            ev.OfflineCheckpointStarted: self.checkpoints.on_offline_checkpoint_started,
-            ev.OfflineCheckpointCommitted: self.checkpoints.on_offline_checkpoint_committed,
-            ev.OfflineCheckpointEnded: self.checkpoints.on_offline_checkpoint_ended,
+            ev.SaveRequested: lambda event: self.checkpoints.request(event.step),
+            ev.Saved: lambda event: self.checkpoints.committed(event.step),
+            ev.PeerLeaving: self.leaving.on_peer_leaving,
             ev.LeaveRequested: self.leaving.on_leave_requested,
             ev.StopRequested: self.leaving.on_stop_requested,
             ev.RunEnded: self.leaving.on_run_ended,
@@ -295,8 +292,8 @@ class RingProtocol:
             self.reporter.stalled()
 
     def _on_state_restored(self, event: ev.StateRestored) -> None:
-        if self.joining.accept_restored(event) and event.saved:
-            self.checkpoints.restored(event.step)
+        if self.joining.accept_restored(event):
+            self.checkpoints.restored(self.output.now, event.step, is_saved=event.saved)
 
     def _on_copy_started(self, event: ev.CopyStarted) -> None:
         self.source.on_copy_started(event)
@@ -311,11 +308,6 @@ class RingProtocol:
             return
         self.stepping.commit(event.result, publish=False)
         self.joining.followed_result()
-
-    def _on_checkpoint_event_received(self, event: ev.CheckpointEventReceived) -> None:
-        self.checkpoints.on_checkpoint_event_received(event)
-        if isinstance(event.event, CheckpointRequested):
-            self.leaving.checkpoint_requested()
 
     def _on_loop_left(self, _: ev.LoopLeft) -> None:
         self.leaving.leave_loop()

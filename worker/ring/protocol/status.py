@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from reknit.events import CheckpointFailed, Range, WorldChanged
+from reknit.events import Member, Range, WorldChanged
 from reknit.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
 
@@ -190,7 +190,7 @@ class Status:
     @property
     def saved_step(self) -> int:
         """The number of steps in the latest checkpoint that is known to be on disk."""
-        return self._protocol.checkpoints.before_leaving.saved
+        return self._protocol.checkpoints.saved
 
     @property
     def can_serve_catch_up(self) -> bool:
@@ -213,10 +213,15 @@ class Status:
         """Return the digests of the weights and of the optimizer state in `step`. A missing digest is 0."""
         return self._protocol.weights.digest_of(step), self._protocol.weights.state
 
-    def checkpoint_failure(self, checkpoint: str) -> CheckpointFailed | None:
-        """Return the first reported failure of a checkpoint, if any."""
-        return self._protocol.checkpoints.before_leaving.failure(checkpoint)
+    def remaining_grace(self, now: float) -> float:
+        """Return how many more seconds this worker may spend on checkpoints, which is infinite unless it is leaving."""
+        return self._protocol.checkpoints.remaining_grace(now)
 
-    def checkpoint_wait(self, now: float) -> float:
-        """Return how many more seconds this worker may wait for its last checkpoint to be written."""
-        return self._protocol.checkpoints.before_leaving.remaining(now)
+    def surviving_members(self) -> list[Member]:
+        """Return the members of the current ring that have neither been reported as failed nor been removed since."""
+        membership = self._protocol.membership
+        world = membership.world
+        if world is None or world.status == "finished":
+            world = membership.ring_world
+        present = {(one.worker, one.incarnation) for one in world.members if one.worker not in membership.dead}
+        return [one for one in membership.ring_world.members if (one.worker, one.incarnation) in present]

@@ -156,21 +156,21 @@ class Stepping:
     def requests(self, observed: ev.Observations) -> StepRequests:
         """Return this worker's contribution to the control message of the all-reduce in progress."""
         log, leaving, now = self._log, self._leaving, self._output.now
-        has_slots, checkpoint = bool(log.own_slots()), self._checkpoints.before_leaving
+        has_slots = bool(log.own_slots())
         weights = (self._joining.weights_digest() or 0) if has_slots else 0
         left_loop = leaving.left_loop and has_slots  # The step lacks nothing if a worker without slots has left.
         pending_world = self._membership.pending_world
         return StepRequests(
             plan=log.plan,
             leaving=leaving.requests(),
-            checkpoint=self._checkpoints.due(),
+            saving=self._checkpoints.status(now, log.step, observed.saving, training_step=log.training_step),
             ledger=observed.ledger_stored,
             chain=log.chain,
             weights=weights,
             state=self._weights.state if weights else 0,
             notes=tuple(log.notes[slot] for slot in sorted(log.notes)),
             switch=pending_world.generation if pending_world is not None else 0,
-            has_joining_worker=self._source.is_needed(observed, now, log.step) and not checkpoint.is_urgent(now),
+            has_joining_worker=self._source.is_needed(observed, now, log.step) and not self._checkpoints.is_urgent(now),
             stopping=leaving.stopping,
             attempts=self._audit.report(),
             reference=self._audit.reference(),
@@ -178,10 +178,6 @@ class Stepping:
             left_loop=frozenset({log.worker}) if left_loop else frozenset(),
             left_since=leaving.loop_start if left_loop and not leaving.reason else NEVER,
             runs_since=NEVER if leaving.left_loop else leaving.loop_start,
-            unsaved=not leaving.stopping and checkpoint.awaits_request(now, log.step + 1),
-            unwritten=not leaving.stopping and checkpoint.is_unwritten(now),
-            offline=observed.offline,
-            offline_checkpoint=self._checkpoints.due_offline(leaving=bool(leaving.reason)),
         )
 
     def decide(self, requests: StepRequests) -> StepDecision:
@@ -227,7 +223,7 @@ class Stepping:
     def commit(self, result: Result, *, publish: bool) -> None:
         """Store the all-reduce result of a committed step, and advance to the next step."""
         commit, decision = result.commit, result.commit.decision
-        self._checkpoints.follow(commit, leaving=bool(self._leaving.reason))
+        self._checkpoints.follow(self._output.now, commit)
         if sum(note.ended and note.last for _, note in decision.lanes) == self._config.slots:
             self._log.on_data_exhausted(ev.DataExhausted(commit.step + 1))
         self._weights.compare(commit.step, decision.weights)
@@ -235,7 +231,7 @@ class Stepping:
         self._audit.follow(commit)
         self._output.emit(op.Commit(result, publish))
         if publish and decision.checkpoint:
-            self._output.emit(op.FlushLedger())  # A checkpoint only counts once the ledger has reached its step.
+            self._output.emit(op.FlushLedger())  # The event log should have the records of all saved steps.
         self._leaving.follow(commit)
 
     def end_run_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:

@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar, assert_never
 
-from reknit.checkpoint.storage import is_address
-from reknit.config.child_process_env import RunContext, WorkerContext
+from reknit.checkpoint.policy import CheckpointSchedule
+from reknit.config.child_process_env import WorkerContext
 from reknit.events import Terms, WorkerRefused
 from reknit.links.connect_neighbors import MembershipChangedError
 from reknit.runtime.errors import RefusedByJob
@@ -29,9 +29,9 @@ from reknit.worker.process.liveness_lock import note_generation, note_step
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.shared_buffers import SharedBuffers
+from reknit.worker.ring.collective.step_agreement import SaveActivity
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
-from reknit.worker.ring.protocol.checkpoint_timing import CheckpointPolicy
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.state_machine import RingProtocol
 from reknit.worker.ring.protocol.status import Status
@@ -118,6 +118,7 @@ class RingDriver:
         )
         self.state = Status(self.protocol)
         self.network = Network()
+        self.save_activity: Callable[[], SaveActivity] = lambda: SaveActivity.IDLE  # It must not block.
         self.pool = BufferPool(shape, self.lock, shared)
         self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
         self.partial_slot = PartialSlot(self.protocol, self.lock, self._abort_links)
@@ -303,6 +304,7 @@ class RingDriver:
 
 
 def _config(context: WorkerContext, slots: int, block_size: int, *, deterministic_kernels: bool) -> Config:
+    schedule = CheckpointSchedule(context.checkpoint_every_steps, context.checkpoint_every_seconds)
     return Config(
         run=context.run,
         worker=context.worker,
@@ -313,17 +315,6 @@ def _config(context: WorkerContext, slots: int, block_size: int, *, deterministi
         verify_weights=context.verify_weights,
         exact_gradients=deterministic_kernels and context.numerics == "strict",
         alone=context.alone,
-        checkpoints=checkpoint_policy(context),
-    )
-
-
-def checkpoint_policy(context: RunContext) -> CheckpointPolicy:
-    """Return the checkpoint settings of a run that the ring protocol needs."""
-    return CheckpointPolicy(
-        enabled=bool(context.checkpoint_dir),
-        uploads=is_address(context.checkpoint_dir),
+        checkpoints=schedule if context.checkpoint_dir else None,
         grace=context.grace,
-        every_steps=context.checkpoint_every_steps,
-        every_seconds=context.checkpoint_every_seconds,
-        overhead=context.checkpoint_overhead,
     )

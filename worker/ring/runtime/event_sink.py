@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
-from reknit.events import CheckpointFailed, CheckpointWritten, Event, StepsCommitted, WorkerCaughtUp, WorkerRegistered
+from reknit.events import CheckpointCommitted, Event, StepsCommitted, WorkerCaughtUp, WorkerRegistered
 from reknit.runtime import telemetry
 from reknit.runtime.errors import ControlPlaneUnreachable
 
@@ -45,9 +45,6 @@ class EventSink:
     def step(self, step_trace: StepTrace) -> None:
         """Record the trace spans of a training step that was sampled for tracing."""
 
-    def trace_checkpoint(self, checkpoint: str, trace: str) -> None:
-        """Set the trace in which the writes of a checkpoint are recorded. Any thread may call this."""
-
 
 _DEADLINE = 30.0
 
@@ -65,7 +62,6 @@ class BusEventSink(EventSink):
         self._join_start, self._registered = join_start, False
         self._join_request: list[WorkerRegistered | WorkerCaughtUp] = []  # Empty unless the worker awaits admission.
         self._join_lock = threading.Lock()
-        self._checkpoint_trace = "", ""
         self._records: queue.SimpleQueue[tuple[StepsCommitted, Callable[[], None]] | None] = queue.SimpleQueue()
         self._closed = False
         self._thread = threading.Thread(target=self._store, name="ledger", daemon=True)
@@ -92,8 +88,11 @@ class BusEventSink(EventSink):
                 synced = now - int(seconds * 1e9)
                 telemetry.add(trace, "worker.sync", self._join_start, synced)
                 telemetry.add(trace, "worker.catch_up", synced, now, attributes={"step": event.step})
-            case CheckpointWritten() | CheckpointFailed():
-                trace = self._trace_write(event)
+            case CheckpointCommitted():
+                started = time.time_ns() - int(event.seconds * 1e9)
+                root = telemetry.Root("checkpoint", at=started, attributes={"step": event.step, "bytes": event.bytes})
+                root.end()
+                trace = root.trace
         self._bus.post(self._job, event, trace=trace)
 
     def mark_admitted(self, incarnation: int) -> None:
@@ -106,24 +105,6 @@ class BusEventSink(EventSink):
         with self._join_lock:  # A newer event must not overtake these.
             for event in self._join_request:
                 self._bus.post(self._job, event, trace=self._join_trace)
-
-    def trace_checkpoint(self, checkpoint: str, trace: str) -> None:
-        """Set the trace in which the writes of a checkpoint are recorded. Any thread may call this."""
-        self._checkpoint_trace = checkpoint, trace
-
-    def _trace_write(self, event: CheckpointWritten | CheckpointFailed) -> str:
-        checkpoint, trace = self._checkpoint_trace
-        if event.checkpoint != checkpoint:
-            return ""
-        now = time.time_ns()
-        if isinstance(event, CheckpointWritten):
-            started = now - int(event.seconds * 1e9)
-            telemetry.add(
-                trace, "checkpoint.write", started, now, attributes={"file": event.file, "bytes": event.bytes}
-            )
-        else:
-            telemetry.add(trace, "checkpoint.write", now, now, error=event.reason)
-        return trace
 
     def _start_join_trace(self) -> str:
         """Return the trace of this worker's join. A worker that returns after an eviction starts a new trace."""

@@ -307,7 +307,9 @@ class RingThread(Network):
         driver, server = self._driver, self.catch_up_server
 
         def requests() -> StepRequests | None:
-            seen = ev.Observations(driver.ledger.stored, driver.sink.offline, len(server.clients), server.interrupted)
+            seen = ev.Observations(
+                driver.ledger.stored, driver.save_activity(), len(server.clients), server.interrupted
+            )
             return driver.protocol.step_requests(seen, time.monotonic())
 
         return driver.wait_in_ring(requests)

@@ -4,78 +4,60 @@ A background thread copies the state from the start of a step while that step's 
 Checkpoint files are written immediately, but are reported as complete only after the step is committed and the copy has
 been verified against the workers' state digests.
 
-Normally, each worker copies and writes only its part of a checkpoint, and the checkpoint service commits it. If a
-writer is lost, the checkpoint fails and a new one is taken. While the broker is unreachable, the workers take an
-*offline checkpoint* instead: the worker that computed the first micro-batch writes all files, commits the checkpoint
-and applies the retention policy.
+Each worker copies only its share of a checkpoint, and passes it to a `Committer`.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
-import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
 
 import msgspec
+import xxhash
 
-from reknit.checkpoint.commit import commit
-from reknit.checkpoint.delete import delete, remove_directory, remove_leftover_files
-from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.local_cache import mark_uploaded
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
-    MANIFEST,
     Manifest,
-    StoredFile,
     assign,
-    directory_name,
-    draft_manifest,
+    checkpoint_id,
     file_numbers,
-    is_offline_checkpoint,
-    last_checkpoint_id,
-    list_manifests,
-    measured_checkpoint_id,
-    offline_checkpoint_id,
+    is_final_checkpoint,
+    run_of,
 )
-from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.policy import find_deletable
-from reknit.checkpoint.storage import StoragePath, is_address
+from reknit.checkpoint.policy import metric_of
 from reknit.checkpoint.tensor_layout import chunk_count, chunk_span
-from reknit.config.child_process_env import RunContext
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
-    CheckpointHeld,
-    CheckpointWritten,
+    CheckpointRequested,
+    CheckpointRestored,
     Event,
-    Range,
     Terms,
 )
-from reknit.runtime import _torch_compat, log
-from reknit.runtime.errors import CheckpointError, StateError, StoreUnreachable
+from reknit.runtime import _torch_compat
+from reknit.runtime.errors import StateError
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.checkpoint_timing import FINAL_RETRY_PAUSES
 from reknit.worker.ring.protocol.tasks import StateCopy
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
-from reknit.worker.state.checkpoints.writer import Writer
+from reknit.worker.state.checkpoints.committer import Committer
+from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
 from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .background_snapshots import BackgroundSnapshots
 from .digest import OptimizerDigest, Tensors, WeightsDigest
+from .final_checkpoint import FinalCheckpoint
 from .flat_state import views, weights_are_finite
 from .snapshotter import Snapshotter
 from .tracked import Tracked
 
-STANDBY_WRITERS = 2
-"""The number of workers, besides the first, that report a checkpoint even if they write none of its files."""
-_MAX_ABANDONED = 2  # Each cancelled checkpoint keeps its copy of the state for as long as the storage hangs.
-_UNCONFIRMED = "the workers that were writing it did not confirm it"
+_RECENT_CHECKPOINTS = 8  # The number of checkpoints whose files a worker can still remove if their commit fails.
 _Versions = tuple[dict[int, int], dict[int, int]]
 """The version counters of the parameters and of the buffers, by tensor ID."""
 
@@ -90,11 +72,10 @@ class Checkpointer:
         digests: The digests that a copy must match, or None if the workers do not compare their weights.
         export_script: Returns the serialized ``ScriptState``.
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
-        event_log: Returns the ID of the event log, which fences the commits that bypass the broker.
+        event_log: Returns the ID of the event log, which fences the commits.
         done: The number of completed steps in a state that the script has loaded itself.
 
     Attributes:
-        checkpoint_id: The ID of the latest checkpoint, or an empty string.
         checkpoint_step: The step before which the latest checkpoint is taken, or -1.
         stall_seconds: The CPU time that the training thread has spent on that checkpoint.
         memory: The snapshots in the node's memory.
@@ -118,54 +99,76 @@ class Checkpointer:
         self.stall_seconds = 0.0
         self._digests = digests
         self._export_script = export_script
-        self._lock = threading.Lock()
-        self._copied: dict[int, tuple[str, Snapshot, tuple[str, ...]]] = {}
-        self._agreed_digests: tuple[int, int, int] = (-1, 0, 0)
         self._worker = context.worker
         self._driver = driver
-        self._offline = OfflineCommitter(driver, done, event_log)
-        self._post = self._offline.report
+        self._done = done
         self._tracked = tracked
         self._snapshotter = snapshotter
         self._export_ledger = export_ledger
         self._versions: _Versions = {}, {}
         self._changes_weights_early = False  # Whether the script modifies weights before its micro-batch loop.
-        self._writer = self._create_writer() if context.checkpoint_dir else None
-        self._warm = False
-        self._scheduled: tuple[str, Committed] | None = None
-        self.checkpoint_id = ""
-        self._agreed_id = ""  # The latest checkpoint that the ring agreed on.
-
-    def _create_writer(self) -> Writer:
-        context = self._driver.context
-        return Writer(
+        self._is_enabled = bool(context.checkpoint_dir)
+        self._committer = Committer(
             context.worker,
-            job=context.job,
-            checkpoint_dir=context.checkpoint_dir,
-            keep=context.checkpoint_keep,
-            upload_limit=context.upload_limit * 2**20 / max(1, context.nproc_per_node),
-            post=self._post,
-            finite=self._is_finite,
+            context,
+            announce=self._announce,
+            event_log=event_log,
+            local_writers=max(1, context.nproc_per_node),
         )
+        self._final = FinalCheckpoint(driver, self._committer)
+        self._warm = False
+        self._scheduled: Committed | None = None  # The step after which the next checkpoint is taken.
+        self._recent: collections.deque[PendingCheckpoint] = collections.deque(maxlen=_RECENT_CHECKPOINTS)
+        # The digests of each copy. The copying thread adds them, so the training thread must `wait` before any access.
+        self._unverified: dict[PendingCheckpoint, Sequence[int]] = {}
+        self._evaluations: dict[int, dict[str, float]] = {}  # The latest metric of `--keep-best`, by step.
+        driver.save_activity = self._activity
 
     def on_event(self, event: Event) -> None:
-        """Handle an event of the checkpoint service. This runs on the bus thread."""
-        if isinstance(event, CheckpointCommitted | CheckpointFailed) and self._writer is not None:
-            self._writer.cancel(event.checkpoint)
+        """Handle an event of the job. This runs on the bus thread."""
+        run = self._driver.context.run
+        match event:
+            case CheckpointRequested():
+                self._driver.send(ev.SaveRequested(event.at_step))
+            case CheckpointCommitted() if run_of(event.checkpoint) == run:
+                self._driver.send(ev.Saved(event.step))
+            case CheckpointRestored() if event.run == run and event.checkpoint:
+                self._committer.resumed_from = event.checkpoint
+            case CheckpointFailed() if not is_final_checkpoint(event.checkpoint):
+                for pending in tuple(self._recent):
+                    if pending.checkpoint == event.checkpoint and pending.error is None:
+                        pending.error = event.reason
+                        self._committer.discard(pending)
+        self._final.on_event(event)
 
     def schedule(self, committed: Committed) -> None:
-        """Schedule the checkpoint that the ring agreed to take after a step, if there is one.
+        """Apply the decision of a step: whether to take a checkpoint, and whether any is being written."""
+        if committed.decision.saving.activity is not SaveActivity.WRITING:
+            for pending in self._committer.unfinished:
+                if pending.step < committed.step:
+                    self._committer.expect_no_more_reports(pending)
+        if committed.decision.checkpoint:
+            self._schedule(committed)
 
-        The ring can agree on the same ID twice if a worker received the request late. The second time is ignored.
-        """
-        checkpoint = committed.decision.checkpoint
-        if checkpoint and checkpoint != self._agreed_id:
-            self._agreed_id = checkpoint
-            self._schedule(committed, checkpoint)
+    def _schedule(self, committed: Committed) -> None:
+        self._scheduled = committed
+        self.checkpoint_step = committed.step + 1
 
-    def _schedule(self, committed: Committed, checkpoint: str) -> None:
-        self._scheduled = (checkpoint, committed)
-        self.checkpoint_id, self.checkpoint_step = checkpoint, committed.step + 1
+    def _activity(self) -> SaveActivity:
+        unfinished = self._committer.unfinished
+        if any(pending.stage < Stage.REPORTED for pending in unfinished):
+            return SaveActivity.WRITING
+        return SaveActivity.COMMITTING if unfinished else SaveActivity.IDLE
+
+    def _announce(self, event: CheckpointCommitted | CheckpointFailed) -> None:
+        self._driver.sink.post(event)
+        if isinstance(event, CheckpointCommitted):
+            self._driver.send(ev.Saved(event.step))
+            notice = f"checkpoint of step {event.step} written without the broker: {event.path}"
+        else:
+            notice = f"checkpoint failed: {event.reason}"
+        if self._driver.sink.offline:  # Otherwise the launcher reports the event.
+            print_notice(notice)
 
     def begin_step(self, step: int, last: Committed | None) -> None:
         """Start a checkpoint or an in-memory snapshot of the state before ``step``, if either is due.
@@ -192,11 +195,15 @@ class Checkpointer:
             if not self._changes_weights_early and any(before.get(key, new) != new for key, new in current[0].items()):
                 self._changes_weights_early, self._torn_at = True, step
 
+    def record_evaluation(self, step: int, value: float) -> None:
+        """Record the metric of ``--keep-best`` for the state before ``step``."""
+        self._evaluations = {step: {metric_of(self._driver.context.keep_best): value}}
+
     def save_evaluated(self, committed: Committed, *, next_step_started: bool) -> None:
         """Take a checkpoint of the state that was just evaluated, because it may be the best so far."""
         step = committed.step + 1
-        if self._writer is not None and self.checkpoint_step != step:
-            self._schedule(committed, measured_checkpoint_id(self._driver.context.run, step, committed.generation))
+        if self._is_enabled and self.checkpoint_step != step:
+            self._schedule(committed)
             if next_step_started:
                 self.start_checkpoint(step)
         self.wait()  # The script can modify the weights before its micro-batch loop.
@@ -212,134 +219,68 @@ class Checkpointer:
         """
         state = self._driver.state
         self.wait()
-        if self._writer is None or state.saved_step >= state.total:
+        if not self._is_enabled or state.saved_step >= state.total:
             return None
         try:
-            self._snapshotter.measure()
+            size = self._snapshotter.measure()
         except StateError:  # `SerializabilityCheck` has warned that this run cannot have checkpoints.
             return None
-        error = _UNCONFIRMED if last is None else self._save_with_retries(last)
-        return None if state.saved_step >= state.total else error
+        if last is None:
+            return "the workers that were writing it did not confirm it"
+        while self._unverified:  # The script has left its loop before the step that would have verified this copy.
+            pending, _ = self._unverified.popitem()
+            self._committer.discard(pending)
+        if self._torn_at == state.total:  # Only the earlier copies are invalid, because the script is blocked now.
+            self.memory.discard()
+            self._torn_at = -1
+        try:
+            return self._final.save(last, self._chunk_count(size), partial(self._copy_final, last))
+        except StateError as error:
+            return f"{self._worker}: {error}"
 
-    def _save_with_retries(self, last: Committed) -> str | None:
-        """Write the final checkpoint until an attempt succeeds, or return the reason for giving up.
-
-        All workers receive the same failures, so they derive the same writers and ID for each attempt.
-        """
-        driver = self._driver
-        pauses = iter(FINAL_RETRY_PAUSES)
-        lost: set[str] = set()
-        offline = last.decision.offline
-        attempt = 0
-        while owners := _final_writers(last.owners, driver.state.ring, lost):
-            self._start_final(msgspec.structs.replace(last, owners=owners), attempt, offline=offline)
-            if offline and owners[0].worker != self._worker:
-                self.close(self._remaining_wait())  # The other workers may still reach the broker and need these files.
-                break
-            failure = self._wait_for_final_commit(offline=offline)
-            if driver.state.saved_step >= driver.state.total:
-                if offline:
-                    self.close(self._remaining_wait())  # The writer's thread applies the retention policy.
-                return None
-            if failure is None and not self._remaining_wait():
-                if driver.state.leave_reason:
-                    return "it was not committed within the grace period"
-                return f"timed out waiting for {driver.context.checkpoint_dir} or for the checkpoint service"
-            if failure is None:
-                offline = True
-                continue
-            if failure.unshared and driver.context.max_nodes > 1:
-                return None  # As in restart mode, the launcher has warned that such nodes cannot have checkpoints.
-            pause = 0.0 if failure.lost else next(pauses, None)
-            if pause is None or pause >= self._remaining_wait():
-                return failure.reason
-            time.sleep(pause)
-            lost.update(failure.lost)
-            attempt += 1
-        return _UNCONFIRMED
-
-    def _remaining_wait(self) -> float:
-        return self._driver.state.checkpoint_wait(time.monotonic())
-
-    def _confirm_final(self) -> None:
-        """Wait for the copy of the final state, and verify it against the digests that all workers agreed on."""
-        self.wait()
-        state = self._driver.state
-        self.confirm(state.total, *state.digests(state.total))
-
-    def _wait_for_final_commit(self, *, offline: bool) -> CheckpointFailed | None:
-        """Wait until the final checkpoint is committed, fails, times out or loses the broker. Return its failure."""
-        driver = self._driver
-        with driver.lock:
-            while driver.state.saved_step < driver.state.total:
-                if (failure := driver.state.checkpoint_failure(self.checkpoint_id)) is not None:
-                    return failure
-                has_lost_broker = driver.sink.offline and not offline
-                if has_lost_broker or not self._remaining_wait():
-                    break
-                driver.wait(0.25)
-        return None
-
-    def _start_final(self, last: Committed, attempt: int, *, offline: bool) -> None:
-        """Start an attempt to save the state after the step ``last``. A checkpoint in progress serves as the first."""
+    def _copy_final(self, last: Committed, checkpoint: str, writers: Sequence[str]) -> PendingCheckpoint:
+        """Copy and verify this worker's share of the final state. Raise ``StateError`` if that fails."""
         step = last.step + 1
-        is_started = self.checkpoint_step == step and is_offline_checkpoint(self.checkpoint_id) == offline
-        if attempt or not is_started:
-            make_id = offline_checkpoint_id if offline else last_checkpoint_id
-            if self._torn_at == step:  # Only the earlier copies are invalid, because the script is blocked now.
-                self.memory.discard()
-                self._torn_at = -1
-            self._schedule(last, make_id(self._driver.context.run, step, last.generation, attempt))
-        self.start_checkpoint(step)
-        self._confirm_final()
-        self._driver.send(ev.FinalCheckpointTaken(self.checkpoint_id))
+        snapshot = self._copy(last, writers).result()
+        self.wait()
+        agreed = self._driver.state.digests(step)
+        self.confirm(step, *agreed)
+        if problem := self._describe_mismatch(step, snapshot.digests, agreed):
+            raise StateError(problem)
+        return self._describe(snapshot, last, checkpoint, writers, self._export_script())
 
     def start_checkpoint(self, step: int) -> None:
         """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
-        if not self._warm and step > 0 and (self._writer is not None or self._driver.state.generation > 0):
+        state = self._driver.state
+        if not self._warm and step > 0 and (self._is_enabled or state.generation > 0):
             # The state has its final size after the first optimizer step. Touch the memory before it is needed.
             self._warm = True
             # `SerializabilityCheck` reports an unserializable state, and training continues.
             with contextlib.suppress(StateError):
-                if self._writer is not None:
-                    expected = [owner.worker for owner in self._driver.state.owners] or [self._worker]
+                if self._is_enabled:
+                    expected = [owner.worker for owner in state.owners] or [self._worker]
                     self._snapshotter.prepare(partial(self._assigned_bytes, expected))
                 else:
                     self._snapshotter.measure()
-        if self._scheduled is None or self._writer is None:
-            return
-        checkpoint, committed = self._scheduled
+        committed = self._scheduled
         self._scheduled = None
-        if committed.step + 1 != step:
+        if committed is None or committed.step + 1 != step or step >= state.total:
             return
-        writers = [r.worker for r in committed.owners]
-        offline = is_offline_checkpoint(checkpoint)
-        if offline:
-            writers = writers[:1]
-        if self._worker not in writers or not self._prepare_writer(checkpoint, step):
+        owners = [owner.worker for owner in committed.owners]
+        # A replacement that is catching up has the name of an owner, but was not in that ring.
+        if self._worker not in owners or state.generation < committed.generation:
             return
-        if offline:
-            self._offline.started(checkpoint)
+        checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
+        self._committer.cancel_superseded([pending for pending in self._committer.unfinished if pending.shares])
         cpu_start = time.thread_time()
-        if self._digests is not None:
-            self._digests[0].renew()
-        future = self._start(committed, checkpoint, writers)
-        if future is not None:
-            script = self._export_script()
-            self.stall_seconds = time.thread_time() - cpu_start
-            future.add_done_callback(lambda done: self._write(done, checkpoint, writers, script))
-
-    def _prepare_writer(self, checkpoint: str, step: int) -> bool:
-        """Handle cancelled checkpoints that block the writer, and return whether a new one may start."""
-        assert self._writer is not None
-        abandoned = self._writer.count_abandoned()
-        if abandoned and step == self._driver.state.total:  # The final checkpoint must not wait for those files.
-            self._writer.close(0.0)
-            self._writer = self._create_writer()
-        elif abandoned >= _MAX_ABANDONED and not is_offline_checkpoint(checkpoint):
-            self._fail(checkpoint, step, f"earlier writes to {self._driver.context.checkpoint_dir} are still blocked")
-            return False
-        return True
+        try:
+            future = self._copy(committed, owners)
+        except StateError as error:
+            self._announce(CheckpointFailed(checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker))
+            return
+        script = self._export_script()
+        self.stall_seconds = time.thread_time() - cpu_start
+        future.add_done_callback(lambda done: self._write(done, committed, checkpoint, script))
 
     def copy_for_joining_workers(self, step: int, chain: int) -> None:
         """Copy the state before ``step`` for all joining workers that wait for it."""
@@ -358,39 +299,61 @@ class Checkpointer:
         self._snapshotter.wait()
         self.memory.wait()
 
-    def close(self, seconds: float) -> None:
-        """Close the checkpoint writer, waiting up to ``seconds`` for the files that it is still writing."""
-        if self._writer is not None:
-            self._writer.close(seconds)
+    def close(self) -> None:
+        """Stop writing checkpoints."""
+        for pending in self._committer.unfinished:
+            self._committer.cancel(pending)
 
-    def _start(self, committed: Committed, checkpoint: str, writers: Sequence[str]) -> Future[Snapshot] | None:
-        step, digests = committed.step + 1, self._digests
-        try:
-            return self._snapshotter.begin(
-                step,
-                chain=committed.chain,
-                generation=committed.generation,
-                part=partial(self._assigned_bytes, writers),
-                digest=partial(_digests_of, digests[0].reader(), digests[1]) if digests is not None else None,
-            )
-        except StateError as error:
-            self._post(CheckpointFailed(checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker))
-            return None
+    def _copy(self, committed: Committed, writers: Sequence[str]) -> Future[Snapshot]:
+        digest = None
+        if self._digests is not None:
+            weights, optimizers = self._digests
+            weights.renew()
+            digest = partial(_digests_of, weights.reader(), optimizers)
+        return self._snapshotter.begin(
+            committed.step + 1,
+            chain=committed.chain,
+            generation=committed.generation,
+            part=partial(self._assigned_bytes, writers),
+            digest=digest,
+        )
 
-    def _write(self, done: Future[Snapshot], checkpoint: str, writers: Sequence[str], script: bytes) -> None:
-        assert self._writer is not None
-        error = done.exception()
-        if error is not None:
-            self._post(CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker))
+    def _write(self, done: Future[Snapshot], committed: Committed, checkpoint: str, script: bytes) -> None:
+        """Start to write a copy while the step that verifies it is computed."""
+        if (error := done.exception()) is not None:
+            self._announce(CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker))
             return
         snapshot = done.result()
+        writers = [owner.worker for owner in committed.owners[: self._chunk_count(snapshot.layout.total)]]
+        if self._worker in writers:
+            pending = self._describe(snapshot, committed, checkpoint, writers, script)
+            pending.is_verified = False
+            self._unverified[pending] = snapshot.digests
+            self._committer.start(pending)
+            self._recent.append(pending)
+
+    def _describe(
+        self, snapshot: Snapshot, committed: Committed, checkpoint: str, writers: Sequence[str], script: bytes
+    ) -> PendingCheckpoint:
+        driver = self._driver
         snapshot.script = script
-        # The files are written while the step that confirms them is computed.
         files = self._assigned_files(writers, snapshot.layout.total)
-        self._writer.write(snapshot, checkpoint, files, writers=writers, held=True)
-        with self._lock:
-            self._copied[snapshot.step] = (checkpoint, snapshot, tuple(writers))
-        self._release_if_confirmed()
+        sizes = [entry.size for entry in snapshot.layout.entries]
+        return PendingCheckpoint(
+            checkpoint=checkpoint,
+            step=snapshot.step,
+            generation=snapshot.generation,
+            writers=writers,
+            shares=[Share(snapshot, files, partial(self._is_finite, snapshot))],
+            fingerprint=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([snapshot.chain, sizes])),
+            cost=snapshot.seconds,
+            commits_locally=True,
+            workers=len(committed.owners),
+            evaluation=self._evaluations.get(snapshot.step),
+            terms=driver.terms,
+            chain=snapshot.chain,
+            verified_steps=partial(verified_steps, snapshot.step, driver.terms, driver.ledger, self._done),
+        )
 
     def _is_copying(self, step: int) -> bool:
         return self.checkpoint_step == step or self.memory.is_pending(step)
@@ -410,9 +373,16 @@ class Checkpointer:
         """Record the workers' agreed digests of the state before ``step``, and verify the snapshots against them."""
         if step == self._changed_at:
             weights = state = 0
-        with self._lock:
-            self._agreed_digests = (step, weights, state)
-        self._release_if_confirmed()
+        for pending in [pending for pending in self._unverified if pending.step <= step]:
+            problem = self._describe_mismatch(step, self._unverified.pop(pending), (weights, state))
+            if pending.step < step:
+                problem = "it has missed the step that verifies its snapshot"
+            if problem:
+                self._committer.record_error(pending, f"{self._worker}: {problem}")
+                continue
+            pending.cost += self.stall_seconds
+            pending.evaluation = self._evaluations.get(step)  # The script may have evaluated after the copy.
+            self._committer.mark_verified(pending)
         self.memory.committed(step, partial(self._check_memory_snapshot, weights))
 
     def _check_memory_snapshot(self, weights: int, snapshot: Snapshot) -> str:
@@ -425,34 +395,10 @@ class Checkpointer:
     def discard(self) -> None:
         """Discard all pending snapshots and fail their checkpoints, because a peer's state was loaded."""
         self.memory.discard()
-        with self._lock:
-            discarded, self._copied = list(self._copied.values()), {}
-        for checkpoint, snapshot, _ in discarded:
-            assert self._writer is not None
-            self._writer.cancel(checkpoint)
-            self._fail(checkpoint, snapshot.step, "its state differed from the state of the other workers")
-
-    def _release_if_confirmed(self) -> None:
-        """Let the writer report a checkpoint once both its snapshot and the workers' agreed digests are available."""
-        with self._lock:
-            step, weights, state = self._agreed_digests
-            ready = self._copied.pop(step, None)
-            # The checkpoint service times out checkpoints that missed their comparison, but not offline ones.
-            missed = [
-                copied_step
-                for copied_step, (name, _, _) in self._copied.items()
-                if copied_step < step and is_offline_checkpoint(name)
-            ]
-            abandoned = [(self._copied.pop(copied_step)[0], copied_step) for copied_step in missed]
-        for name, copied_step in abandoned:
-            assert self._writer is not None
-            self._writer.cancel(name)
-            self._fail(name, copied_step, "the snapshot was completed too late to be verified")
-        if ready is None:
-            return
-        checkpoint, snapshot, writers = ready
-        check = partial(self._describe_mismatch, step, snapshot.digests, (weights, state))
-        self._release(checkpoint, snapshot, writers, check)
+        self._evaluations = {}
+        while self._unverified:
+            pending, _ = self._unverified.popitem()
+            self._committer.record_error(pending, f"the state of {self._worker} differed from that of its peers")
 
     def _describe_mismatch(self, step: int, found: Sequence[int], agreed: Sequence[int]) -> str:
         """Return why the snapshot of ``step`` is invalid, or an empty string. A digest of 0 is not compared."""
@@ -465,40 +411,18 @@ class Checkpointer:
             return "its snapshot does not match the digest that the workers agreed on, which may indicate faulty memory"
         return ""
 
-    def _fail(self, checkpoint: str, step: int, reason: str) -> None:
-        reason = f"{self._worker}: {reason}"
-        self._post(CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, worker=self._worker))
+    def _chunk_count(self, total: int) -> int:
+        return chunk_count(total, self._committer.writer.chunk_bytes)
 
     def _assigned_files(self, writers: Sequence[str], total: int) -> Sequence[int]:
         """Return the numbers of the files that this worker writes for a state of ``total`` bytes."""
-        assert self._writer is not None
-        return assign(file_numbers(chunk_count(total, self._writer.chunk_bytes)), writers).get(self._worker, ())
+        return assign(file_numbers(self._chunk_count(total)), writers).get(self._worker, ())
 
     def _assigned_bytes(self, writers: Sequence[str], total: int) -> range:
         """Return the byte range of this worker's files, which are consecutive, in a state of ``total`` bytes."""
-        assert self._writer is not None
         chunks = (number for number in self._assigned_files(writers, total) if number != INDEX_NUMBER)
-        spans = [chunk_span(total, self._writer.chunk_bytes, chunk) for chunk in chunks]
+        spans = [chunk_span(total, self._committer.writer.chunk_bytes, chunk) for chunk in chunks]
         return range(spans[0][0], spans[-1][1]) if spans else range(0)
-
-    def _release(self, checkpoint: str, snapshot: Snapshot, writers: tuple[str, ...], check: Callable[[], str]) -> None:
-        assert self._writer is not None
-        snapshot.seconds += self.stall_seconds
-        self._writer.release(checkpoint, check)
-        if not self._assigned_files(writers, snapshot.layout.total) and self._worker in writers[: 1 + STANDBY_WRITERS]:
-            # The first worker writes a small state alone. If it dies before its first report, the service learns from
-            # this event that the checkpoint has lost a writer.
-            self._driver.sink.post(
-                CheckpointHeld(
-                    checkpoint=checkpoint,
-                    step=snapshot.step,
-                    worker=self._worker,
-                    chunks=chunk_count(snapshot.layout.total, self._writer.chunk_bytes),
-                    generation=snapshot.generation,
-                    chain=snapshot.chain,
-                    writers=writers,
-                )
-            )
 
     def _serve_copy(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:
         error = done.exception()
@@ -513,13 +437,6 @@ class Checkpointer:
         )
 
 
-def _final_writers(owners: Sequence[Range], ring: Sequence[str], lost: set[str]) -> tuple[Range, ...]:
-    """Return the remaining owners of the last step or, if all are lost, one other member, such as a spare."""
-    remaining = tuple(owner for owner in owners if owner.worker not in lost)
-    others = tuple(Range(worker=worker, first=0, end=0) for worker in ring if worker not in lost)
-    return remaining or others[:1]
-
-
 def _digests_of(weights: Callable[[Tensors], int], optimizers: OptimizerDigest, tensors: Tensors) -> tuple[int, int]:
     try:
         return weights(tensors), optimizers.of(tensors)
@@ -527,121 +444,8 @@ def _digests_of(weights: Callable[[Tensors], int], optimizers: OptimizerDigest, 
         return 0, 0
 
 
-_STORAGE_ERRORS = (CheckpointError, StoreUnreachable, OSError)
-_log = log.get("checkpoint")
-
-
-class OfflineCommitter:
-    """Commits the checkpoints that are written without the broker, and publishes the progress of all others."""
-
-    def __init__(self, driver: RingDriver, done: int, event_log: Callable[[], str]) -> None:
-        self._driver = driver
-        self._event_log = event_log
-        self._done = done  # The steps in a state that the script has loaded itself have no ledger records.
-        self._files: dict[str, dict[int, CheckpointWritten]] = {}
-
-    def started(self, checkpoint: str) -> None:
-        """Record that this worker has started to write a checkpoint while the broker is unreachable."""
-        self._driver.send(ev.OfflineCheckpointStarted(checkpoint))
-
-    def report(self, event: CheckpointWritten | CheckpointFailed) -> None:
-        """Publish a checkpoint writer's report or, without the broker, commit the checkpoint after its last file."""
-        if not is_offline_checkpoint(event.checkpoint):
-            self._driver.sink.post(event)
-        elif isinstance(event, CheckpointFailed):
-            self._fail(event.checkpoint, event.step, event.reason)
-        elif not event.waits:
-            self._driver.send(ev.CheckpointEventReceived(event))
-            files = self._files.setdefault(event.checkpoint, {})
-            files[event.chunk] = event
-            if len(files) == event.chunks + 1:
-                try:
-                    self._commit(files)
-                except _STORAGE_ERRORS as error:
-                    self._fail(event.checkpoint, event.step, str(error))
-                else:
-                    self._finish(event.checkpoint)
-
-    def _commit(self, files: dict[int, CheckpointWritten]) -> None:
-        driver, context = self._driver, self._driver.context
-        root = storage_path(context.checkpoint_dir)
-        parent = latest_manifest(root, context)
-        draft = draft_offline(files, parent, context=context, terms=driver.terms, ledger=driver.ledger, done=self._done)
-        manifest = commit(root, draft, self._event_log())
-        print_notice(
-            f"checkpoint of step {manifest.step} written without the broker: {root / context.job / manifest.directory}"
-        )
-        driver.send(ev.OfflineCheckpointCommitted(manifest.step, sum(file.cost for file in files.values())))
-        try:
-            if is_address(context.checkpoint_dir):
-                mark_uploaded(context.checkpoint_dir, manifest)
-            self._apply_retention(root)
-        except _STORAGE_ERRORS as error:
-            _log.warning("failed to delete old checkpoints; will retry after the next checkpoint", reason=str(error))
-
-    def _apply_retention(self, root: StoragePath) -> None:
-        context = self._driver.context
-        listed = list_manifests(root, context.job)
-        for path, _, _ in find_deletable(listed, run=context.run, keep=context.checkpoint_keep, goal=context.keep_best):
-            delete(path)
-
-    def _fail(self, checkpoint: str, step: int, reason: str) -> None:
-        print_notice(f"checkpoint failed: {reason}")
-        context = self._driver.context
-        if not is_address(context.checkpoint_dir):  # Free the disk for the next attempt.
-            path = storage_path(context.checkpoint_dir) / context.job / directory_name(step, checkpoint)
-            with contextlib.suppress(OSError):
-                if not (path / MANIFEST).exists():
-                    remove_leftover_files(path, frozenset())
-                    remove_directory(path)
-        self._driver.send(ev.CheckpointEventReceived(CheckpointFailed(checkpoint=checkpoint, reason=reason)))
-        self._finish(checkpoint)
-
-    def _finish(self, checkpoint: str) -> None:
-        self._files.pop(checkpoint, None)
-        self._driver.send(ev.OfflineCheckpointEnded(checkpoint))
-
-
-def latest_manifest(root: StoragePath, context: RunContext) -> Manifest | None:
-    """Return the latest checkpoint in the lineage of a run."""
-    listed = list_manifests(root, context.job)
-    lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
-    return next((item.manifest for item in lineage if item.manifest is not None), None)
-
-
-def draft_offline(
-    files: dict[int, CheckpointWritten],
-    parent: Manifest | None,
-    *,
-    context: RunContext,
-    terms: Terms | None,
-    ledger: LedgerQueue,
-    done: int,
-) -> Manifest:
-    """Return the manifest of a checkpoint that one process has written without the checkpoint service."""
-    index = files[INDEX_NUMBER]
-    stored = [
-        StoredFile(number=number, file=file.file, bytes=file.bytes, hash=file.hash, worker=file.worker)
-        for number, file in files.items()
-    ]
-    return draft_manifest(
-        stored,
-        checkpoint=index.checkpoint,
-        job=context.job,
-        run=context.run,
-        step=index.step,
-        terms=terms,
-        generation=index.generation,
-        chain=index.chain,
-        verified_steps=_verified_steps(index.step, parent, terms, ledger, done),
-        parent=parent.checkpoint if parent is not None else "",
-        workers=0,
-        finite=index.finite,
-    )
-
-
-def _verified_steps(step: int, parent: Manifest | None, terms: Terms | None, ledger: LedgerQueue, done: int) -> int:
-    """Extend the verified steps of the previous checkpoint with the records that were not published."""
+def verified_steps(step: int, terms: Terms | None, ledger: LedgerQueue, done: int, parent: Manifest | None) -> int:
+    """Extend the verified steps of the previous checkpoint with the records of the sample ledger."""
     first, verified = (parent.step, parent.verified_steps_for(terms)) if parent is not None else (0, 0)
     if done > first:
         return 0

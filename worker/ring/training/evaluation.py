@@ -73,8 +73,8 @@ class Evaluator:
         keep_best = self._context.keep_best
         try:
             means = self._means(dataset, measure, micro_batch, name, collate)
-            if policy.value_of(keep_best, name, means) is not None:
-                self._loop.replica.save_evaluated(next_step_started=self._loop.stage == "before")
+            if (value := policy.value_of(keep_best, name, means)) is not None:
+                self._loop.replica.save_evaluated(value, next_step_started=self._loop.stage == "before")
             elif keep_best:
                 wanted, returned = policy.metric_of(keep_best), ", ".join(sorted(means))
                 script_misuse.warn_once(

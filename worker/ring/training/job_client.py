@@ -9,15 +9,12 @@ from reknit.bus.bus_thread import BusThread
 from reknit.events import (
     AgentJoined,
     ChaosRequested,
-    CheckpointCommitted,
-    CheckpointFailed,
-    CheckpointRequested,
-    CheckpointWritten,
     JobFinished,
     JobStopRequested,
     JobUnverified,
     Member,
     ShardsPlanned,
+    WorkerLeaving,
     WorkerRefused,
     WorldChanged,
     heartbeats,
@@ -37,7 +34,7 @@ from .checkpointing import Checkpointer
 from .fault_injection import FaultInjector
 from .registration import Registration
 
-_SUBSCRIBED_AREAS = ("world", "shards", "checkpoint", "job", "node")
+_SUBSCRIBED_AREAS = ("world", "shards", "checkpoint", "job", "node", "worker")
 
 
 class JobEventListener:
@@ -73,13 +70,11 @@ class JobEventListener:
                 self._on_membership(event, received.trace)
             case ShardsPlanned():
                 driver.send(ev.PlanReceived(Plan(event.generation, event.version, event.ranges)))
-            case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
-                self._on_checkpoint_event(event, received.trace)
-            case CheckpointWritten() if driver.state.finished:
-                driver.send(ev.CheckpointEventReceived(event))
+            case WorkerLeaving(unsaved=True):
+                driver.send(ev.PeerLeaving(event.worker, event.incarnation))
             case JobStopRequested():
                 # The request is for this run, because the subscription started when this worker did.
-                driver.send(ev.StopRequested(bool(driver.context.checkpoint_dir) and not event.at_once))
+                driver.send(ev.StopRequested())
             case WorkerRefused() if (event.worker, event.incarnation) == (driver.worker, driver.state.incarnation):
                 driver.send(ev.Failed(RefusedByJob(event.reason)))
             case AgentJoined() if event.again and (event.run, event.node) == (driver.context.run, driver.context.node):
@@ -94,7 +89,7 @@ class JobEventListener:
                 if not (event.outcome == "failed" and driver.state.finished):
                     driver.send(ev.RunEnded(f"the run has ended: {event.outcome}"))
             case _:
-                pass
+                self._checkpointer.on_event(event)
 
     def _on_membership(self, world: WorldChanged, trace: str) -> None:
         for member in world.members:
@@ -106,15 +101,6 @@ class JobEventListener:
             members = tuple(m.worker for m in world.members if m.worker != worker or m.incarnation == incarnation)
             self._members, self.generation = members, world.generation
         self._ring_thread.on_world(world, trace)
-
-    def _on_checkpoint_event(
-        self, event: CheckpointRequested | CheckpointCommitted | CheckpointFailed, trace: str
-    ) -> None:
-        driver = self._driver
-        if isinstance(event, CheckpointRequested):
-            driver.sink.trace_checkpoint(event.checkpoint, trace)
-        self._checkpointer.on_event(event)
-        driver.send(ev.CheckpointEventReceived(event))
 
     def _on_unverified(self, event: JobUnverified) -> None:
         """Fail this worker if its state includes a step for which a peer has reported different weights."""

@@ -174,8 +174,9 @@ class Replica:
         self._last_applied = result.commit
         return summary
 
-    def save_evaluated(self, *, next_step_started: bool) -> None:
+    def save_evaluated(self, value: float, *, next_step_started: bool) -> None:
         """Take a checkpoint of the state that was just evaluated for ``--keep-best``."""
+        self.checkpointer.record_evaluation(self.position, value)
         last = self._last_committed()
         if last is not None and self.position < self._driver.state.total:  # The final state is saved in any case.
             self.checkpointer.save_evaluated(last, next_step_started=next_step_started)
@@ -201,7 +202,7 @@ class Replica:
     def close(self) -> None:
         """Remove the optimizer hook and stop writing checkpoints."""
         self._serializability.close()
-        self.checkpointer.close(0.0)
+        self.checkpointer.close()
 
     def _last_committed(self) -> Committed | None:
         """Return the step that produced the current state, or None if this worker loaded the state instead."""

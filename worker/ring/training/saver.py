@@ -1,26 +1,24 @@
-"""Writes a node's in-memory snapshot as an offline checkpoint when the node leaves and its workers cannot save."""
+"""Writes a node's in-memory snapshot as a checkpoint when the node leaves and its workers cannot save."""
 
 from __future__ import annotations
 
 import contextlib
-import queue
+import secrets
 import time
+from functools import partial
 from pathlib import Path
 
-import msgspec
-
-from reknit.checkpoint.commit import commit
-from reknit.checkpoint.manifest import Manifest, file_numbers, offline_checkpoint_id
+from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.manifest import Manifest, checkpoint_id, file_numbers, list_manifests
 from reknit.checkpoint.object_store import ObjectPath, storage_path
 from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import chunk_count
-from reknit.config.child_process_env import RunContext
-from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime.errors import CheckpointError
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
-from reknit.worker.state.checkpoints.writer import Writer
+from reknit.worker.state.checkpoints.committer import Committer
+from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share
 from reknit.worker.state.restore_order import position_in, restore_order
 from reknit.worker.state.save_requests import RingSave
 from reknit.worker.state.snapshots.buffers import Snapshot
@@ -28,7 +26,7 @@ from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.store import FilePair
 
 from . import snapshot_contents
-from .checkpointing import draft_offline, latest_manifest
+from .checkpointing import verified_steps
 from .flat_state import weights_are_finite
 
 _CLAIM_POLL_INTERVAL = 0.5
@@ -96,36 +94,29 @@ def _read_first_intact(pair: FilePair, snapshots: list[Part]) -> tuple[Snapshot,
 
 def _save_if_newer(request: RingSave, root: StoragePath, pair: FilePair) -> None:
     context = request.context
-    parent = latest_manifest(root, context)
-    if not (snapshots := _unsaved_snapshots(request, pair, parent)):
+    listed = list_manifests(root, context.job)
+    latest = next((item.manifest for item in candidates(listed, run=context.run)), None)
+    if not (snapshots := _unsaved_snapshots(request, pair, latest)):
         return
     snapshot, records = _read_first_intact(pair, snapshots)
-    files = _write(context, snapshot)
     ledger = LedgerQueue(context.run, request.terms.slots, EventSink())
     ledger.merge(records)
-    draft = draft_offline(files, parent, context=context, terms=request.terms, ledger=ledger, done=request.done)
-    manifest = commit(root, msgspec.structs.replace(draft, after_failure=request.after_failure), request.event_log)
-    print_notice(f"saved the snapshot of step {manifest.step}: {root / context.job / manifest.directory}")
-
-
-def _write(context: RunContext, snapshot: Snapshot) -> dict[int, CheckpointWritten]:
-    """Write all files of a checkpoint, and return them by number."""
-    reports: queue.SimpleQueue[CheckpointWritten | CheckpointFailed] = queue.SimpleQueue()
-    writer = Writer(
-        context.node,
-        job=context.job,
-        checkpoint_dir=context.checkpoint_dir,
-        keep=context.checkpoint_keep,
-        post=reports.put,
-        finite=lambda state: weights_are_finite(state.layout, state.memory, parameters=()),
+    committer = Committer(context.node, context, announce=lambda _event: None, event_log=lambda: request.event_log)
+    files = file_numbers(chunk_count(snapshot.layout.total, committer.writer.chunk_bytes))
+    pending = PendingCheckpoint(
+        checkpoint=checkpoint_id(context.run, snapshot.generation, snapshot.step, saver=secrets.randbits(20)),
+        step=snapshot.step,
+        generation=snapshot.generation,
+        writers=[context.node],
+        shares=[Share(snapshot, files, partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=()))],
+        after_failure=request.after_failure,
+        terms=request.terms,
+        chain=snapshot.chain,
+        verified_steps=partial(verified_steps, snapshot.step, request.terms, ledger, request.done),
     )
-    numbers = file_numbers(chunk_count(snapshot.layout.total, writer.chunk_bytes))
-    writer.write(snapshot, offline_checkpoint_id(context.run, snapshot.step, snapshot.generation), numbers)
-    files: dict[int, CheckpointWritten] = {}
-    while len(files) < len(numbers):
-        report = reports.get()
-        if isinstance(report, CheckpointFailed):
-            raise CheckpointError(report.reason)
-        if not report.waits:
-            files[report.chunk] = report
-    return files
+    committer.start(pending)
+    committer.wait_for(lambda: pending.has_ended, None)
+    if pending.error is not None:
+        raise CheckpointError(pending.error)
+    if pending.is_committed:
+        print_notice(f"saved the snapshot of step {pending.step}: {root / context.job / pending.directory}")

@@ -1,93 +1,111 @@
-"""Tracks one rank's files of a checkpoint that is being written."""
+"""One process's view of a checkpoint that has been started."""
 
 from __future__ import annotations
 
 import dataclasses
-import time
+import enum
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from reknit.checkpoint.manifest import StoredFile
-from reknit.events import CheckpointFailed, CheckpointWritten
+from reknit.checkpoint.manifest import Manifest, StoredFile, directory_name, draft_manifest
+from reknit.checkpoint.reports import Report
+from reknit.events import Terms
+from reknit.runtime.errors import CheckpointError
 from reknit.worker.state.snapshots.buffers import Snapshot
-from reknit.worker.state.snapshots.parts import Part
-
-
-class Outcome(NamedTuple):
-    """What one rank contributes to the manifest of a checkpoint."""
-
-    files: list[StoredFile]
-    finite: bool
-    error: str | None
-    seconds: float
 
 
 class Share(NamedTuple):
-    """The files that a rank writes from one piece of memory."""
+    """The files that a process writes from one piece of memory."""
 
     snapshot: Snapshot
     chunks: Sequence[int]
     is_finite: Callable[[], bool]
 
 
-@dataclasses.dataclass(slots=True, eq=False)
+class Stage(enum.IntEnum):
+    """How far a process has come with a checkpoint."""
+
+    WRITING = enum.auto()
+    STORED = enum.auto()  # Its files are durable, and wait for the verification of the snapshot.
+    REPORTED = enum.auto()
+    COMMITTING = enum.auto()
+    ENDED = enum.auto()  # This process has nothing more to do, whatever the outcome is.
+
+
+@dataclasses.dataclass(slots=True, eq=False, kw_only=True)
 class PendingCheckpoint:
-    """A checkpoint that has been started."""
+    """A checkpoint that is being written. The fields from `stage` on belong to the `Committer`."""
 
     checkpoint: str
-    parts: list[Part]
-    after_failure: bool = False
+    step: int
+    generation: int
+    writers: Sequence[str]  # The first one commits.
+    shares: Sequence[Share] = ()  # Emptied as soon as their memory may be reused.
+    build_index: Callable[[], Share] | None = None  # A further share, which takes too long for the training thread.
+    fingerprint: int = 0  # See `Report`.
+    cost: float = 0.0  # Seconds of training time that the snapshot has taken.
+
+    is_verified: bool = True  # If false, the report waits for `Committer.mark_verified`.
+    is_final: bool = False  # No later checkpoint would replace it, so errors are retried.
+    awaits_commit: bool = False  # This process watches for the manifest even if it does not commit.
+    commits_locally: bool = False  # See `commit_locally`.
+
+    # See `Manifest` for these fields.
+    workers: int = 0
     evaluation: Mapping[str, float] | None = None
-    file_count: int = 0  # The number of files that this rank writes.
-    shares: list[Share] = dataclasses.field(default_factory=list)
-    start_time: float = dataclasses.field(default_factory=time.monotonic)
-    written: dict[int, StoredFile] = dataclasses.field(default_factory=dict)  # The files on a disk, by number.
-    stored: set[int] = dataclasses.field(default_factory=set)  # Those that do not wait for an upload.
+    after_failure: bool = False
+    parts: str = ""
+    terms: Terms | None = None
+    chain: int = 0
+    verified_steps: Callable[[Manifest | None], int] | None = None  # It receives the parent.
+
+    stage: Stage = Stage.WRITING
+    start_time: float = 0.0
+    assigned_files: Sequence[int] = ()
+    files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)  # This process's files on a disk.
+    uploaded: set[str] = dataclasses.field(default_factory=set)
     operations: set[str] = dataclasses.field(default_factory=set)  # Those that have counted as progress.
-    finite: bool = True
-    cpu_seconds: float = 0.0
-    seconds: float = 0.0  # The time until the latest file. The commit waits for a step, which may be an evaluation.
-    error: str | None = None  # Why this rank has failed to write its files.
-    is_committed: bool = False  # Only rank 0 knows this.
+    expects_reports: bool = True
+    error: str | None = None  # The latest failure.
+    lacks_reports: bool = False  # Whether that failure was a missing report.
+    is_committed: bool = False
 
     @property
-    def step(self) -> int:
-        """The number of completed steps in the checkpoint."""
-        return self.parts[0].step
+    def directory(self) -> str:
+        """The name of the checkpoint's directory."""
+        return directory_name(self.step, self.checkpoint)
 
     @property
-    def is_stored(self) -> bool:
-        """Whether all files of this rank are in their final location."""
-        return len(self.stored) == self.file_count
+    def has_ended(self) -> bool:
+        """Whether this process has nothing more to do for the checkpoint."""
+        return self.stage is Stage.ENDED
 
-    @property
-    def needs_memory(self) -> bool:
-        """Whether some files have yet to be written from the snapshot."""
-        return len(self.written) < self.file_count
+    def is_before(self, stage: Stage) -> bool:
+        """Return whether this process has neither reached a stage nor failed."""
+        return self.stage < stage and self.error is None
 
-    def record(self, result: CheckpointWritten | CheckpointFailed) -> None:
-        """Record a report of the writer."""
-        if isinstance(result, CheckpointFailed):
-            self.error = result.reason
-            return
-        self.written[result.chunk] = StoredFile(result.chunk, result.file, result.bytes, result.hash, result.worker)
-        self.seconds = time.monotonic() - self.start_time
-        self.finite &= result.finite
-        if not result.waits:
-            self.stored.add(result.chunk)
-            self.cpu_seconds += result.cost
-
-    def outcome(self) -> Outcome:
-        """Return the files that this rank has written."""
-        return Outcome(list(self.written.values()), self.finite, self.error, self.seconds)
-
-    def expected_outcome(self, describe: Callable[[Snapshot, str, int], StoredFile]) -> Outcome:
-        """Return the outcome that this rank will have if it succeeds. ``describe`` hashes an unwritten file."""
-        files = dict(self.written)
-        finite = self.finite
-        for share in self.shares:
-            unwritten = [chunk for chunk in share.chunks if chunk not in files]
-            files |= {chunk: describe(share.snapshot, self.checkpoint, chunk) for chunk in unwritten}
-            if unwritten:
-                finite &= share.is_finite()
-        return Outcome(list(files.values()), finite, None, self.seconds)
+    def draft(self, reports: Sequence[Report], parent: Manifest | None, *, job: str, run: str) -> Manifest:
+        """Return the manifest for the reports of all writers. Raise `CheckpointError` if their states differ."""
+        for report in reports:
+            if report.fingerprint != self.fingerprint:
+                raise CheckpointError(
+                    f"the steps or tensor sizes on {report.writer} differ from those on the other workers",
+                    hint="do not store per-worker data in the State",
+                )
+        return draft_manifest(
+            [file for report in reports for file in report.files],
+            checkpoint=self.checkpoint,
+            job=job,
+            run=run,
+            step=self.step,
+            generation=self.generation,
+            parent="" if parent is None else parent.checkpoint,
+            workers=self.workers,
+            finite=all(report.finite for report in reports),
+            terms=self.terms,
+            chain=self.chain,
+            verified_steps=0 if self.verified_steps is None else self.verified_steps(parent),
+            measured=self.evaluation,
+            parts=self.parts,
+            after_failure=self.after_failure,
+        )

@@ -19,10 +19,10 @@ function alerts() {
 
 function checkpoints() {
   const saved = Object.entries(job.checkpoints ?? {}).sort(([, a], [, b]) => b.time - a.time).slice(0, MAX_CHECKPOINTS);
-  const { in_flight: pending, failed } = job.checkpoint ?? {};
+  const { requested, failed } = job.checkpoint ?? {};
   const rows = [
     ...(failed ? [["failed", { message: `The latest checkpoint failed: ${failed}` }]] : []),
-    ...(pending && job.live ? [["pending", { message: `Writing ${pending}…` }]] : []),
+    ...(requested && job.live ? [["pending", { message: "A checkpoint has been requested…" }]] : []),
     ...saved,
   ];
   syncChildren($("checkpoints"), rows.length ? rows : [["", {}]], ([key]) => key, ([, entry]) => JSON.stringify(entry), ([key, entry]) => entry.step === undefined ?

@@ -28,10 +28,11 @@ from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.events import JobSubmitted
 from reknit.launcher import output
-from reknit.launcher.job_reader import local_job_directory, needs_broker_lookup, open_job
+from reknit.launcher.job_reader import local_job_directory, needs_broker_lookup, open_active_job, open_job
 from reknit.runtime.atomic_file import sync_directory
 from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.runtime.formatting import format_bytes, format_count, format_names
+from reknit.status import requests
 
 if TYPE_CHECKING:
     from reknit.checkpoint.formats.compare import Difference
@@ -56,7 +57,7 @@ CheckpointDirFlag = Annotated[
 ]
 
 group = typer.Typer(
-    no_args_is_help=True, help="List, inspect, export, pin and remove checkpoints.", rich_markup_mode=None
+    no_args_is_help=True, help="List, save, inspect, export, pin and remove checkpoints.", rich_markup_mode=None
 )
 app.add_typer(group, name="checkpoints")
 
@@ -133,6 +134,23 @@ def ls(
     else:
         output.note(f"job {name} has no checkpoints in {directory}")
     return CheckpointError.exit_code if any(row["state"] == "damaged" for row in rows) else 0
+
+
+@group.command()
+@command_handler
+def save(*, job: options.JobFlag = None, nats: options.NatsFlag = None) -> None:
+    """Request a checkpoint of a running job.
+
+    The workers save after one of their next steps. This command does not wait for them.
+    """
+    asyncio.run(_request(options.settings(job=job, nats=nats)))
+
+
+async def _request(settings: Settings) -> None:
+    async with open_active_job(settings) as (reader, status, _liveness):
+        request = requests.checkpoint(status, "reknit checkpoints save")
+        await reader.bus.publish(reader.job, request)
+        output.note(f"requested a checkpoint of job {reader.job} at step {request.at_step} or later")
 
 
 def _row(listed: Listed, *, check: bool) -> dict[str, Any]:

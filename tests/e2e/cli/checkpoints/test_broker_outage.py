@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import signal
 
-from reknit.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests, verify
+from reknit.checkpoint.manifest import Manifest, list_manifests, verify
 from reknit.checkpoint.run_record import FENCED
 from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TRAINING, poll, steps_done, wait_for_steps
@@ -13,14 +13,11 @@ from support.timeouts import TIMEOUT
 
 
 def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:
-    """The workers take over from the service and hand back. In a second outage, Ctrl-C on one of two nodes saves."""
+    """Retention catches up after an outage. In a second outage, Ctrl-C on one of two nodes saves."""
     root = sandbox.directory / "saved"
 
     def saved() -> list[Manifest]:
         return [item.manifest for item in list_manifests(root, "t") if item.manifest is not None]
-
-    def sources() -> list[str]:
-        return ["workers" if is_offline_checkpoint(manifest.checkpoint) else "service" for manifest in saved()]
 
     sandbox.script("train.py", TRAINING)
     sandbox.call("up")
@@ -31,15 +28,15 @@ def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:
     poll(saved, "the first checkpoint")
 
     kill_control_plane(sandbox)
-    poll(lambda: sources() == ["workers"] * 2, "periodic checkpoints and retention without the broker")
+    poll(lambda: len(saved()) > 3, "periodic checkpoints without the broker")
     sandbox.call("up")
-    poll(lambda: sources() == ["service"] * 2, "the service to take over")
+    poll(lambda: len(saved()) == 2, "retention")
     assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
 
     kill_control_plane(sandbox)
     assert sandbox.json("status", "--job", "t")["state"] == "unknown"
     assert "the broker is unreachable" in sandbox.call("stop", "--job", "t", code=75).shown
-    poll(lambda: sources()[:1] == ["workers"], "the workers to take over again")
+    poll(lambda: len(saved()) > 2, "another checkpoint")
     wait_for_steps(second, 2)
     steps = steps_done(second)
     second.signal(signal.SIGINT)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from reknit.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests
+from reknit.checkpoint.manifest import Manifest, list_manifests
 from reknit.checkpoint.object_store import storage_path
 from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TRAINING, events, poll, steps_done, wait_for_steps
@@ -66,7 +66,7 @@ def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(sandbox: 
     wait_for_steps(first)
     poll(uploaded, "the first checkpoint")
     kill_control_plane(sandbox)
-    poll(lambda: any(is_offline_checkpoint(m.checkpoint) for m in uploaded()), "a checkpoint without the broker")
+    first.until("written without the broker")
     first.signal(signal.SIGINT)
     assert first.wait(TIMEOUT) == 130, first.shown
     saved = uploaded()[0]

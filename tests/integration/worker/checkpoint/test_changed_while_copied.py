@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import CheckpointFailed, CheckpointRequested, CheckpointWritten
+from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested
 from reknit.launcher.embedded_broker import Broker
 from support.scripts.changing import fade
 from support.worker_group import WorkerGroup
@@ -31,14 +31,12 @@ def test_checkpoint_is_consistent_when_weights_change_during_copy(endpoint: Endp
         group.start("w0")
         group.world("w0")
 
-        def has_finished(name: str) -> bool:
-            written = [e for e in group.of(CheckpointWritten) if e.checkpoint == name]
-            failed = any(e.checkpoint == name for e in group.of(CheckpointFailed))
-            return failed or bool(written and len(written) == written[0].chunks + 1)
+        def ended() -> list[int]:
+            return [event.step for kind in (CheckpointCommitted, CheckpointFailed) for event in group.of(kind)]
 
-        for name in ("run-1-c1", "run-1-c2", "run-1-c3"):
-            group.publish(CheckpointRequested(checkpoint=name, at_step=1, reason="test"))
-            group.until(lambda name=name: has_finished(name))
+        for count in range(3):
+            group.publish(CheckpointRequested(at_step=max(ended(), default=0) + 1))
+            group.until(lambda count=count: len(ended()) > count)
         failed = {e.checkpoint: e.reason for e in group.of(CheckpointFailed)}
         found = {}
         for file in (group.directory / "checkpoints").rglob("chunk*.safetensors"):
@@ -46,4 +44,4 @@ def test_checkpoint_is_consistent_when_weights_change_during_copy(endpoint: Endp
             found.setdefault(file.parent.name, set()).update(values)
     torn = {name: values for name, values in found.items() if len(values - {0.0}) > 1}
     assert not [name for name in torn if not any(name.endswith(one) for one in failed)], (torn, failed)
-    assert failed.keys() <= {"run-1-c1"}, "after the first conflict, the script must wait for the copy"
+    assert len(failed) <= 1, "after the first conflict, the script must wait for the copy"

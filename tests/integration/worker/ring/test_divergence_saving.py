@@ -1,4 +1,4 @@
-"""Tests that a checkpoint is reported as written only after the workers have agreed on its state."""
+"""Tests that a checkpoint is committed only after the workers have agreed on its state."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten, Range
-from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
-from reknit.worker.ring.protocol import events as ev
+from reknit.checkpoint.manifest import read_manifest
+from reknit.events import CheckpointCommitted, CheckpointFailed, Range, WorkerFinished
+from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, StepDecision
+from reknit.worker.ring.training import final_checkpoint
 from reknit.worker.ring.training.checkpointing import Checkpointer
 from reknit.worker.ring.training.digest import OptimizerDigest, WeightsDigest
 from reknit.worker.ring.training.flat_state import write
@@ -21,14 +22,16 @@ from reknit.worker.ring.training.snapshotter import Snapshotter
 from reknit.worker.ring.training.tracked import Tracked
 from support.ring.exchange import exchange
 from support.ring.rings import Memory, wait_until
+from support.services.history import member, world
 
 OWNERS = (Range(worker="w", first=0, end=2), Range(worker="v", first=2, end=4))
+LAST = Committed(9, 1, OWNERS, StepDecision(owners=()), 77, 0)
 
 
 class Harness:
     """A model, its optimizer after one step, and a checkpointer for both."""
 
-    def __init__(self, directory: Path, *, verify: bool = True, worker: str = "w") -> None:
+    def __init__(self, directory: Path, *, verify: bool = True, worker: str = "w", max_nodes: int = 1) -> None:
         torch.manual_seed(0)
         self.model = torch.nn.Sequential(torch.nn.Linear(5, 7), torch.nn.BatchNorm1d(7))
         self.optimizer = torch.optim.AdamW(self.model.parameters())
@@ -41,18 +44,26 @@ class Harness:
         self.agreed = (self.weights.take(), self.optimizers.take())
         sink = Memory()
         self.published = sink.events
-        self.driver = driver = exchange(worker, sink=sink, slots=4, total=10, checkpoint_dir=str(directory))
+        self.driver = driver = exchange(
+            worker,
+            sink=sink,
+            slots=4,
+            total=10,
+            checkpoint_dir=str(directory),
+            keep_best="min:loss",
+            max_nodes=max_nodes,
+        )
+        driver.protocol.membership.enter_ring(world(1, *map(member, "wvs")))
         self.saving = Checkpointer(
             driver, tracked, Snapshotter(tracked), (self.weights, self.optimizers) if verify else None
         )
 
     def use_small_chunks(self) -> None:
-        assert self.saving._writer is not None
-        self.saving._writer.chunk_bytes = 64
+        self.saving._committer.writer.chunk_bytes = 64
 
     def take(self) -> None:
         """Request a checkpoint in step 0, start step 1, and wait for the state to be copied."""
-        decision = StepDecision(owners=OWNERS, checkpoint="c1")
+        decision = StepDecision(owners=OWNERS, checkpoint=True)
         self.saving.schedule(Committed(0, 1, OWNERS, decision, 77, 0))
         self.saving.start_checkpoint(1)
         self.saving.wait()
@@ -60,15 +71,15 @@ class Harness:
     def failed(self) -> list[CheckpointFailed]:
         return [e for e in self.published if isinstance(e, CheckpointFailed)]
 
-    def written(self) -> list[CheckpointWritten]:
-        return [e for e in self.published if isinstance(e, CheckpointWritten)]
+    def written(self) -> list[CheckpointCommitted]:
+        return [e for e in self.published if isinstance(e, CheckpointCommitted)]
 
 
 @pytest.fixture
 def harness(tmp_path: Path) -> Iterator[Harness]:
     harness = Harness(tmp_path)
     yield harness
-    harness.saving.close(10.0)
+    harness.saving.close()
 
 
 def flip(tensor: torch.Tensor) -> None:
@@ -91,7 +102,7 @@ def test_checkpoint_is_written_without_digests_when_verification_is_off(tmp_path
     harness.take()
     harness.saving.confirm(1, 0, 0)
     wait_until(harness.written, what="the checkpoint is written")
-    harness.saving.close(10.0)
+    harness.saving.close()
 
 
 def test_zero_digests_are_not_compared(harness: Harness) -> None:
@@ -114,16 +125,16 @@ def test_checkpoint_fails_when_copy_differs_from_agreed_state(harness: Harness, 
     harness.saving.confirm(1, *harness.agreed)
     wait_until(harness.failed, what="the checkpoint has failed")
     assert "does not match the digest" in harness.failed()[0].reason
-    harness.saving.close(10.0)
+    harness.saving.close()
     assert not harness.written()
 
 
 def test_resync_discards_pending_checkpoint(harness: Harness) -> None:
     harness.take()
     harness.saving.discard()
-    assert [(e.checkpoint, e.step) for e in harness.failed()] == [("c1", 1)]
+    assert [(e.checkpoint, e.step) for e in harness.failed()] == [("run-g1n1", 1)]
     harness.saving.confirm(1, *harness.agreed)
-    harness.saving.close(10.0)
+    harness.saving.close()
     assert not harness.written()
 
 
@@ -146,45 +157,51 @@ def assert_files_hold_state(directory: Path, harness: Harness) -> None:
 
 @pytest.mark.parametrize("finite", [True, False])
 def test_parts_of_two_writers_form_the_state(tmp_path: Path, finite: bool) -> None:
-    written = []
-    for worker in "wv":
-        harness = Harness(tmp_path, worker=worker)
+    first, second = (Harness(tmp_path, worker=worker) for worker in "wv")
+    for harness in (first, second):
         harness.use_small_chunks()
         harness.model[1].running_var[0] = 1.0 if finite else float("nan")
         harness.take()
         harness.saving.confirm(1, harness.weights.take(), harness.optimizers.take())
-        harness.saving.close(10.0)
-        assert harness.written()
-        written += harness.written()
-    assert len(written) == written[0].chunks + 1
-    assert all(file.finite for file in written) is finite
-    assert_files_hold_state(tmp_path / "job/step-00000001-c1", harness)
+    wait_until(first.written, what="the checkpoint is committed")
+    assert first.written()[0].finite is finite
+    assert_files_hold_state(Path(first.written()[0].path), first)
 
 
-@pytest.mark.parametrize("first_attempt", ["run-end10g1", "run-measured10g1"])
-def test_survivor_writes_whole_final_checkpoint_when_other_writer_is_lost(
-    harness: Harness, tmp_path: Path, first_attempt: str
-) -> None:
-    """With early stopping, the checkpoint of the evaluated state is the final one."""
+def finishing(directory: Path, worker: str) -> Harness:
+    harness = Harness(directory, worker=worker)
     harness.use_small_chunks()
-    last = Committed(9, 1, OWNERS, StepDecision(owners=()), 77, 0)
-    if first_attempt == "run-measured10g1":
-        harness.saving.save_evaluated(last, next_step_started=True)
-    failed = CheckpointFailed(checkpoint=first_attempt, reason="lost v", lost=("v",))
-    committed = CheckpointCommitted(checkpoint="run-end10g1x1", step=10, path="", bytes=0, seconds=0.0)
-    harness.driver.send(ev.CheckpointEventReceived(failed))
+    harness.driver.protocol.log.step = harness.driver.state.total
+    return harness
+
+
+def test_all_members_confirm_the_final_checkpoint_without_the_broker(tmp_path: Path) -> None:
+    members = [finishing(tmp_path, worker) for worker in "wvs"]
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(lambda harness: harness.saving.save_final(LAST), members)) == [None] * 3
+    assert {chunk.worker for chunk in read_manifest(Path(members[0].written()[0].path)).chunks} == {"w", "v"}
+
+
+@pytest.mark.parametrize(("survivor", "lost"), [("w", "v"), ("v", "w"), ("s", "wv")])
+def test_survivor_writes_the_whole_final_checkpoint(tmp_path: Path, survivor: str, lost: str) -> None:
+    harness = finishing(tmp_path, survivor)
+    harness.saving.record_evaluation(10, 0.5)
     with ThreadPoolExecutor(1) as pool:
-        saved = pool.submit(harness.saving.save_final, last)
-        wait_until(lambda: harness.saving.checkpoint_id == committed.checkpoint, what="the second attempt has started")
-        harness.driver.send(ev.CheckpointEventReceived(committed))
+        saved = pool.submit(harness.saving.save_final, LAST)
+        wait_until(lambda: harness.driver.save_activity() is SaveActivity.COMMITTING, what="it waits for its peers")
+        for worker in lost:
+            harness.saving.on_event(WorkerFinished(worker=worker, incarnation=1, generation=1, step=10))
         assert saved.result() is None
-    harness.saving.close(10.0)
-    assert_files_hold_state(tmp_path / "job/step-00000010-run-end10g1x1", harness)
+    path = Path(harness.written()[0].path)
+    assert_files_hold_state(path, harness)
+    assert read_manifest(path).measured == {"loss": 0.5}
 
 
-def test_repeated_agreement_is_ignored_when_an_evaluation_was_saved_in_between(harness: Harness) -> None:
-    agreed = StepDecision(owners=OWNERS, checkpoint="c1")
-    harness.saving.schedule(Committed(0, 1, OWNERS, agreed, 77, 0))
-    harness.saving.save_evaluated(Committed(1, 1, OWNERS, StepDecision(owners=OWNERS), 77, 0), next_step_started=False)
-    harness.saving.schedule(Committed(2, 1, OWNERS, agreed, 77, 0))
-    assert (harness.saving.checkpoint_id, harness.saving.checkpoint_step) == ("run-measured2g1", 2)
+def test_final_checkpoint_is_given_up_on_a_node_with_its_own_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(final_checkpoint, "STALL_TIMEOUT", 0.0)
+    harness = Harness(tmp_path, worker="v", max_nodes=2)
+    harness.use_small_chunks()
+    assert harness.saving.save_final(LAST) is None
+    assert harness.failed()[0].unshared

@@ -4,31 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from reknit.checkpoint.manifest import directory_name, file_numbers, write_manifest
 from reknit.config.child_process_env import Endpoint
-from reknit.events import CheckpointRequested, CheckpointRestored, CheckpointWritten
-from support.cases import SEED
-from support.checkpoints import manifest_of
+from reknit.events import CheckpointCommitted, CheckpointRequested, CheckpointRestored
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT, CASE = "support.cases:train", "many"
 SAVED = 6  # Number of steps in the checkpoint.
-
-
-def commit(group: WorkerGroup, checkpoint: str) -> None:
-    """Write the manifest once all files exist, as the checkpoint service does."""
-
-    def whole() -> bool:
-        there = group.of(CheckpointWritten)
-        return bool(there) and {e.chunk for e in there} == set(file_numbers(there[0].chunks))
-
-    group.until(whole)
-    made = manifest_of(group.directory, group.of(CheckpointWritten), run=group.run)
-    directory = group.directory / "checkpoints" / group.job / directory_name(SAVED, checkpoint)
-    write_manifest(directory, msgspec.structs.replace(made, job=group.job, seed=SEED))
 
 
 @pytest.mark.parametrize("syncing", [True, False], ids=["syncing", "stale state"])
@@ -38,10 +21,10 @@ def test_run_resumes_from_latest_checkpoint(endpoint: Endpoint, tmp_path: Path, 
         group.start("w0", "w1", hold={"w0": (SAVED + 2, 0), "w1": (2, 0)})
         group.world("w0", "w1")
         group.held("w1")
-        group.publish(CheckpointRequested(checkpoint="run-1-1", at_step=SAVED, reason="test"))
+        group.publish(CheckpointRequested(at_step=SAVED, reason="test"))
         group.world("w0")  # w1 is frozen and evicted.
         group.held("w0")
-        commit(group, "run-1-1")
+        group.until(lambda: group.of(CheckpointCommitted))
         if syncing:  # w0 is inside a micro-batch, so it cannot copy its state.
             group.go("w1")
             group.until(lambda: group.heartbeats["w1"].phase == "sync")
@@ -58,5 +41,5 @@ def test_run_resumes_from_latest_checkpoint(endpoint: Endpoint, tmp_path: Path, 
         group.start("w1")  # Restart the worker, as its agent would.
         group.world("w1")
         result = group.finish("w1")["w1"]
-        assert [(e.step, e.checkpoint) for e in group.of(CheckpointRestored)] == [(SAVED, "run-1-1")]
+        assert [(e.step, e.checkpoint) for e in group.of(CheckpointRestored)] == [(SAVED, f"run-1-g2n{SAVED}")]
     assert result["final"] == alone(SCRIPT, tmp_path, case=CASE)["final"]

@@ -16,8 +16,9 @@ from torch import nn
 from torch.utils.data import IterableDataset, TensorDataset
 
 import reknit
+from reknit.checkpoint.manifest import is_final_checkpoint
 from reknit.config.child_process_env import Endpoint
-from reknit.events import CheckpointRequested, CheckpointWritten, StepsCommitted, WorkerCaughtUp
+from reknit.events import CheckpointCommitted, CheckpointRequested, StepsCommitted, WorkerCaughtUp
 from reknit.ledger.exactly_once import verify
 from reknit.runtime.errors import UsageError
 from support.worker_group import WorkerGroup, alone
@@ -225,9 +226,9 @@ def test_checkpoint_is_not_taken_mid_accumulation(endpoint: Endpoint, tmp_path: 
         group.start("w0", "w1", hold={"w0": (1, 0)})
         group.world("w0", "w1")
         group.held("w0")
-        group.publish(CheckpointRequested(checkpoint="c", at_step=1))
+        group.publish(CheckpointRequested(at_step=1))
         group.go("w0")
         assert group.finish("w0", "w1") == {"w0": expected, "w1": expected}
-        written = {e.step for e in group.of(CheckpointWritten) if e.checkpoint == "c"}
+        written = {e.step for e in group.of(CheckpointCommitted) if not is_final_checkpoint(e.checkpoint)}
     assert len(written) == 1
     assert written <= {5, 10, 15}

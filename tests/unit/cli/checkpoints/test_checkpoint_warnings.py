@@ -10,7 +10,6 @@ from reknit.events import (
     CheckpointFailed,
     CheckpointRequested,
     CheckpointRestored,
-    CheckpointWritten,
     Event,
     JobFinished,
     JobSubmitted,
@@ -31,22 +30,12 @@ def status(*events: Event) -> Status:
     return found
 
 
-def requested(checkpoint: str) -> CheckpointRequested:
-    return CheckpointRequested(checkpoint=checkpoint)
-
-
 def failed(checkpoint: str, reason: str = FULL) -> CheckpointFailed:
     return CheckpointFailed(checkpoint=checkpoint, reason=reason)
 
 
 def committed(checkpoint: str, step: int) -> CheckpointCommitted:
     return CheckpointCommitted(checkpoint=checkpoint, step=step, path="p", bytes=1, seconds=0.1)
-
-
-def written(checkpoint: str) -> CheckpointWritten:
-    return CheckpointWritten(
-        checkpoint=checkpoint, step=20, worker="w0", file="f", chunk=0, chunks=1, bytes=1, hash="00"
-    )
 
 
 def finished(step: int, outcome: str = "completed") -> JobFinished:
@@ -62,14 +51,14 @@ def restored(step: int) -> CheckpointRestored:
     [
         ((), "completed", ""),
         ((finished(50),), "completed", ""),
-        ((requested("a"), committed("a", 20), finished(50)), "completed", ""),
+        ((committed("a", 20), finished(50)), "completed", ""),
         (
-            (requested("a"), failed("a", "w0: other"), requested("b"), failed("b"), finished(50)),
+            (failed("a", "w0: other"), failed("b"), finished(50)),
             "completed",
             f"no checkpoint was written: 2 failed; last error: {FULL}",
         ),
         (
-            (requested("a"), committed("a", 20), requested("b"), failed("b"), finished(50)),
+            (committed("a", 20), failed("b"), finished(50)),
             "completed",
             f"the latest checkpoint is at step 20; a later checkpoint failed: {FULL}",
         ),
@@ -79,11 +68,6 @@ def restored(step: int) -> CheckpointRestored:
             f"the latest checkpoint is at step 20; 2 later checkpoints failed: {FULL}",
         ),
         ((failed("a"), committed("b", 40), finished(50)), "completed", ""),
-        (
-            (requested("a"), finished(50)),
-            "completed",
-            "no checkpoint was written: the first checkpoint was still incomplete when the run stopped",
-        ),
         (
             (finished(50, "stopped"),),
             "stopped",
@@ -97,17 +81,6 @@ def restored(step: int) -> CheckpointRestored:
             "no checkpoint was written: --resume latest will resume from step 40 again",
         ),
         ((restored(40), finished(40, "stopped")), "stopped", ""),
-        (
-            (
-                requested("a"),
-                CheckpointFailed(checkpoint="a", reason="", superseded=True),
-                requested("b"),
-                committed("b", 50),
-                finished(50),
-            ),
-            "stopped",
-            "",
-        ),
     ],
 )
 def test_final_warning_describes_resumable_state(events: tuple[Event, ...], outcome: str, expected: str) -> None:
@@ -115,22 +88,20 @@ def test_final_warning_describes_resumable_state(events: tuple[Event, ...], outc
 
 
 def test_failure_reported_by_several_writers_counts_once() -> None:
-    found = status(requested("a"), failed("a"), failed("a", "w1 cannot write to /ck: No space left on device"))
-    assert (found.saving.failures, found.saving.failed, found.saving.in_flight) == (1, FULL, "")
+    found = status(failed("a"), failed("a", "w1 cannot write to /ck: No space left on device"))
+    assert (found.saving.failures, found.saving.failed) == (1, FULL)
 
 
 def test_late_failure_does_not_revert_committed_checkpoint() -> None:
-    found = status(requested("a"), committed("a", 20), failed("a"))
+    found = status(committed("a", 20), failed("a"))
     assert (found.saving.failures, found.saving.failed, found.saving.step) == (0, "", 20)
 
 
-def test_earlier_failure_does_not_affect_pending_checkpoint() -> None:
-    found = status(requested("a"), failed("a"), requested("b"), written("b"))
-    assert apply_event(found, failed("a"), 1.0) == found
-    assert (found.saving.in_flight, found.saving.begun) == ("b", True)
-    assert not apply_event(found, failed("b"), 1.0).saving.begun
-    assert not apply_event(found, committed("b", 20), 1.0).saving.begun
-    assert not status(requested("a"), written("c")).saving.begun
+def test_request_is_shown_until_a_checkpoint_ends() -> None:
+    found = status(CheckpointRequested(at_step=20))
+    assert found.saving.requested
+    assert not apply_event(found, failed("b"), 1.0).saving.requested
+    assert not apply_event(found, committed("b", 20), 1.0).saving.requested
 
 
 def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from reknit.sampling.micro_batch_assignment import covers, split
 from reknit.worker.ring.collective import step_agreement
-from reknit.worker.ring.collective.step_agreement import NEVER, StepDecision, StepRequests
+from reknit.worker.ring.collective.step_agreement import NEVER, SaveStatus, StepDecision, StepRequests
 from reknit.worker.ring.protocol import recovery_plan
 
 RING = ["a", "b", "c"]
@@ -109,6 +109,6 @@ def test_break_ends_run_only_for_longest_running_scripts(requests: list[StepRequ
 
 
 def test_decision_is_unchanged_when_no_worker_breaks() -> None:
-    requests = msgspec.structs.replace(requests_of("a", 0, left_loop=False), checkpoint="r-1")
+    requests = msgspec.structs.replace(requests_of("a", 0, left_loop=False), saving=SaveStatus(is_due=True))
     usual = step_agreement.decide(requests, split(8, RING), 8, generation=1, ring=RING, current=RING)
     assert decision(requests) == usual

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 import reknit.worker
+from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.events import (
-    CheckpointRequested,
     CheckpointRestored,
     JobInexact,
     Member,
@@ -30,9 +30,7 @@ from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
-from reknit.worker.ring.protocol.checkpoint_timing import CheckpointPolicy
 from reknit.worker.ring.protocol.config import Config
-from reknit.worker.ring.protocol.events import Observations
 from reknit.worker.ring.protocol.recovery_plan import Report
 from reknit.worker.ring.protocol.stages import Stage
 from reknit.worker.ring.protocol.state_machine import RingProtocol
@@ -50,7 +48,7 @@ def world(generation: int, names: str, status: str = "running", *, run: str = "r
 
 def training_worker() -> RingProtocol:
     """Return worker a of the ring "abc" in generation 2, in the all-reduce of step 0."""
-    config = Config(run="run", worker="a", node="a", slots=6, checkpoints=CheckpointPolicy(enabled=True, grace=30))
+    config = Config(run="run", worker="a", node="a", slots=6, checkpoints=CheckpointSchedule(), grace=30)
     state = RingProtocol(config, DataQueries(lambda _: 6), Shape(()), incarnation=1, total=10, now=0)
     state.handle(ev.StateRestored(0, 0), 0)
     state.handle(world(2, "abc"), 0)
@@ -103,23 +101,13 @@ def test_training_worker_reacts_to_events(name: str) -> None:
     assert type(state.next_task(0)) is task
 
 
-def test_stopping_worker_leaves_only_after_the_last_checkpoint_request() -> None:
-    state = training_worker()
-    state.handle(ev.StopRequested(awaits_checkpoint=True), 0)
-    state.handle(ev.LeaveRequested("stop"), 0)
-    assert state.stepping.requests(Observations()).leaving == set()
-    state.handle(ev.CheckpointEventReceived(CheckpointRequested(checkpoint="last", at_step=0, reason="")), 1)
-    requests = state.stepping.requests(Observations())
-    assert (requests.leaving, requests.checkpoint, requests.stopping) == ({"a"}, "last", True)
-
-
 @pytest.mark.parametrize(
     ("step", "events", "must_resume"),
     [
         (0, [], True),
         (9, [], False),
         (0, [ev.LeaveRequested("drain")], False),
-        (0, [ev.StopRequested(awaits_checkpoint=False)], False),
+        (0, [ev.StopRequested()], False),
     ],
 )
 def test_worker_must_resume_if_only_its_peers_stop_before_the_last_step(

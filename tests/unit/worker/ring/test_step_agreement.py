@@ -13,7 +13,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.means import ordered_means
-from reknit.worker.ring.collective.step_agreement import Plan, SlotNote, StepDecision, StepRequests
+from reknit.worker.ring.collective.step_agreement import Plan, SaveStatus, SlotNote, StepDecision, StepRequests
 
 RING = ("w0", "w1", "w2")
 OWNERS = (Range(worker="w0", first=0, end=3), Range(worker="w1", first=3, end=6), Range(worker="w2", first=6, end=8))
@@ -106,37 +106,16 @@ def test_stopping_job_does_not_wait_for_syncing_workers(who: int) -> None:
 
 
 def test_stopping_job_does_not_continue_on_spares() -> None:
-    leaving = StepRequests(leaving=frozenset(RING[:2]), checkpoint="last")
+    leaving = StepRequests(leaving=frozenset(RING[:2]), saving=SaveStatus(is_due=True))
     ring = ("w0", "w1", "spare")
     accumulates = step_agreement.decide(leaving, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
     assert (accumulates.stop, [r.worker for r in accumulates.owners]) == (False, ["spare"])
     stopping = step_agreement.merge(leaving, StepRequests(stopping=True))
     stops = step_agreement.decide(stopping, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
-    assert (stops.stop, stops.owners, stops.checkpoint) == (True, (), "last")
+    assert (stops.stop, stops.owners, stops.checkpoint) == (True, (), False)
     one = msgspec.structs.replace(stopping, leaving=frozenset({"w0"}))
     not_yet = step_agreement.decide(one, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
-    assert (not_yet.stop, not_yet.checkpoint) == (False, ""), "the checkpoint must wait for the last step"
-
-
-def test_last_leaving_workers_wait_for_final_checkpoint_request() -> None:
-    ring = ("w0", "w1")
-    both = step_agreement.merge(
-        StepRequests(leaving=frozenset({"w0"}), unsaved=True), StepRequests(leaving=frozenset({"w1"}))
-    )
-    assert both == step_agreement.merge(
-        StepRequests(leaving=frozenset({"w1"})), StepRequests(leaving=frozenset({"w0"}), unsaved=True)
-    )
-
-    def decision(requests: StepRequests) -> StepDecision:
-        return step_agreement.decide(requests, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
-
-    waits = decision(both)
-    assert (waits.stop, waits.owners, waits.leaving) == (False, OWNERS[:2], frozenset())
-    requested = decision(msgspec.structs.replace(both, checkpoint="last"))
-    assert (requested.stop, requested.owners, requested.checkpoint) == (True, (), "last")
-    assert decision(msgspec.structs.replace(both, unsaved=False)).stop, "the wait must be bounded"
-    one = decision(StepRequests(leaving=frozenset({"w0"}), unsaved=True))
-    assert (one.leaving, [r.worker for r in one.owners]) == (frozenset({"w0"}), ["w1"]), "only the last workers wait"
+    assert (not_yet.stop, not_yet.checkpoint) == (False, False), "the checkpoint must wait for the last step"
 
 
 @pytest.mark.parametrize(
@@ -146,7 +125,7 @@ def test_last_leaving_workers_wait_for_final_checkpoint_request() -> None:
         StepRequests(
             plan=Plan(3, 2, OWNERS),
             leaving=frozenset({"w1"}),
-            checkpoint="c-7",
+            saving=SaveStatus(is_due=True),
             ledger=12,
             chain=2**64 - 1,
             weights=2**63,
@@ -154,10 +133,11 @@ def test_last_leaving_workers_wait_for_final_checkpoint_request() -> None:
             switch=8,
             has_joining_worker=True,
             stopping=True,
-            unsaved=True,
         ),
         StepDecision(owners=OWNERS),
-        StepDecision((), frozenset({"w0"}), "c", 1, True, 5, 6, 7, {"loss": math.inf}, ((3, (1, 2)), (4, ()))),
+        StepDecision(
+            (), frozenset({"w0"}), True, SaveStatus(4, 2), 1, True, 5, 6, 7, {"loss": math.inf}, ((3, (1, 2)), (4, ()))
+        ),
     ],
 )
 def test_control_message_round_trips(piece: StepRequests | StepDecision) -> None:
@@ -174,11 +154,13 @@ def test_malformed_control_message_is_rejected(plain: list[object]) -> None:
 def test_no_checkpoint_or_stop_during_gradient_accumulation() -> None:
     """The accumulated gradient is not in the weights yet. Individual workers may still leave."""
     inner = StepRequests(notes=(SlotNote(3, accumulates=True),))
-    all_leave = step_agreement.merge(StepRequests(leaving=frozenset(RING), stopping=True, checkpoint="last"), inner)
+    all_leave = step_agreement.merge(
+        StepRequests(leaving=frozenset(RING), stopping=True, saving=SaveStatus(is_due=True)), inner
+    )
     decision = decide(all_leave)
-    assert (decision.accumulates, decision.stop, decision.checkpoint, decision.owners) == (True, False, "", OWNERS)
+    assert (decision.accumulates, decision.stop, decision.checkpoint, decision.owners) == (True, False, False, OWNERS)
     assert decision.leaving == frozenset()
-    one = decide(step_agreement.merge(StepRequests(leaving=frozenset({"w1"}), checkpoint="c"), inner))
-    assert (one.leaving, one.checkpoint) == ({"w1"}, "")
+    one = decide(step_agreement.merge(StepRequests(leaving=frozenset({"w1"}), saving=SaveStatus(is_due=True)), inner))
+    assert (one.leaving, one.checkpoint) == ({"w1"}, False)
     last = decide(msgspec.structs.replace(all_leave, notes=(SlotNote(3),)))
-    assert (last.accumulates, last.stop, last.checkpoint) == (False, True, "last")
+    assert (last.accumulates, last.stop, last.checkpoint) == (False, True, False)

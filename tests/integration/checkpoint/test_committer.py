@@ -1,0 +1,144 @@
+"""Tests for the commit protocol, whose writers communicate only through the storage."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.policy import find_deletable
+from reknit.checkpoint.restore import read_checkpoint
+from reknit.events import CheckpointCommitted, CheckpointFailed
+from reknit.runtime.atomic_file import DurableFile
+from reknit.worker.state.checkpoints import committer as module
+from reknit.worker.state.checkpoints.pending import Stage
+from support.checkpoints import JOB, RUN, Saver, save, snapshot
+from support.ring.rings import wait_until
+from support.timeouts import TIMEOUT
+
+
+@pytest.fixture
+def unblock(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """Blocks all writes of step 1 until the event is set."""
+    event = threading.Event()
+    write = DurableFile.write
+
+    def blocking_write(file: DurableFile, data: bytes) -> None:
+        if file.path.parent.name.startswith("step-00000001-"):
+            event.wait(TIMEOUT)
+        write(file, data)
+
+    monkeypatch.setattr(DurableFile, "write", blocking_write)
+    yield event
+    event.set()
+
+
+def saved_steps(root: Path) -> list[int]:
+    return [item.manifest.step for item in list_manifests(root, JOB)]
+
+
+def test_first_writer_commits_once_all_snapshots_are_verified(tmp_path: Path) -> None:
+    a, b = Saver("a", tmp_path), Saver("b", tmp_path)
+    first = a.save(5, "ab")
+    second = b.save(5, "ab", is_verified=False, awaits_commit=True)
+    a.reach(first, Stage.REPORTED)
+    b.reach(second, Stage.STORED)
+    assert not saved_steps(tmp_path)
+    b.mark_verified(second)
+    assert a.reach(first).is_committed
+    assert b.reach(second).is_committed
+    (committed,) = a.events + b.events
+    assert bytes(read_checkpoint(Path(committed.path)).memory) == bytes(snapshot(5).memory)
+
+
+# https://github.com/intelligent-machine-learning/dlrover/issues/770: each node wrote to its own local directory.
+def test_missing_report_fails_the_checkpoint_and_frees_its_space(tmp_path: Path) -> None:
+    a, b = Saver("a", tmp_path / "a"), Saver("b", tmp_path / "b")
+    first = a.save(5, "ab")
+    second = b.reach(b.save(5, "ab"))
+    a.expect_no_more_reports(first)
+    assert "the share of b is not visible" in a.reach(first).error
+    b.discard(second)
+    wait_until(lambda: not list(tmp_path.glob("*/*/step-*")), what="the files are removed")
+
+
+def test_stale_listing_only_delays_the_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "list_reports", lambda _path: set())
+    a, b = Saver("a", tmp_path), Saver("b", tmp_path)
+    pending = a.save(5, "ab")
+    b.reach(b.save(5, "ab"))
+    a.expect_no_more_reports(pending)
+    assert a.reach(pending).is_committed
+
+
+def test_checkpoint_that_lost_a_writer_does_not_block_the_next(tmp_path: Path) -> None:
+    a = Saver("a", tmp_path)
+    a.save(5, "ab")
+    a.reach(a.save(6))
+    assert [(type(event), event.step) for event in a.events] == [(CheckpointFailed, 5), (CheckpointCommitted, 6)]
+
+
+def test_writers_with_different_states_cannot_commit(tmp_path: Path) -> None:
+    a = Saver("a", tmp_path)
+    Saver("b", tmp_path).save(5, "ab", fingerprint=1)
+    assert "on b differ" in a.reach(a.save(5, "ab")).error
+
+
+def test_error_affects_only_one_checkpoint(tmp_path: Path) -> None:
+    a = Saver("a", tmp_path)
+    (tmp_path / JOB).touch()
+    assert "a cannot write to" in a.reach(a.save(5)).error
+    (tmp_path / JOB).unlink()
+    assert "ZeroDivisionError" in a.reach(a.save(6, build_index=lambda: 1 / 0)).error
+    a.reach(a.save(7))
+    assert [type(event) for event in a.events] == [CheckpointFailed, CheckpointFailed, CheckpointCommitted]
+
+
+def test_final_checkpoint_is_written_again_if_its_files_vanish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "RETRY_PAUSE", 0.01)
+    a = Saver("a", tmp_path)
+    pending = a.reach(a.save(5, is_final=True, is_verified=False), Stage.STORED)
+    shutil.rmtree(tmp_path / JOB)
+    a.mark_verified(pending)
+    assert a.reach(pending).is_committed
+    assert [type(event) for event in a.events] == [CheckpointFailed, CheckpointCommitted]
+
+
+def test_cancelled_write_blocks_nothing_and_leaves_no_file(tmp_path: Path, unblock: threading.Event) -> None:
+    a = Saver("a", tmp_path)
+    blocked = a.save(1)
+    wait_until(lambda: list(tmp_path.rglob("*.tmp")), what="the write has started")
+    a.cancel(blocked)
+    assert a.reach(a.save(2)).is_committed
+    unblock.set()
+    wait_until(lambda: not list((tmp_path / JOB / blocked.directory).iterdir()), what="the files are removed")
+
+
+def test_outage_keeps_only_the_oldest_and_the_best_state(tmp_path: Path, unblock: threading.Event) -> None:
+    a = Saver("a", tmp_path, keep_best="min:loss")
+    for step, loss in enumerate((5.0, 4.0, 1.0, 2.0, 3.0), 1):
+        a.cancel_superseded(a.unfinished)
+        latest = a.save(step, evaluation={"loss": loss})
+    unblock.set()
+    a.reach(latest)
+    assert saved_steps(tmp_path) == [5, 3, 1]
+
+
+def test_delayed_checkpoint_does_not_become_the_latest(tmp_path: Path) -> None:
+    a = Saver("a", tmp_path)
+    a.reach(a.save(40))
+    a.reach(a.save(20))
+    a.reach(a.save(30, generation=2))  # The run has fallen back to an earlier step.
+    assert saved_steps(tmp_path) == [30, 40]
+    assert len(a.events) == 2
+
+
+def test_retention_covers_the_resumed_run_even_if_the_state_came_from_memory(tmp_path: Path) -> None:
+    earlier = save(tmp_path, 10, run="old")
+    a = Saver("a", tmp_path, resume=True, resume_run="old")
+    a.reach(a.save(20))
+    assert [path for path, *_ in find_deletable(list_manifests(tmp_path, JOB), run=RUN, keep=1)] == [earlier]

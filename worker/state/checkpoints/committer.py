@@ -1,0 +1,387 @@
+"""Writes and commits checkpoints, for the workers and the savers of both modes.
+
+Each writer stores its files and then a report. The first writer waits for all reports, and writes the manifest. This
+needs neither the broker nor a collective. See docs/design/checkpoints.md.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from reknit.checkpoint.commit import Superseded, commit
+from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
+from reknit.checkpoint.delete import has_manifest, remove_directory
+from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.local_cache import commit_locally, list_checkpoints, mark_uploaded
+from reknit.checkpoint.manifest import MANIFEST, Manifest, chunk_file
+from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.policy import metric_of
+from reknit.checkpoint.reports import Report, list_reports, read_report, remove_reports, write_report
+from reknit.checkpoint.storage import StoragePath, exists
+from reknit.config.child_process_env import RunContext
+from reknit.events import CheckpointCommitted, CheckpointFailed
+from reknit.runtime import log
+from reknit.runtime.errors import CheckpointError, ReknitError
+from reknit.runtime.formatting import format_names
+from reknit.worker.state import schedule
+
+from .pending import PendingCheckpoint, Stage
+from .writer import CHUNK_BYTES, MAX_THREADS, Writer, map_concurrently
+
+_MIN_POLL_INTERVAL = 0.01
+_MAX_POLL_INTERVAL = 1.0
+_POLL_BACKOFF = 1.3
+_PROGRESS_INTERVAL = schedule.OUTAGE_TIMEOUT / 4  # Seconds between two listings of the other writers' files.
+_REPORT_READERS = 16  # Hundreds of consecutive requests to an object store would take many seconds.
+_log = log.get("checkpoint")
+
+
+class _Cancelled(Exception):
+    """The checkpoint has ended while its thread was still working on it."""
+
+
+class Committer:
+    """Saves this process's share of each checkpoint, in order. No method blocks on the storage.
+
+    Each checkpoint has its own thread, so a cancelled one that hangs in the file system does not delay the next.
+
+    Args:
+        name: This process's name among the writers.
+        announce: Receives each commit and each new error of this process, on any thread.
+        event_log: Returns the event log on whose behalf this process commits. See :func:`commit`.
+        local_writers: The number of processes that share the node's ``--upload-limit``.
+        threads: The number of files that are written at the same time.
+
+    Attributes:
+        unfinished: The checkpoints that have not ended, oldest first.
+        parent: The latest checkpoint that this process has committed or restored.
+        resumed_from: The ID of the checkpoint that another process has restored for this run.
+        progress_at: When the storage last completed an operation.
+        upload_pause: The seconds between two uploads, which do not count toward an outage.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        context: RunContext,
+        *,
+        announce: Callable[[CheckpointCommitted | CheckpointFailed], None],
+        event_log: Callable[[], str] = str,
+        local_writers: int = 1,
+        threads: int = MAX_THREADS,
+    ) -> None:
+        upload_limit = context.upload_limit * 2**20 / local_writers
+        self.name = name
+        self.unfinished: tuple[PendingCheckpoint, ...] = ()
+        self.parent: Manifest | None = None
+        self.resumed_from: str | None = None
+        self.progress_at = time.monotonic()
+        self.upload_pause = CHUNK_BYTES / upload_limit if upload_limit else 0.0
+        self.writer = Writer(
+            name,
+            job=context.job,
+            checkpoint_dir=context.checkpoint_dir,
+            keep=context.checkpoint_keep,
+            upload_limit=upload_limit,
+            threads=threads,
+        )
+        self._context = context
+        self._root = storage_path(context.checkpoint_dir)
+        self._announce = announce
+        self._event_log = event_log
+        self._changed = threading.Condition()
+
+    def start(self, pending: PendingCheckpoint) -> None:
+        """Start to save a checkpoint in the background."""
+        pending.start_time = time.monotonic()
+        with self._changed:
+            earlier = self.unfinished
+            self.unfinished = (*earlier, pending)
+        in_background(lambda: self._run(pending, earlier))
+
+    def mark_verified(self, pending: PendingCheckpoint) -> None:
+        """Allow this process to report its files, because its snapshot is known to be valid."""
+        with self._changed:
+            pending.is_verified = True
+            self._changed.notify_all()
+
+    def expect_no_more_reports(self, pending: PendingCheckpoint) -> None:
+        """Make a checkpoint fail unless its reports exist by now, because its writers have finished or are lost."""
+        with self._changed:
+            pending.expects_reports = False
+            self._changed.notify_all()
+
+    def cancel(self, pending: PendingCheckpoint) -> None:
+        """Give up a checkpoint, so that its memory can be reused. A commit in progress continues, without retries."""
+        with self._changed:
+            pending.is_final = False
+            if pending.stage is not Stage.COMMITTING:
+                self._end(pending)
+
+    def cancel_superseded(self, queue: Sequence[PendingCheckpoint]) -> list[PendingCheckpoint]:
+        """Cancel the checkpoints that a new snapshot replaces, to bound the memory of an outage. Return the rest."""
+        goal = self._context.keep_best
+        values = [(pending.evaluation or {}).get(metric_of(goal)) for pending in queue]
+        superseded = [queue[position] for position in schedule.superseded(values, goal)]
+        for pending in superseded:
+            self.cancel(pending)
+        return [pending for pending in queue if pending not in superseded]
+
+    def record_error(self, pending: PendingCheckpoint, reason: str) -> None:
+        """Announce a failure, and discard the checkpoint unless it is final."""
+        if reason != pending.error:
+            self._announce(
+                CheckpointFailed(checkpoint=pending.checkpoint, reason=reason, step=pending.step, worker=self.name)
+            )
+        with self._changed:
+            pending.error = reason
+            if not pending.is_final:
+                self.discard(pending)
+            self._changed.notify_all()
+
+    def discard(self, pending: PendingCheckpoint) -> None:
+        """Give up a checkpoint that can no longer be committed, and free the disk space of this process's files."""
+        self.cancel(pending)
+        if pending.has_ended:
+            in_background(lambda: self._remove_own_files(pending))
+
+    def seconds_until_outage(self) -> float:
+        """Return for how much longer a process that needs a checkpoint waits if the storage makes no progress."""
+        return self.progress_at + self.upload_pause + schedule.OUTAGE_TIMEOUT - time.monotonic()
+
+    def wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
+        """Wait until a condition on the pending checkpoints holds, and return False after the timeout."""
+        with self._changed:
+            return self._changed.wait_for(condition, timeout)
+
+    # The remaining methods run on a checkpoint's own thread.
+
+    def _run(self, pending: PendingCheckpoint, earlier: Sequence[PendingCheckpoint]) -> None:
+        while pending in self.unfinished:
+            try:
+                self._save(pending, earlier)
+            except (_Cancelled, Superseded):
+                break
+            except Exception as error:  # noqa: BLE001 - Later checkpoints would otherwise wait for this one forever.
+                with self._changed:
+                    if pending.has_ended:
+                        break
+                    pending.stage = min(pending.stage, Stage.REPORTED)
+                self.record_error(pending, self._describe(pending, error))
+                self.wait_for(lambda: pending.has_ended, RETRY_PAUSE)
+            else:
+                break
+        self._end(pending)
+
+    def _save(self, pending: PendingCheckpoint, earlier: Sequence[PendingCheckpoint]) -> None:
+        self._wait(pending, lambda: all(one.stage >= Stage.REPORTED for one in earlier))
+        if self.name in pending.writers:
+            self._store(pending)
+        self._advance(pending, Stage.REPORTED)
+        path = self._path(pending)
+        if self.name == pending.writers[0]:
+            if others := pending.writers[1:]:
+                self._poll(pending, lambda: list_reports(path).issuperset(others))
+            for one in earlier:  # Each writer reports in order.
+                self.expect_no_more_reports(one)
+            self._wait(pending, lambda: all(one.has_ended for one in earlier))
+            self._commit(pending)
+        elif pending.awaits_commit:
+            pending.is_committed = self._poll(pending, lambda: has_manifest(path))
+
+    def _store(self, pending: PendingCheckpoint) -> None:
+        """Store this process's files and its report. A retry continues where the previous attempt has failed."""
+        report = self._write(pending)
+        if not pending.is_final:
+            pending.shares = ()
+        if (uploads := self.writer.uploads) is not None:
+            if pending.commits_locally:
+                self._commit_locally(pending, report)
+            names = [stored.file for stored in report.files if stored.file not in pending.uploaded]
+            is_cancelled = partial(self.wait_for, lambda: pending.has_ended)
+            for name in uploads.send(self.writer.root / pending.directory, names, is_cancelled):
+                pending.uploaded.add(name)
+                self._record_progress(pending, f"uploaded {name}")
+        self._advance(pending, Stage.STORED)
+        self._wait(pending, lambda: pending.is_verified)
+        write_report(self._path(pending), report)
+        self._record_progress(pending, "reported")
+
+    def _write(self, pending: PendingCheckpoint) -> Report:
+        def on_piece(piece: str) -> None:
+            # The memory may change after a cancellation, so such a file must never get its final name.
+            if pending.has_ended:
+                raise _Cancelled
+            self._record_progress(pending, f"wrote {piece}")
+
+        directory = self.writer.root / pending.directory
+        pending.files = {number: one for number, one in pending.files.items() if exists(directory / one.file)}
+        shares = list(pending.shares)
+        if (build_index := pending.build_index) is not None:
+            shares.append(build_index())
+        pending.assigned_files = [chunk for share in shares for chunk in share.chunks]
+        for share in shares:
+            missing = [chunk for chunk in share.chunks if chunk not in pending.files]
+            with closing(self.writer.write(share.snapshot, pending.checkpoint, missing, on_piece)) as written:
+                for stored in written:
+                    pending.files[stored.number] = stored
+                    self._record_progress(pending, f"synced {stored.file}")
+        finite = all(share.is_finite() for share in shares)
+        return Report(self.name, tuple(pending.files.values()), finite, pending.fingerprint)
+
+    def _commit_locally(self, pending: PendingCheckpoint, report: Report) -> None:
+        """If all writers are on this machine, let the last one make the files usable before they are uploaded."""
+        context = self._context
+        directory = self.writer.root / pending.directory
+        self._wait(pending, lambda: pending.is_verified)
+        write_report(directory, report)
+        if not list_reports(directory).issuperset(pending.writers):
+            return
+        draft = pending.draft(self._read_reports(pending, directory), self.parent, job=context.job, run=context.run)
+        if self.parent is None and context.resume:  # Only the store has the parent's manifest.
+            draft = msgspec.structs.replace(draft, parent=self.resumed_from or "", verified_steps=0)
+        commit_locally(context.checkpoint_dir, draft)
+
+    def _poll(self, pending: PendingCheckpoint, is_complete: Callable[[], bool]) -> bool:
+        """Wait for other writers. Return False if `is_complete` is still false after they have finished."""
+        interval = _MIN_POLL_INTERVAL
+        listed_at = time.monotonic()
+        while True:
+            is_last_attempt = not pending.expects_reports
+            if is_complete():
+                return True
+            if is_last_attempt:
+                return False
+            if pending.is_final and time.monotonic() - listed_at >= _PROGRESS_INTERVAL:
+                with suppress(FileNotFoundError):
+                    count = sum(not file.name.startswith(".") for file in self._path(pending).iterdir())
+                    self._record_progress(pending, f"found {count} files")
+                listed_at = time.monotonic()
+            self._wait(pending, lambda: not pending.expects_reports, interval)
+            interval = min(_POLL_BACKOFF * interval, _MAX_POLL_INTERVAL)
+
+    def _read_reports(self, pending: PendingCheckpoint, path: StoragePath) -> list[Report]:
+        reports = {}
+        for report in map_concurrently(pending.writers, partial(read_report, path), _REPORT_READERS):
+            if report is not None:
+                reports[report.writer] = report
+                self._record_progress(pending, f"read the report of {report.writer}")
+        missing = [writer for writer in pending.writers if writer not in reports]
+        pending.lacks_reports = bool(missing)
+        if missing:
+            raise CheckpointError(
+                f"the share of {format_names(missing, 4)} is not visible in {path} on this machine",
+                hint="unless a writer has failed or left, check that all nodes see the same checkpoint directory",
+            )
+        return list(reports.values())
+
+    def _commit(self, pending: PendingCheckpoint) -> None:
+        context = self._context
+        path = self._path(pending)
+        reports = self._read_reports(pending, path)
+        draft = pending.draft(reports, self._find_parent(pending), job=context.job, run=context.run)
+        self._advance(pending, Stage.COMMITTING)
+        manifest = commit(
+            self._root, draft, self._event_log(), lambda name: self._record_progress(pending, f"checked {name}")
+        )
+        _withdraw_if_incomplete(path, manifest)
+        if self.writer.uploads is not None:
+            with suppress(OSError):  # The store has the checkpoint, whatever is wrong with the local copy.
+                mark_uploaded(context.checkpoint_dir, manifest)
+        self.parent = manifest
+        pending.is_committed = True
+        self._announce(
+            CheckpointCommitted(
+                checkpoint=manifest.checkpoint,
+                step=manifest.step,
+                path=str(path),
+                bytes=manifest.bytes,
+                seconds=time.monotonic() - pending.start_time,
+                parent=manifest.parent,
+                finite=manifest.finite,
+                cost=pending.cost,
+            )
+        )
+
+    def _find_parent(self, pending: PendingCheckpoint) -> Manifest | None:
+        """Return the run's latest checkpoint, or else the one from which it has resumed."""
+        context = self._context
+        try:
+            listed = list_checkpoints(context.checkpoint_dir, context.job)
+        except CheckpointError:
+            if self.parent is None and context.resume:
+                raise  # Retention needs the link to the resumed run.
+            return self.parent  # One unreadable checkpoint must not prevent all commits.
+        usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
+        manifests = [item.manifest for item in usable if item.manifest and item.path.name != pending.directory]
+        for manifest in manifests:
+            if manifest.run == context.run or manifest.checkpoint == self.resumed_from:
+                return manifest
+        return self.parent or next(iter(manifests), None)
+
+    def _remove_own_files(self, pending: PendingCheckpoint) -> None:
+        """Remove files from a directory, which the checkpoint service cannot see if the nodes do not share it."""
+        path = self._path(pending)
+        with suppress(OSError):
+            if isinstance(path, Path) and not has_manifest(path):
+                remove_reports(path, self.name)
+                for number in pending.assigned_files:
+                    (path / chunk_file(number, self.name)).unlink(missing_ok=True)
+                remove_directory(path)
+
+    def _path(self, pending: PendingCheckpoint) -> StoragePath:
+        return self._root / self._context.job / pending.directory
+
+    def _wait(self, pending: PendingCheckpoint, condition: Callable[[], bool], timeout: float | None = None) -> None:
+        self.wait_for(lambda: pending.has_ended or condition(), timeout)
+        if pending.has_ended:
+            raise _Cancelled
+
+    def _advance(self, pending: PendingCheckpoint, stage: Stage) -> None:
+        with self._changed:
+            if pending.has_ended:
+                raise _Cancelled
+            pending.stage = max(pending.stage, stage)
+            self._changed.notify_all()
+
+    def _end(self, pending: PendingCheckpoint) -> None:
+        with self._changed:
+            pending.stage = Stage.ENDED
+            pending.shares = ()
+            pending.build_index = None
+            self.unfinished = tuple(one for one in self.unfinished if one is not pending)
+            self._changed.notify_all()
+
+    def _record_progress(self, pending: PendingCheckpoint, operation: str) -> None:
+        """Count an operation only once, so that retries which keep failing cannot extend a wait forever."""
+        if operation not in pending.operations:
+            pending.operations.add(operation)
+            self.progress_at = time.monotonic()
+
+    def _describe(self, pending: PendingCheckpoint, error: Exception) -> str:
+        if isinstance(error, ReknitError):
+            return f"{error}; {error.hint}" if error.hint else str(error)
+        if isinstance(error, OSError):
+            return f"{self.name} cannot write to {self.writer.root / pending.directory}: {error.strerror or error}"
+        _log.error("failed to save a checkpoint", checkpoint=pending.checkpoint, exc_info=error)
+        return f"{self.name}: {error!r}"
+
+
+def _withdraw_if_incomplete(path: StoragePath, manifest: Manifest) -> None:
+    """Undo a commit during which the checkpoint service has removed the files as abandoned.
+
+    If the service removes files only after this check, it removes the manifest too.
+    """
+    unlisted = {stored.file for stored in manifest.files}
+    with suppress(FileNotFoundError):
+        unlisted -= {file.name for file in path.iterdir()}
+    if not all(exists(path / name) for name in unlisted):  # A listing may omit recent files.
+        (path / MANIFEST).unlink(missing_ok=True)
+        raise CheckpointError("its files were removed during the commit")
