@@ -26,7 +26,7 @@ from reknit.runtime.errors import ReknitError, RunFailed
 
 from . import output
 from .local_addresses import is_loopback, node_name
-from .requeue import Allocation, Claim, Invocation, choose_claim, find_allocation, fingerprint
+from .requeue import Allocation, Claim, Invocation, choose_claim, describe_uncertainty, find_allocation, fingerprint
 from .run_spec import LaunchSpec
 from .torchrun_flags import Rendezvous, TorchrunConfig, name_from
 from .user_script import Script
@@ -138,7 +138,7 @@ class JobNamer:
         # After a requeue on other hosts, only the storage of the checkpoints may be left.
         root = checkpointing.checkpoint_dir or str(self._home.root / "requeues")
         directory = storage_path(root) / f".slurm-{name_from(allocation.job_id, digest)}"
-        invocation = self._invocation(allocation, digest)
+        invocation = self._invocation(allocation)
         try:
             claim = call_with_retries(lambda: self._claim(directory, invocation), root)
         except (OSError, msgspec.DecodeError) as error:
@@ -151,7 +151,7 @@ class JobNamer:
         suffix = digest if claim.job == 1 else f"{digest}-{claim.job}"
         return name_from(f"{self._script.stem}-{allocation.job_id}", suffix)
 
-    def _invocation(self, allocation: Allocation, salt: str) -> Invocation:
+    def _invocation(self, allocation: Allocation) -> Invocation:
         settings = self._settings
         flags = {f"--{name}": str(value) for name, value, _, _ in settings.items() if settings.is_from_flag(name)}
         return Invocation(
@@ -160,7 +160,7 @@ class JobNamer:
             host=socket.gethostname(),
             endpoint=None if self._flags.rendezvous is None else str(self._flags.rendezvous),
             launcher=ProcessId.of(os.getpid()),
-            variables=fingerprint({**os.environ, **flags}, salt),
+            variables=fingerprint({**os.environ, **flags}),
         )
 
     def _claim(self, directory: StoragePath, invocation: Invocation) -> Claim:
@@ -172,6 +172,9 @@ class JobNamer:
                 claims.append(msgspec.json.decode(path.read_bytes(), type=Claim))
                 if claims[-1].invocation == invocation:
                     self._stored_claim = path, claims[-1]
+                    warning = describe_uncertainty(claims[-1], claims[:-1])
+                    if warning is not None and self._settings.checkpoint.resume == "auto":
+                        output.warn(warning)
                     return claims[-1]
                 continue
             local = [one.invocation.launcher for one in claims if one.invocation.host == invocation.host]

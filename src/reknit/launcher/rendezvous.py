@@ -133,10 +133,8 @@ def derive_credentials(secret: str, job: str, job_id: str = "", *, resumes: bool
 
 async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> Bus:
     """Start the broker if this node hosts the rendezvous, and connect to it."""
-    at, credentials = (
-        meeting.rendezvous,
-        derive_credentials(meeting.secret, meeting.job, meeting.job_id, resumes=meeting.resumes),
-    )
+    at = meeting.rendezvous
+    credentials = derive_credentials(meeting.secret, meeting.job, meeting.job_id, resumes=meeting.resumes)
     endpoint = Endpoint(
         url=f"nats://{at}",
         user=credentials.user,

@@ -9,15 +9,24 @@ import dataclasses
 import hashlib
 import itertools
 import os
+import re
 from collections.abc import Collection, Mapping, Sequence
+from urllib.parse import quote
 
 import msgspec
 
 from reknit.config.home import ProcessId
+from reknit.runtime.formatting import format_names
 
 # Slurm sets these variables for each step, so they do not identify a command.
 _SLURM_PREFIXES = ("SLURM", "SRUN_", "PMI_", "PMIX_")
-_FINGERPRINT_BYTES = 2  # Too short to confirm a guessed secret.
+_FINGERPRINT_BYTES = 2  # Limits what a reader of the claims learns about a secret.
+# These flags and variables describe where a command runs, so a requeue is expected to change them.
+_PLACEMENT = re.compile(
+    r"(--|PET_|REKNIT_)?(rdzv_(id|endpoint)|master_(addr|port))|\w+_VISIBLE_DEVICES"
+    r"|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK|HOSTNAME|TMPDIR|REKNIT_SECRET",
+    re.IGNORECASE,
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,10 +73,13 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     has_ended: bool = False  # The run completed or failed, as opposed to being interrupted.
 
 
-def fingerprint(variables: Mapping[str, str], salt: str) -> dict[str, str]:
-    """Return a short hash of each variable that can distinguish identical commands."""
+def fingerprint(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return a short hash of each variable that can distinguish identical commands.
+
+    The hash has no salt, because each new salt would reveal further bits of a secret that many jobs share.
+    """
     return {
-        ascii(name): hashlib.shake_128(os.fsencode(f"{salt} {value}")).hexdigest(_FINGERPRINT_BYTES)
+        quote(os.fsencode(name)): hashlib.shake_128(os.fsencode(value)).hexdigest(_FINGERPRINT_BYTES)
         for name, value in variables.items()
         if not name.startswith(_SLURM_PREFIXES)
     }
@@ -96,6 +108,34 @@ def choose_claim(new: Invocation, claims: Sequence[Claim], running: Collection[P
     return Claim(invocation=new, job=last_job + 1, resumes=False)
 
 
+def describe_uncertainty(claim: Claim, earlier: Sequence[Claim]) -> str | None:
+    """Return a warning if a claim may resume another experiment, or may have missed the job of its own."""
+    new = claim.invocation
+    if not claim.resumes:
+        if new.requeues == 0:
+            return None
+        return (
+            "Slurm has requeued this job, but the command matches no single earlier command, so reknit restores none "
+            "of its own checkpoints; if the command ran before the requeue, name it with --job"
+        )
+    old = next(one.invocation for one in reversed(earlier) if one.job == claim.job)
+    hint = "if they are different experiments, give each its own --job"
+    if old.requeues == new.requeues:
+        return f"this command continues the job of an identical command that was interrupted; {hint}"
+    if changed := _without_placement(_differences(old, new)):
+        names = format_names(sorted(changed), 20)
+        return f"this command continues the job of a command from before the requeue that differs in {names}; {hint}"
+    return None
+
+
+def _differences(one: Invocation, other: Invocation) -> set[str]:
+    return {name for name, _ in one.variables.items() ^ other.variables.items()}
+
+
+def _without_placement(names: set[str]) -> set[str]:
+    return {name for name in names if not _PLACEMENT.fullmatch(name)}
+
+
 def _is_repetition(new: Invocation, old: Invocation) -> bool:
     is_same_place = (new.endpoint or new.host) == (old.endpoint or old.host)
     return is_same_place and new.step == old.step and new.variables == old.variables
@@ -110,7 +150,8 @@ def _jobs_before_requeue(new: Invocation, claims: Sequence[Claim]) -> set[int]:
     distinguishing: set[str] = set()
     for one, other in itertools.pairwise(claim.invocation for claim in earlier):
         if one.requeues == other.requeues:
-            distinguishing |= {name for name, _ in one.variables.items() ^ other.variables.items()}
+            differences = _differences(one, other)
+            distinguishing |= _without_placement(differences) or differences
     return {
         claim.job
         for claim in earlier

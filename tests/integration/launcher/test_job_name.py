@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -41,6 +42,25 @@ def test_requeued_job_keeps_its_name_with_another_host_id_and_state_directory(
     assert namer(tmp_path, "--other", rdzv_endpoint="b", **flags).choose() != name
     assert second.choose() == name
     assert (first.resumes, second.resumes) == (False, True)
+
+
+def test_resume_reports_changed_variables_but_not_changed_endpoints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    for requeues, host in enumerate("ab"):
+        monkeypatch.setenv("SLURM_RESTART_COUNT", str(requeues))
+        monkeypatch.setenv("SEED", host)
+        namer(tmp_path, nnodes="2", rdzv_endpoint=host, rdzv_id=host).choose()
+    assert "differs in SEED;" in capfd.readouterr().err
+
+
+def test_further_claims_reveal_nothing_more_about_a_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PASSWORD", "hunter2")
+    for job_id in "12":
+        monkeypatch.setenv("SLURM_JOB_ID", job_id)
+        namer(tmp_path).choose()
+    first, second = (json.loads(path.read_bytes())["invocation"]["variables"] for path in tmp_path.rglob("1.json"))
+    assert first["PASSWORD"] == second["PASSWORD"]
 
 
 def test_concurrent_commands_receive_different_names(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from reknit.config.home import ProcessId
 from reknit.launcher.job_name import rendezvous_name
-from reknit.launcher.requeue import Claim, Invocation, choose_claim, find_allocation, fingerprint
+from reknit.launcher.requeue import Claim, Invocation, choose_claim, describe_uncertainty, find_allocation, fingerprint
 from reknit.launcher.torchrun_flags import Rendezvous
 
 
@@ -24,7 +24,7 @@ class SlurmJob:
     def start(self, *, port: int | None = None, step: str | None = None, **env: str) -> tuple[int, bool]:
         host = f"node{self.requeues}"
         launcher = ProcessId(pid=len(self.claims), started=0)
-        variables = fingerprint({"HOSTNAME": host, "SLURM_TASK_PID": str(launcher.pid), **env}, "salt")
+        variables = fingerprint({"HOSTNAME": host, "SLURM_TASK_PID": str(launcher.pid), **env})
         endpoint = None if port is None else f"{host}:{port}"
         new = Invocation(
             requeues=self.requeues, step=step, host=host, endpoint=endpoint, launcher=launcher, variables=variables
@@ -34,6 +34,9 @@ class SlurmJob:
             self.claims.append(claim)
             self.running.add(launcher)
         return claim.job, claim.resumes
+
+    def warning(self) -> str | None:
+        return describe_uncertainty(self.claims[-1], self.claims[:-1])
 
     def requeue(self) -> None:
         self.running.clear()
@@ -55,6 +58,37 @@ def test_identical_commands_resume_their_own_jobs_in_any_order(order: tuple[str,
         job.requeue()
         assert [job.start(SEED=seed) for seed in seeds] == [(int(seed), True) for seed in seeds]
     assert job.start(SEED="4") == (4, False)
+
+
+@pytest.mark.parametrize("name", ["CUDA_VISIBLE_DEVICES", "MASTER_PORT", "--rdzv_id", "--rdzv_endpoint"])
+def test_sweep_resumes_with_other_devices_and_endpoints(name: str) -> None:
+    job = SlurmJob()
+    for places, resumes in (("01", False), ("10", True), ("23", True)):
+        for seed, place in enumerate(places, start=1):
+            assert job.start(port=None, SEED=str(seed), **{name: place}) == (seed, resumes)
+            assert job.warning() is None
+        job.requeue()
+
+
+def test_placement_identifies_commands_that_differ_in_nothing_else() -> None:
+    job = SlurmJob()
+    job.start(PET_RDZV_ID="a")
+    job.start(PET_RDZV_ID="b")
+    job.requeue()
+    assert [job.start(PET_RDZV_ID=name) for name in "bca"] == [(2, True), (3, False), (1, True)]
+
+
+def test_uncertain_assignments_are_reported() -> None:
+    job = SlurmJob()
+    job.start(SEED="1")
+    job.running.clear()
+    job.start(SEED="1")
+    assert "was interrupted" in str(job.warning())
+    job.requeue()
+    job.start(SEED="2")
+    assert "differs in SEED;" in str(job.warning())
+    job.start(SEED="1")
+    assert "restores none" in str(job.warning())
 
 
 def test_indistinguishable_commands_never_share_a_job() -> None:
