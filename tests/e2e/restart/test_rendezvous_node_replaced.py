@@ -241,11 +241,11 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["restart", "ring"])
-def test_resubmission_completes_while_an_old_node_is_still_terminating(
+def test_resubmission_waits_for_an_old_node_that_is_still_terminating(
     sandbox: Sandbox, hosts: list[Host], reference: str, mode: str
 ) -> None:
     job = Job(sandbox, hosts, mode, "c10d")
-    flags = ["--job=job", "--checkpoint-every-steps=10", "--grace=300"]
+    flags = ["--job=job", "--checkpoint-every-steps=10", "--grace=20"]
     first, old = job.start(0, "first", extra=flags), job.start(1, "old", extra=flags)
     job.wait_at_gate(first, old)
     old.process.terminate()
@@ -254,7 +254,7 @@ def test_resubmission_completes_while_an_old_node_is_still_terminating(
     job.signal("old", signal.SIGSTOP)
     sandbox.open("gate")
     nodes = [job.start(0, "new0", extra=flags)]
-    nodes[0].until("waiting for")
+    nodes[0].until("waiting for the previous run")
     job.signal("old", signal.SIGCONT)  # The old node now finds the new broker.
     nodes.append(job.start(1, "new1", extra=flags))
 

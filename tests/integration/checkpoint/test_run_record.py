@@ -19,6 +19,8 @@ from reknit.events import Continuation, JobSubmitted
 from reknit.run.resume import run_to_resume
 from reknit.run.terms import Lease
 from reknit.runtime.errors import CheckpointError, UsageError
+from reknit.services.checkpoint.cleanup import clean_up_checkpoints
+from reknit.services.checkpoint.decide import Catalog
 
 
 class Job:
@@ -83,6 +85,18 @@ def test_old_term_neither_commits_nor_completes_nor_returns(job: Job) -> None:
     assert not job.claim(1, "old")
     assert not list_manifests(job.root, "job")
     assert not job.records.latest().completed
+
+
+def test_only_the_latest_term_deletes_checkpoints(job: Job) -> None:
+    job.claim(1, "old")
+    job.commit(1, "old")
+    job.commit(2, "old")
+    job.claim(2, "new")
+    with pytest.raises(Fenced):
+        clean_up_checkpoints(job.root, "job", "run", keep=1, catalog=Catalog(), event_log="old")
+    assert job.steps() == [2, 1]
+    clean_up_checkpoints(job.root, "job", "run", keep=1, catalog=Catalog(), event_log="new")
+    assert job.steps() == [2]
 
 
 def test_run_commits_only_after_its_claim_unless_it_has_no_term_in_the_directory(job: Job) -> None:

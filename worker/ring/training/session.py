@@ -216,7 +216,7 @@ class Session:
             (digests.weights, digests.optimizers) if context.verify_weights else None,
             export_script=script_state.export,
             export_ledger=driver.ledger.export,
-            event_log=lambda: "" if bus is None else bus.event_log_id,
+            event_log=lambda: events.event_log,
             done=done,
         )
         restorer = Restorer(driver, tracked, flat, schedule, memory_snapshots=checkpointer.memory, bus=bus, done=done)
@@ -243,7 +243,7 @@ class Session:
         )
         meter = HeartbeatMeter(driver, schedule, lambda: restorer.store_error)
         faults = FaultInjector(context.worker, tracked, allowed=context.chaos)
-        events = JobEventListener(driver, ring_thread, checkpointer, faults)
+        events: JobEventListener = JobEventListener(driver, ring_thread, checkpointer, faults)
         job = JobClient(
             driver=driver,
             ring_thread=ring_thread,
