@@ -98,7 +98,11 @@ def _continue(runs: RunRequests, log_state: LogState, memory: RunRemembered) -> 
         return [Publication(refusal, id=f"refused/{spec.run}")]
     term = None if spec.term is None else max(spec.term, current_term) + 1
     earlier_logs = max(spec.generation_base, generation_of(memory)) // GENERATIONS_PER_LOG + 1
-    continuation = Continuation(generation_base=earlier_logs * GENERATIONS_PER_LOG, checkpoint=memory.checkpoint)
+    continuation = Continuation(
+        generation_base=earlier_logs * GENERATIONS_PER_LOG,
+        checkpoint=memory.checkpoint,
+        first_term=spec.term if spec.continuation is None else spec.continuation.first_term,
+    )
     continued = msgspec.structs.replace(spec, term=term, continuation=continuation)
     return _open(runs, log_state, continued, f"other nodes continue run {spec.run}")
 

@@ -20,7 +20,7 @@ def test_sample_of_histories() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 10_000, 2_000))
 def test_ten_thousand_histories(first: int) -> None:
-    assert play(range(first, first + 2_000)) >= {"withdrawn", "refused survivor"}
+    assert play(range(first, first + 2_000)) >= {"withdrawn", "late commit"}
 
 
 @pytest.mark.parametrize(
@@ -30,9 +30,9 @@ def test_ten_thousand_histories(first: int) -> None:
             terms,
             "holds_term",
             lambda latest, run, _event_log: latest is not None and latest.run == run,
-            "two histories",
+            "two histories|checkpoint was lost",
         ),
-        (terms, "is_late", lambda _number, _last: False, "two histories"),
+        (terms, "is_late", lambda _checkpoint, _unfinished: False, "two histories"),
         (terms, "EXPIRY_SECONDS", 0.0, "took over"),
         (log, "incarnation", lambda _number: "log", "neither trained nor ended|two histories"),
     ],

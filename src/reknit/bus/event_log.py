@@ -89,13 +89,16 @@ class EventLog:
         self.reads = PendingReads()
         self._latest = 0  # The highest sequence number that this client has seen in this incarnation.
         self._needs_check = True  # Set after a disconnect, because the broker may have lost its store.
+        self._witness: tuple[int, float] | None = None  # The number and the timestamp of the latest event read.
         self._served = False
         self._checking = asyncio.Lock()  # A delayed reply must not restore the name of an earlier incarnation.
         self._started = time.monotonic()
         connection.on_lost.append(self.mark_for_check)
 
-    def note(self, seq: int) -> None:
+    def note(self, seq: int, stored_at: float = 0.0) -> None:
         """Record that the log has reached a sequence number, so that an outdated copy of it can be recognized."""
+        if stored_at and (self._witness is None or seq > self._witness[0]):
+            self._witness = seq, stored_at
         self._latest = max(self._latest, seq)
 
     @property
@@ -152,14 +155,29 @@ class EventLog:
 
     async def _has_lost_events(self, found: dict[str, Any], known: int) -> bool:
         """Return whether the broker has started from an outdated copy of the incarnation that this client knows."""
-        if found["config"]["name"] != self.name or found["state"]["last_seq"] >= known:
+        if found["config"]["name"] != self.name:
             return False
+        if found["state"]["last_seq"] >= known:
+            return await self._has_reused_numbers()
         for _ in range(_LEADER_SETTLE_CHECKS if self._connection.clustered else 0):
             await asyncio.sleep(1.0)
             again = await self._info(self.name)
-            if again is not None and again["state"]["last_seq"] >= known:
+            if again is None:
+                raise RequestError("the event log no longer exists", "nobody")
+            if again["state"]["last_seq"] >= known:
                 return False
         return True
+
+    async def _has_reused_numbers(self) -> bool:
+        """Return whether other clients have appended to an outdated copy before this client has reconnected."""
+        if self._witness is None or is_restricted(self._connection) or self._connection.clustered:
+            return False
+        seq, stored_at = self._witness
+        try:
+            message = (await self._call(f"STREAM.MSG.GET.{self.name}", {"seq": seq}))["message"]
+        except Refused:
+            return False
+        return abs(parse_timestamp(message["time"]) - stored_at) > 0.001
 
     async def _replace(self) -> dict[str, Any]:
         """Replace an outdated copy of the log, which would assign the numbers of acknowledged events again."""
@@ -204,6 +222,10 @@ class EventLog:
         await self._create_stream({"name": _PROPOSAL, "description": f"REKNIT-{secrets.token_hex(8)}"})
         if (proposal := await self._info(_PROPOSAL)) is None:
             raise RequestError("another client has just created the event log", "nobody")
+        if proposal["config"]["description"] == self.name:  # The creator of the lost log has left this behind.
+            with contextlib.suppress(Refused):
+                await self._call(f"STREAM.DELETE.{_PROPOSAL}")
+            raise RequestError("the proposed name of the event log was already used", "nobody")
         return str(proposal["config"]["description"])
 
     async def _create_stream(self, config: dict[str, Any]) -> None:
@@ -262,6 +284,7 @@ class EventLog:
         self.name = config["name"]
         self._latest = state.last if is_replaced else max(self._latest, state.last)
         if is_replaced:
+            self._witness = None
             _log.debug("the broker has a new event log", stream=self.name)
             for call_back in self.on_replaced:
                 call_back()
@@ -422,7 +445,7 @@ class EventLog:
 
         def note(stored: StoredMessage) -> None:
             if name == self.name:
-                self.note(stored.seq)
+                self.note(stored.seq, stored.time)
                 sink(stored)
 
         async with self._reading():

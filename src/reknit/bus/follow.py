@@ -133,7 +133,7 @@ class LogSubscription:
             self.read_again()
         elif not self._stopped:
             if self._connection.login is None:  # A restricted client could forge a number to get the log replaced.
-                self._event_log.note(stored.seq)
+                self._event_log.note(stored.seq, stored.time)
             if len(self._waiting) >= _BUFFER:
                 self._waiting.clear()
                 self.read_again()

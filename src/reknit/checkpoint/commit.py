@@ -21,6 +21,7 @@ from .manifest import (
     parse_directory,
     read_manifest,
     run_of,
+    was_committed_late,
     write_manifest,
 )
 from .object_store import ObjectPath
@@ -56,7 +57,10 @@ def _write(root: StoragePath, draft: Manifest, on_checked: Callable[[str], None]
     path = root / draft.job / draft.directory
     if (path / MANIFEST).exists():
         with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.
-            return make_durable(path, read_manifest(path))
+            existing = read_manifest(path)
+            if existing.term == draft.term or not was_committed_late(path, existing):
+                return make_durable(path, existing)
+            (path / MANIFEST).unlink(missing_ok=True)
     _check_files(path, draft, on_checked)
     superseded = _superseded(path.parent, draft) if isinstance(path, Path) else set()
     listed = list_manifests(root, draft.job, optional=superseded)

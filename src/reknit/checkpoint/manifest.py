@@ -369,7 +369,7 @@ def _read(path: StoragePath, job: str) -> Listed:
         if is_outage(error):
             raise
         return Listed(path, None, str(error), pinned=pinned)
-    if manifest.term is not None and is_late(manifest.number, _last_number(path.parent, manifest.term)):
+    if was_committed_late(path, manifest):
         problem = f"{path.name}: was committed after a later run or broker had taken over the job"
         return Listed(path, manifest, problem, foreign=True, pinned=pinned)
     foreign = manifest.job != job
@@ -378,15 +378,19 @@ def _read(path: StoragePath, job: str) -> Listed:
 
 
 def term_end_path(job_directory: StoragePath, term: int) -> StoragePath:
-    """Return the file in which the next term records the number of a term's last checkpoint."""
+    """Return the file in which the next term lists the checkpoints that a term has left uncommitted."""
     return job_directory / RUN_RECORDS / f"{term:08d}.end"
 
 
-def _last_number(job_directory: StoragePath, term: int) -> int | None:
+def was_committed_late(path: StoragePath, manifest: Manifest) -> bool:
+    """Return whether the manifest in the directory `path` was written after its term had ended."""
+    if manifest.term is None:
+        return False
     try:
-        return int(term_end_path(job_directory, term).read_bytes())
-    except (FileNotFoundError, ValueError):  # A damaged file must not hide checkpoints.
-        return None
+        unfinished = term_end_path(path.parent, manifest.term).read_bytes()
+    except FileNotFoundError:
+        return False
+    return is_late(path.name, unfinished.decode(errors="replace").split())
 
 
 def recency_key(listed: Listed) -> tuple[int, int, int, int, str]:

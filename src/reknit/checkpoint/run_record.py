@@ -2,7 +2,7 @@
 
     <checkpoint_dir>/<job>/run-records/
         00000002.json           the record of term 2; creating it claims the term
-        00000001.end            the number of the last checkpoint that counts for term 1
+        00000001.end            the checkpoints that term 1 has left uncommitted, and may no longer commit
         leases/00000002-<id>    one for each launcher, which renews it and removes it at its exit
         marks/<run>             shows a node that it shares the directory in which the run has its term
 
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import secrets
 import time
@@ -27,7 +28,7 @@ from reknit.run.resume import RunRecord
 from reknit.runtime.atomic_file import DurableFile, make_directory, sync_directory
 from reknit.runtime.errors import CheckpointError
 
-from .manifest import RUN_RECORDS, list_manifests, term_end_path
+from .manifest import MANIFEST, RUN_RECORDS, parse_directory, term_end_path
 from .object_store import ObjectPath, storage_path
 from .storage import StoragePath, exists
 
@@ -89,9 +90,8 @@ class RunRecords:
         if standing == "superseded":
             return False
         for term in self._open_terms(before=record.term):
-            manifests = (listed.manifest for listed in list_manifests(self._root, self._job))
-            last = max((one.number for one in manifests if one is not None and one.term == term), default=0)
-            _write(term_end_path(self._root / self._job, term), b"%d\n" % last, overwrite=False)
+            unfinished = "\n".join(self._uncommitted_checkpoints())
+            _write(term_end_path(self._root / self._job, term), f"{unfinished}\n".encode(), overwrite=False)
         for term, path in _numbered(self._directory / "leases", _LEASE):
             if term < record.term:
                 path.unlink(missing_ok=True)
@@ -148,6 +148,14 @@ class RunRecords:
                 found[path.name] = None
         return found
 
+    def _uncommitted_checkpoints(self) -> list[str]:
+        names = []
+        for path in (self._root / self._job).iterdir():
+            with contextlib.suppress(OSError):  # An unreadable checkpoint must be neither hidden nor an obstacle.
+                if parse_directory(path.name) and not exists(path / MANIFEST):
+                    names.append(path.name)
+        return names
+
     def _claimed_terms(self) -> list[int]:
         claimed = sorted(term for term, _ in _numbered(self._directory, _RECORD))
         # An object store's listing may omit recent writes.
@@ -184,9 +192,13 @@ def _numbered(directory: StoragePath, pattern: re.Pattern[str]) -> list[tuple[in
 
 def _overwrite(path: StoragePath, data: bytes) -> None:
     # NFS shows new contents at the next `open`, whereas it may cache the target of a renamed file for a minute.
-    if isinstance(path, Path):
-        make_directory(path.parent)
-    path.write_bytes(data)
+    if not isinstance(path, Path):
+        path.write_bytes(data)
+        return
+    make_directory(path.parent)
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+        file.write(data)  # Without truncating first, this also works on a full disk.
+        file.truncate()
 
 
 def _encode(record: RunRecord) -> bytes:

@@ -16,6 +16,7 @@ class Continuation(Part, frozen=True):
 
     generation_base: int  # New generations are above this number, which the earlier log cannot reach.
     checkpoint: CheckpointCommitted | None = None  # The latest checkpoint that the earlier log has announced.
+    first_term: int | None = None  # The term in which the run was first opened, even if its claim never succeeded.
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):

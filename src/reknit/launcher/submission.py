@@ -89,6 +89,7 @@ class Submission:
         self._run_state = lifecycle.RunState()
         self._is_outdated = asyncio.Event()  # Set when a run is opened, or the event log is replaced.
         self._preparation: asyncio.Task[tuple[JobSubmitted, str]] | None = None
+        self._expiry: asyncio.Task[int | None] | None = None
         self._notice = ""
 
     async def enter(self) -> Entry:
@@ -124,8 +125,10 @@ class Submission:
 
     def _invalidate(self) -> None:
         self._is_outdated.set()
-        if self._preparation is not None:
-            self._preparation.cancel()
+        for task in (self._preparation, self._expiry):
+            if task is not None:
+                task.cancel()
+        self._expiry = None
         self._preparation = None
 
     async def _try_to_enter(self) -> Entry | Literal["name in use", "undecided"]:
@@ -133,7 +136,8 @@ class Submission:
         run_state = self._run_state
         event_log = self._bus.event_log_id
         decision = await self._decide(run_state)
-        if self._is_outdated.is_set():
+        rejoins = isinstance(decision, JoinDecision) and decision.interrupted
+        if self._is_outdated.is_set() or (rejoins and not await self._have_leases_ended()):
             return "undecided"
         if isinstance(decision, ExitDecision):
             assert run_state.spec is not None
@@ -172,6 +176,15 @@ class Submission:
                 return await _decide(order, run_state, self._joining, alive, attended=True)
         return decision
 
+    async def _have_leases_ended(self) -> bool:
+        """Wait briefly for the leases of a ring that looks interrupted, but may be training without the broker."""
+        if self._expiry is None:
+            waiting = next_term(self._order, self._broker, self._screen.note, is_independent=False)
+            self._expiry = asyncio.create_task(waiting)
+        expiry = self._expiry
+        await asyncio.wait({expiry}, timeout=_RECONSIDER_INTERVAL)
+        return not self._is_outdated.is_set() and expiry.done() and expiry.result() is not None
+
     async def _join(self, run_state: lifecycle.RunState, decision: JoinDecision) -> None:
         order = self._order
         if order.secured:
@@ -201,7 +214,8 @@ class Submission:
     async def _prepare(self, run_state: lifecycle.RunState, decision: StartDecision) -> tuple[JobSubmitted, str]:
         order = self._order
         await in_thread(wait_for_checkpoint_dir, order.spec.checkpoint_dir, order.job)
-        term = await next_term(order, self._broker, lambda text, _is_warning: self._screen.note(text))
+        is_independent = not (order.named or order.spec.resume or decision.gives_up)
+        term = await next_term(order, self._broker, self._screen.note, is_independent=is_independent)
         spec, notice = await in_thread(_submission, order, run_state, decision)
         if term is not None:
             with contextlib.suppress(OSError):  # `TermLease` tries again, and reports the cause.

@@ -38,10 +38,12 @@ def broker_key(url: str) -> str:
     return hashlib.sha256(f"{socket.gethostname() if is_local else ''}/{url}".encode()).hexdigest()[:16]
 
 
-async def next_term(order: LaunchSpec, broker: str, notify: Notify) -> int | None:
+async def next_term(
+    order: LaunchSpec, broker: str, notify: Callable[[str], None], *, is_independent: bool
+) -> int | None:
     """Wait until the job's latest term is no longer alive, and return the number of the next one.
 
-    A command that neither names its job nor resumes is independent of a run that is alive. It gets no term.
+    An independent command gets no term if the latest one is alive.
 
     Raises:
         UsageError: If the latest term is alive.
@@ -61,7 +63,7 @@ async def next_term(order: LaunchSpec, broker: str, notify: Notify) -> int | Non
             return int(latest) + 1
         if verdict == "refuse":
             assert watch.alive is not None
-            if not (order.named or spec.resume):
+            if is_independent:
                 return None
             raise UsageError(
                 f"job {order.job!r} is already running on {watch.alive.node}, with checkpoints in "
@@ -72,8 +74,7 @@ async def next_term(order: LaunchSpec, broker: str, notify: Notify) -> int | Non
             has_notified = True
             notify(
                 f"waiting for the previous run of job {order.job} to reconnect or exit; if it has crashed, this takes "
-                f"{EXPIRY_SECONDS:g} s",
-                False,
+                f"{EXPIRY_SECONDS:g} s"
             )
         await asyncio.sleep(_POLL_INTERVAL)
 
@@ -197,10 +198,10 @@ class TermLease:
         if spec.term is None:
             return False
         records = RunRecords.of(spec, self._order.job)
-        if self._claimed_for is None and spec.run == self._order.spec.run:
-            records.mark(spec.run)  # The storage may have been full when this launcher requested the run.
         if not records.is_marked(spec.run):
-            return False  # This node has a directory of its own, whose terms belong to other runs.
+            if self._claimed_for is None and spec.run != self._order.spec.run:
+                return False  # This node has a directory of its own, whose terms belong to other runs.
+            records.mark(spec.run)  # The storage was full at the request, or a purge has removed the mark.
         standing = records.standing(spec, event_log)
         if standing == "superseded":
             records.release(spec.term, self._holder)

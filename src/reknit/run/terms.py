@@ -7,7 +7,7 @@ new submission away from a term that is alive. Safety does not depend on them. S
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Literal
 
 import msgspec
@@ -41,14 +41,17 @@ def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> St
     if spec.continuation is None:
         return "claimable"  # The launcher has read the records and the leases before it requested the run.
     # A continuation is opened without reading the storage, where another submission may have taken over.
-    follows_own_term = latest.run == spec.run
+    follows_own_term = latest.run == spec.run or latest.term < (spec.continuation.first_term or 0)
     follows_withdrawn_run = latest.event_log == event_log
     return "claimable" if follows_own_term or follows_withdrawn_run else "superseded"
 
 
-def is_late(number: int, last_of_term: int | None) -> bool:
-    """Return whether readers ignore a checkpoint, given the last number of its term, or None if that is still open."""
-    return last_of_term is not None and number > last_of_term
+def is_late(checkpoint: str, unfinished: Container[str]) -> bool:
+    """Return whether readers ignore a checkpoint, given those that were uncommitted when its term ended.
+
+    A commit checks its term only after its files exist, so the claim of the next term lists every late checkpoint.
+    """
+    return checkpoint in unfinished
 
 
 class Lease(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,16 +75,19 @@ class LeaseWatch:
     unchanged_seconds: float = 0.0
     read_at: float | None = None
     alive: Lease | None = None  # A lease that was renewed since the previous reading, and is not stopping.
+    was_slow: bool = False  # Whether any reading of these same leases was delayed.
 
     def after(self, leases: Mapping[str, Lease | None], now: float) -> LeaseWatch:
         """Apply one successful reading of all leases of the latest term."""
         changed = {name: lease for name, lease in leases.items() if (name, lease) not in self.leases.items()}
-        # The outage that has interrupted the readings may have prevented the renewals too.
-        if changed or self.read_at is None or now - self.read_at > RENEW_SECONDS:
+        gap = 0.0 if self.read_at is None else now - self.read_at
+        is_slow = gap > RENEW_SECONDS
+        # An outage may have prevented the renewals too. If every reading is slow, the leases must still expire.
+        if changed or (is_slow and not self.was_slow):
             renewed = (lease for name, lease in changed.items() if lease is not None and name in self.leases)
             alive = next((lease for lease in renewed if lease.state != "stopping"), None)
-            return LeaseWatch(leases, 0.0, now, alive)
-        return LeaseWatch(leases, self.unchanged_seconds + now - self.read_at, now)
+            return LeaseWatch(leases, 0.0, now, alive, is_slow)
+        return LeaseWatch(leases, self.unchanged_seconds + min(gap, RENEW_SECONDS), now, None, is_slow or self.was_slow)
 
     def verdict(self, broker: str, *, awaits_survivors: bool) -> Literal["free", "wait", "refuse"]:
         """Decide whether a submission that uses `broker` may request the next term."""

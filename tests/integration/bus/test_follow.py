@@ -311,7 +311,7 @@ async def test_follower_continues_when_broker_restarts_empty(broker: Broker) -> 
         await bus.publish("j", numbered(101))
         await until(lambda: len(received) == 12, "the new log")
         assert numbers(received)[10:] == [100, 101]
-        assert [r.seq for r in received] == sorted({r.seq for r in received}), "sequence numbers must never be reused"
+        assert len({(r.event_log, r.seq) for r in received}) == 12
 
 
 async def test_follower_resumes_promptly_after_reconnect(broker: Broker) -> None:

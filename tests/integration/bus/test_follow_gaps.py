@@ -54,9 +54,11 @@ class FakeBroker:
 
     def __init__(self, clustered: bool = False) -> None:
         self.clustered = clustered
+        self.name = "log"
+        self.login = None
         self.stored: list[StoredMessage] = []
         self.first = 1
-        """Sequence number of the first event. After a log is lost, its replacement starts at a higher number."""
+        """Sequence number of the first event."""
         self.subscriptions: list[FakeSubscription] = []
         self.on_lost: list[Callable[[], None]] = []
         self.on_reconnect: list[Callable[[], None]] = []
@@ -68,7 +70,7 @@ class FakeBroker:
         """Starting sequence number of each replay."""
         self.received: list[StoredMessage] = []
 
-    def note(self, seq: int) -> None:
+    def note(self, seq: int, stored_at: float) -> None:
         """Do nothing. The real event log uses this call to detect lost events."""
 
     async def follow(self, *filters: str) -> LogSubscription:
@@ -248,6 +250,7 @@ async def test_restart_during_replay_delivers_each_event_once(fake_broker: FakeB
         fake_broker.store("reknit.j.a", sent=False)
     fake_broker.connect()
     await until(lambda: len(fake_broker.received) > 2, "the replay to start")
+    fake_broker.received.clear()  # A subscriber discards its state.
     follow.restart()
     await until(lambda: len(fake_broker.received) >= 30)
     await until(lambda: follow.readings > 1)

@@ -58,6 +58,20 @@ async def test_broker_rejects_a_compare_and_set_that_expects_the_lost_log(broker
             assert numbers(await stale.backlog()) == [1]
 
 
+async def test_outdated_copy_is_replaced_even_if_it_has_grown(broker: Broker) -> None:
+    async with joined(broker.endpoint) as survivor, joined(broker.endpoint) as other:
+        received: list[Received] = []
+        await other.follow(received.append)
+        await other.publish("j", numbered(0))
+        await until(lambda: received)
+        outdated = other.event_log_id
+        await other.measure()
+        assert other.event_log_id == outdated
+        survivor._event_log.note(1, received[0].stored - 1)  # This client has read another event with that number.
+        await survivor.measure()
+        assert survivor.event_log_id != outdated
+
+
 async def assert_clients_agree(endpoint: Endpoint) -> None:
     for _ in range(5):
         buses = await asyncio.gather(*(Bus.connect(endpoint, source="test", timeout=TIMEOUT) for _ in range(8)))

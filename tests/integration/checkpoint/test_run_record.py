@@ -41,7 +41,7 @@ class Job:
             checkpoint=f"run-{step}", number=0, job="job", run="run", step=step, index=index, chunks=(chunk,)
         )
         if isinstance(directory := self.root / "job" / draft.directory, Path):
-            directory.mkdir(parents=True)
+            directory.mkdir(parents=True, exist_ok=True)
         for stored in draft.files:
             (directory / stored.file).write_bytes(b"")
         commit(self.root, draft, event_log, lambda _file: meanwhile())
@@ -74,6 +74,25 @@ def test_commit_that_is_overtaken_by_a_claim_fails_and_is_ignored(job: Job) -> N
     job.commit(20, "new")
     job.claim(3, "third")
     assert job.steps() == [20, 10]
+    job.commit(30, "third")
+    assert job.steps() == [30, 20, 10]
+
+
+def test_checkpoint_that_is_unreadable_during_a_claim_counts_after_its_repair(job: Job) -> None:
+    job.claim(1, "old")
+    job.commit(10, "old")
+    manifest = list_manifests(job.root, "job")[0].path / "manifest.json"
+    intact = manifest.read_bytes()
+    manifest.write_bytes(b"{")
+    job.claim(2, "new")
+    manifest.write_bytes(intact)
+    assert job.steps() == [10]
+
+
+def test_run_whose_first_claim_never_succeeded_can_continue(job: Job) -> None:
+    job.claim(1, "first", "predecessor")
+    continuation = Continuation(generation_base=1, first_term=2)
+    assert job.records.claim(JobSubmitted(run="run", script="t.py", term=3, continuation=continuation), "third")
 
 
 def test_old_term_neither_commits_nor_completes_nor_returns(job: Job) -> None:

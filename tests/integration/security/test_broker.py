@@ -58,8 +58,8 @@ async def may_publish(connection: Connection, subject: str) -> bool:
 async def test_role_permissions(broker: Broker, keys: Keys, key: str, role: str) -> None:
     async with joined(broker.endpoint), connected(user(broker, keys[key], role)) as client:
         allowed = {kind_of(kind) for kind in KINDS if await may_publish(client, subject_of(JOB, kind))}
-        # With `reknit.State`, rank 0 commits the checkpoints and its agent publishes them.
-        assert allowed & DECISIONS == ({"checkpoint.committed"} if role == "agent" else set())
+        # Workers commit checkpoints. In restart mode, their agent publishes the event.
+        assert allowed & DECISIONS == ({"checkpoint.committed"} if role != "reader" else set())
         assert bool(allowed) == (role != "reader") == await may_publish(client, f"reknit.{JOB}.heartbeat.me")
         for kind in ("job.requested", "job.stop", "job.end", "worker.exited", "node.left"):
             assert (kind in allowed) == (role == "agent"), kind
@@ -200,18 +200,18 @@ async def test_node_and_service_read_same_event_log(broker: Broker, keys: Keys) 
             await client.publish(JOB, numbered(3), expect_last=first)
 
 
-async def test_new_service_advances_sequence_of_lost_event_log(broker: Broker, keys: Keys) -> None:
+async def test_node_finds_the_log_that_a_new_service_has_created(broker: Broker, keys: Keys) -> None:
     async with joined(broker.endpoint):
         pass
     async with joined(user(broker, keys["node"], "agent")) as client:
         lost = asyncio.Event()
-        client.on_loss.append(lost.set)
+        client.on_new_log.append(lost.set)
         before = await client.publish(JOB, numbered(1))
         broker.kill()
         shutil.rmtree(broker.store / "jetstream")
         async with joined(broker.start()):
             await until(lost.is_set)
-            assert await client.publish(JOB, numbered(2)) > before
+            assert await client.publish(JOB, numbered(2)) == before
 
 
 async def test_event_log_survives_enabling_and_disabling_security(keys: Keys, tmp_path: Path) -> None:

@@ -31,6 +31,13 @@ def test_renewed_lease_is_never_free(state: LeaseState, broker: str, awaits_surv
     assert watch.after({}, 100).verdict(broker, awaits_survivors=awaits_survivors) == "free"
 
 
+def test_lease_expires_if_every_reading_is_slow() -> None:
+    watch = LeaseWatch()
+    for second in range(0, 80, 8):
+        watch = watch.after(lease(1), second)
+    assert watch.verdict("ours", awaits_survivors=True) == "free"
+
+
 def test_lease_expires_only_while_the_storage_responds() -> None:
     watch = LeaseWatch()
     for second in (*range(25), *range(1000, 1000 + int(EXPIRY_SECONDS))):

@@ -122,6 +122,6 @@ def test_agent_registers_its_processes_when_a_new_log_continues_its_run(broker: 
         with contextlib.suppress(LogReplaced):
             node.publish(JobStopRequested(reason="this concerns another run"))
         node.submit()
-        assert node.event(AgentJoined, 2).again
-        assert node.event(WorkerStarted, 2) == first
+        assert node.event(AgentJoined).again
+        assert node.event(WorkerStarted) == first
         assert not node.events(AgentLeft)

@@ -16,6 +16,7 @@ MID_COMMIT = "mid-commit"
 
 @dataclasses.dataclass(frozen=True)
 class Checkpoint:
+    name: str
     number: int
     term: int
     run: str
@@ -27,7 +28,9 @@ class Checkpoint:
 class Storage:
     def __init__(self) -> None:
         self.records: dict[int, RunRecord] = {}
-        self.ends: dict[int, int] = {}
+        self.ends: dict[int, frozenset[str]] = {}
+        self.uncommitted: set[str] = set()
+        self._directories = 0
         self.leases: dict[tuple[int, str], terms.Lease] = {}
         self.checkpoints: list[Checkpoint] = []
         self.acknowledged: list[Checkpoint] = []
@@ -37,7 +40,7 @@ class Storage:
         return self.records.get(max(self.records, default=0))
 
     def readable(self) -> list[Checkpoint]:
-        found = [one for one in self.checkpoints if not terms.is_late(one.number, self.ends.get(one.term))]
+        found = [one for one in self.checkpoints if not terms.is_late(one.name, self.ends.get(one.term, ()))]
         return sorted(found, key=lambda one: one.number)
 
     def held_term(self, run: str, event_log: str) -> int | None:
@@ -54,24 +57,27 @@ class Storage:
         if terms.standing(self.latest(), spec, event_log) != "held":
             return False
         for term in sorted(self.records.keys() - self.ends.keys() - {spec.term}):
-            last = max((one.number for one in self.checkpoints if one.term == term), default=0)
+            unfinished = frozenset(self.uncommitted)
             yield
-            self.ends.setdefault(term, last)
+            self.ends.setdefault(term, unfinished)
         return True
 
     def commit(
         self, spec: JobSubmitted, event_log: str, step: int, controller: object
     ) -> Generator[str | None, None, bool]:
+        self._directories += 1
+        name = f"checkpoint-{self._directories}"
+        self.uncommitted.add(name)
         term = self.held_term(spec.run, event_log)
         if term is None:
             return False
         yield MID_COMMIT
         number = max((one.number for one in self.checkpoints), default=0) + 1
         yield MID_COMMIT
-        checkpoint = Checkpoint(number, term, spec.run, spec.first_run or spec.run, step, controller)
+        checkpoint = Checkpoint(name, number, term, spec.run, spec.first_run or spec.run, step, controller)
         self.checkpoints.append(checkpoint)
-        # A checkpoint whose number was chosen before a commit that counts is not the latest one of its term.
-        if number > self.ends.get(term, number):
+        self.uncommitted.remove(name)
+        if term in self.ends:
             self.written_late.append(checkpoint)
         yield MID_COMMIT
         if self.held_term(spec.run, event_log) is None:
