@@ -288,7 +288,12 @@ def test_settle_ignores_invalid_plans():
         assert step_agreement.decide(step_agreement.StepRequests(plan=bad), owners, 8, **args).owners == owners
 
 
-@given(st.integers(-1, 5), st.integers(-1, 5), st.text("xy", max_size=2), st.text("xy", max_size=2))
+SAVE_STATUSES = st.builds(
+    step_agreement.SaveStatus, taken=st.integers(0, 2), saved=st.integers(0, 2), is_due=st.booleans()
+)
+
+
+@given(st.integers(-1, 9), st.integers(-1, 9), SAVE_STATUSES, SAVE_STATUSES)
 def test_merge_is_commutative(l1, l2, c1, c2):
     a = step_agreement.StepRequests(Plan(1, 1, ()), frozenset("p"), c1, l1)
     b = step_agreement.StepRequests(Plan(1, 2, ()), frozenset("q"), c2, l2)
@@ -299,8 +304,8 @@ def test_merge_is_commutative(l1, l2, c1, c2):
 def test_control_messages_round_trip_and_garbage_is_rejected():
     from reknit.runtime.errors import WireError
 
-    w = step_agreement.StepRequests(Plan(1, 1, ranges("a:0-8")), frozenset("ab"), "ck", 7)
-    s = step_agreement.StepDecision(ranges("a:0-8"), frozenset("b"), "ck", 7, False)
+    w = step_agreement.StepRequests(Plan(1, 1, ranges("a:0-8")), frozenset("ab"), step_agreement.SaveStatus(4, 2), 7)
+    s = step_agreement.StepDecision(ranges("a:0-8"), frozenset("b"), checkpoint=True, ledger=7)
     assert step_agreement.decode(step_agreement.encode(w)) == w
     assert step_agreement.decode(step_agreement.encode(s)) == s
     for garbage in (b"", b"\xc1", b"\x93\x01\x02\x03", step_agreement.encode(w)[:-1]):
