@@ -142,3 +142,14 @@ def test_retention_covers_the_resumed_run_even_if_the_state_came_from_memory(tmp
     a = Saver("a", tmp_path, resume=True, resume_run="old")
     a.reach(a.save(20))
     assert [path for path, *_ in find_deletable(list_manifests(tmp_path, JOB), run=RUN, keep=1)] == [earlier]
+
+
+def test_commit_while_a_writer_removes_its_files_is_withdrawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    a, b = Saver("a", tmp_path), Saver("b", tmp_path)
+    is_removed = threading.Event()
+    monkeypatch.setattr(module, "remove_reports", lambda *_: a.reach(a.save(5, "ab")))
+    monkeypatch.setattr(module, "remove_directory", lambda _path: is_removed.set())
+    b.discard(b.reach(b.save(5, "ab")))
+    assert is_removed.wait(TIMEOUT)
+    assert [type(event) for event in a.events] == [CheckpointCommitted]
+    assert not saved_steps(tmp_path)

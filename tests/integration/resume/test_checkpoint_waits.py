@@ -27,6 +27,7 @@ from reknit.worker.state.schedule import OUTAGE_TIMEOUT, STALL_TIMEOUT, Wait
 from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.parts import Part
 from support.checkpoints import JOB, RUN
+from support.ring.rings import wait_until
 from support.timeouts import TIMEOUT
 
 
@@ -103,9 +104,9 @@ def checkpoints(tmp_path: Path, clock: SlowCommits, upload_limit: float) -> Iter
         yield Checkpoints(clock, rank, context)
 
 
-def start(checkpoints: Checkpoints, step: int) -> None:
+def start(checkpoints: Checkpoints, step: int, *, is_result: bool = False) -> None:
     values = {"model": torch.nn.Linear(2, 2)}
-    header = Part(step=step, rank=0, world_size=1, snapshot=(1, step))
+    header = Part(step=step, rank=0, world_size=1, snapshot=(1, step), is_result=is_result)
     contents = PartContents(capture(Items(values), values), b"", header, Group())
     written, _ = contents.write(np.zeros(contents.part.size, np.uint8))
     checkpoints.start([written])
@@ -204,3 +205,18 @@ def test_warning_about_the_grace_period_precedes_the_commit(
         checkpoints.warn_if_slow()
         assert "".join(capfd.readouterr()).count("longer than --grace") == warnings
     checkpoints.cancel()
+
+
+def test_failed_commits_do_not_fill_the_disk(
+    checkpoints: Checkpoints, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError("the disk is full")
+
+    monkeypatch.setattr(committer, "commit", fail)
+    monkeypatch.setattr(committer, "RETRY_PAUSE", TIMEOUT)
+    for step in (1, 2, 3):
+        start(checkpoints, step, is_result=True)
+        assert not checkpoints.finish_result()
+        checkpoints.continue_training()
+    wait_until(lambda: len(list((tmp_path / JOB).glob("step-*"))) == 1, what="the earlier files are removed")

@@ -20,7 +20,7 @@ from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
 from reknit.checkpoint.delete import has_manifest, remove_directory
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import commit_locally, list_checkpoints, mark_uploaded
-from reknit.checkpoint.manifest import MANIFEST, Manifest, chunk_file
+from reknit.checkpoint.manifest import MANIFEST, Manifest, chunk_file, read_manifest
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import metric_of
 from reknit.checkpoint.reports import Report, list_reports, read_report, remove_reports, write_report
@@ -334,6 +334,9 @@ class Committer:
                 remove_reports(path, self.name)
                 for number in pending.assigned_files:
                     (path / chunk_file(number, self.name)).unlink(missing_ok=True)
+                if has_manifest(path):  # The first writer had already read this process's report.
+                    with suppress(CheckpointError):
+                        _withdraw_if_incomplete(path, read_manifest(path))
                 remove_directory(path)
 
     def _path(self, pending: PendingCheckpoint) -> StoragePath:
@@ -375,9 +378,9 @@ class Committer:
 
 
 def _withdraw_if_incomplete(path: StoragePath, manifest: Manifest) -> None:
-    """Undo a commit during which the checkpoint service has removed the files as abandoned.
+    """Undo a commit during which a writer or the checkpoint service has removed files.
 
-    If the service removes files only after this check, it removes the manifest too.
+    A process that removes files only after this check removes the manifest too.
     """
     unlisted = {stored.file for stored in manifest.files}
     with suppress(FileNotFoundError):

@@ -80,6 +80,11 @@ class PendingCheckpoint:
         """Whether this process has nothing more to do for the checkpoint."""
         return self.stage is Stage.ENDED
 
+    @property
+    def has_ended_uncommitted(self) -> bool:
+        """Whether the checkpoint has ended without a commit that this process knows of."""
+        return self.has_ended and not self.is_committed
+
     def is_before(self, stage: Stage) -> bool:
         """Return whether this process has neither reached a stage nor failed."""
         return self.stage < stage and self.error is None

@@ -284,8 +284,9 @@ class Checkpoints:
         self._started_at = time.monotonic()
         self._committer.progress_at = self._started_at
         self._has_stalled = False
-        lacked_reports = previous is not None and previous.lacks_reports and previous.has_ended
-        has_failed, discards_previous = self._group.maximum([pending.error is not None, lacked_reports])
+        # Only rank 0 knows whether a commit has failed. The service would keep the files until another one succeeds.
+        is_abandoned = self._group.rank == 0 and previous is not None and previous.has_ended_uncommitted
+        has_failed, discards_previous = self._group.maximum([pending.error is not None, is_abandoned])
         if previous is not None and discards_previous:
             self._committer.discard(previous)
         if not has_failed:
