@@ -15,6 +15,7 @@ SAMPLES = GLOBAL_BATCH * STEPS_PER_EPOCH
 EPOCHS = 1_000_000
 """More epochs than any run reaches. The file `LENGTH_FILE` ends the run."""
 SEED = 3
+CHECKPOINT_INTERVAL = 25  # In steps.
 
 RECORDS_FILE = "records.jsonl"
 LENGTH_FILE = "length"

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from soak_model import build, digest
-from soak_records import EPOCHS, GLOBAL_BATCH, NODES, SEED, SLOTS, Recorder
+from soak_records import CHECKPOINT_INTERVAL, EPOCHS, GLOBAL_BATCH, NODES, SEED, SLOTS, Recorder
 from torch.nn import functional
 
 import reknit
@@ -21,6 +21,8 @@ def main(directory: Path, pace: float) -> None:
         for step in ring.steps(data, micro_batch=GLOBAL_BATCH // SLOTS, slots=SLOTS, epochs=EPOCHS, seed=SEED):
             if recorder.is_finished(step.index):  # This worker has restored the final state.
                 break
+            if step.index > 0 and step.index % CHECKPOINT_INTERVAL == 0:
+                recorder.snapshot()  # No event announces the start of a checkpoint.
             for inputs, targets, indices in step:
                 recorder.samples(step.index, indices.tolist())
                 time.sleep(pace * NODES / SLOTS)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal
 
 import psutil
-from workloads.soak_records import NODE_VARIABLE, NODES
+from workloads.soak_records import CHECKPOINT_INTERVAL, NODE_VARIABLE, NODES
 
 from harness.hosts import Host, Hosts
 from harness.job import NAME, SCRIPTS
@@ -32,7 +32,7 @@ _RUN_FLAGS = (
     f"--job={NAME}",
     "--run-id=soak",  # A replacement that arrives after the end of the run must not start a new run.
     f"--checkpoint-dir={object_store.URL}",
-    "--checkpoint-every-steps=25",
+    f"--checkpoint-every-steps={CHECKPOINT_INTERVAL}",
     "--reduction=servers",
     "--max-restarts=1000000",
     "--stuck-after=30",

@@ -16,7 +16,7 @@ class Records:
         digests: The distinct digests of the weights after each step.
         batches: The distinct micro-batches of each step, as tuples of dataset indices.
         steps: The highest number of steps that any worker has completed.
-        snapshots: The number of snapshots that ranks have started, in restart mode.
+        snapshots: The number of snapshots that workers have started. In ring mode, only checkpoints count.
         computed_at: The time at which each node last started a micro-batch.
         pids: The worker processes of each node.
     """

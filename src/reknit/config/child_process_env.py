@@ -71,7 +71,6 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     unresponsive_timeout: float = 60.0  # Restart mode: seconds for which a rank or node may be unresponsive.
     health_port: int = 0  # Port of the agent's health check endpoint. 0 disables it.
     checkpoint_dir: str = ""
-    # The checkpoint intervals. Workers in ring mode apply them only while the broker is unreachable.
     checkpoint_every_steps: int = 0
     checkpoint_every_seconds: float = 0.0
     keep_best: str = ""  # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.
