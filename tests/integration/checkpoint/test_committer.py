@@ -153,3 +153,20 @@ def test_commit_while_a_writer_removes_its_files_is_withdrawn(tmp_path: Path, mo
     assert is_removed.wait(TIMEOUT)
     assert [type(event) for event in a.events] == [CheckpointCommitted]
     assert not saved_steps(tmp_path)
+
+
+def test_final_wait_counts_progress_on_the_previous_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_PROGRESS_INTERVAL", 0.0)
+    fast = Saver("b", tmp_path)
+    previous = fast.reach(fast.save(5, "ab"))
+    final = fast.save(6, "ab", is_final=True, awaits_commit=True)
+
+    def observations() -> int:
+        return sum(previous.directory in operation for operation in tuple(final.operations))
+
+    try:
+        wait_until(lambda: observations() == 1, what="the previous checkpoint is listed")
+        Saver("a", tmp_path).save(5, "ab")
+        wait_until(lambda: observations() > 1, what="the files of the slow writer count as progress")
+    finally:
+        fast.cancel(final)

@@ -6,6 +6,7 @@ needs neither the broker nor a collective. See docs/design/checkpoints.md.
 
 from __future__ import annotations
 
+import collections
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -97,6 +98,8 @@ class Committer:
         self._announce = announce
         self._event_log = event_log
         self._changed = threading.Condition()
+        # A slower writer may still be working on the previous checkpoint when this one waits for the final one.
+        self._recent_paths: collections.deque[StoragePath] = collections.deque(maxlen=2)
 
     def start(self, pending: PendingCheckpoint) -> None:
         """Start to save a checkpoint in the background."""
@@ -104,6 +107,7 @@ class Committer:
         with self._changed:
             earlier = self.unfinished
             self.unfinished = (*earlier, pending)
+            self._recent_paths.append(self._path(pending))
         in_background(lambda: self._run(pending, earlier))
 
     def mark_verified(self, pending: PendingCheckpoint) -> None:
@@ -260,12 +264,16 @@ class Committer:
             if is_last_attempt:
                 return False
             if pending.is_final and time.monotonic() - listed_at >= _PROGRESS_INTERVAL:
-                with suppress(FileNotFoundError):
-                    count = sum(not file.name.startswith(".") for file in self._path(pending).iterdir())
-                    self._record_progress(pending, f"found {count} files")
+                self._observe_other_writers(pending)
                 listed_at = time.monotonic()
             self._wait(pending, lambda: not pending.expects_reports, interval)
             interval = min(_POLL_BACKOFF * interval, _MAX_POLL_INTERVAL)
+
+    def _observe_other_writers(self, pending: PendingCheckpoint) -> None:
+        for path in tuple(self._recent_paths):
+            with suppress(OSError):
+                count = sum(not file.name.startswith(".") for file in path.iterdir())
+                self._record_progress(pending, f"found {count} files in {path.name}")
 
     def _read_reports(self, pending: PendingCheckpoint, path: StoragePath) -> list[Report]:
         reports = {}
