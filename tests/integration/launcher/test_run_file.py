@@ -30,7 +30,9 @@ def test_launcher_only_warns_when_run_file_cannot_be_written(
     order = build_launch_spec(settings, flags, script, directory, secret="", key=None, meeting=None)
     screen = Screen()
     try:
-        Launch(order, directory, ControlPlaneLocation(), screen)._record_processes()
+        launch = Launch(order, directory, ControlPlaneLocation(), screen)
+        launch._submitted = True
+        launch._record_processes()
         state_files.writer.flush()
     finally:
         screen.close()
