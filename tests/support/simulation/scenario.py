@@ -153,7 +153,7 @@ def draw(seed: int, *, nodes: int = 50, long: bool = False) -> Scenario:
         faults.append(Fault(0.0, "starve", (starved,), round(last, 2)))
     if any(fault.kind == "crash" for fault in faults) and rng.random() < 0.5:
         faults.append(Fault(round(last + 2.0, 2), "boot"))
-    return Scenario(nodes, hubs, "train", storm, tuple(sorted(faults, key=lambda fault: fault.at)))
+    return Scenario(nodes, hubs, storm, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
 Drawer = Callable[[random.Random, float], Fault]

@@ -74,7 +74,7 @@ def test_replacement_does_not_inherit_main_process_role(rings: Rings) -> None:
     survivor.protocol.membership.bypassed = ("a",)
     for driver in (replacement, survivor):
         listener = JobEventListener(driver, SimpleNamespace(on_world=lambda *_: None), None, None)
-        listener.on_event(SimpleNamespace(event=rings.latest, trace=""))
+        listener.on_event(SimpleNamespace(event=rings.latest, trace="", event_log="log"))
         assert listener.members == ("b", "c", "d")
 
 

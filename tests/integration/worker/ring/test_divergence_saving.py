@@ -201,7 +201,7 @@ def test_final_checkpoint_is_given_up_on_a_node_with_its_own_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(final_checkpoint, "STALL_TIMEOUT", 0.0)
-    harness = Harness(tmp_path, worker="v", max_nodes=2)
+    harness = Harness(tmp_path, worker="v", max_nodes=2, term=1)
     harness.use_small_chunks()
     assert harness.saving.save_final(LAST) is None
     assert harness.failed()[0].unshared

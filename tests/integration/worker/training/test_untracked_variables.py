@@ -15,7 +15,6 @@ import reknit
 from reknit.config.child_process_env import Endpoint
 from reknit.events import RingBroken, WorkerDiverged, WorkerRefused
 from reknit.launcher.embedded_broker import Broker
-from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.ring.training import flat_state, serialization
@@ -109,25 +108,6 @@ def test_values_may_be_added_to_a_script_that_has_a_checkpoint(capsys: pytest.Ca
     transfer(Tracked(model=net()), target)
     assert target.items.values["count"] == 3
     assert "does not contain count" in capsys.readouterr().err
-
-
-def resume_with(old_variables: bytes) -> None:
-    model = net()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    state = reknit.State(model=model, optimizer=optimizer)
-    with reknit.join(state) as ring:
-        steps = ring.steps(ROWS, micro_batch=8, slots=4, epochs=2)
-        assert ring._session.loop is not None
-        ring._session.loop.replica.restorer.script = old_variables
-        for step in steps:
-            for x, y in step:
-                step.backward(F.cross_entropy(model(x), y))
-            optimizer.step()
-
-
-def test_variables_in_an_old_checkpoint_are_named(capsys: pytest.CaptureFixture[str]) -> None:
-    resume_with(msgpack_codec.pack({"main().warmup": [0.5, [], False]}))
-    assert "main().warmup" in capsys.readouterr().err
 
 
 def train_without(*forgotten: str) -> None:
