@@ -31,7 +31,7 @@ LAST = Committed(9, 1, OWNERS, StepDecision(owners=()), 77, 0)
 class Harness:
     """A model, its optimizer after one step, and a checkpointer for both."""
 
-    def __init__(self, directory: Path, *, verify: bool = True, worker: str = "w", max_nodes: int = 1) -> None:
+    def __init__(self, directory: Path, *, verify: bool = True, worker: str = "w", term: int | None = None) -> None:
         torch.manual_seed(0)
         self.model = torch.nn.Sequential(torch.nn.Linear(5, 7), torch.nn.BatchNorm1d(7))
         self.optimizer = torch.optim.AdamW(self.model.parameters())
@@ -51,7 +51,7 @@ class Harness:
             total=10,
             checkpoint_dir=str(directory),
             keep_best="min:loss",
-            max_nodes=max_nodes,
+            term=term,
         )
         driver.protocol.membership.enter_ring(world(1, *map(member, "wvs")))
         self.saving = Checkpointer(
@@ -201,7 +201,7 @@ def test_final_checkpoint_is_given_up_on_a_node_with_its_own_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(final_checkpoint, "STALL_TIMEOUT", 0.0)
-    harness = Harness(tmp_path, worker="v", max_nodes=2, term=1)
+    harness = Harness(tmp_path, worker="v", term=1)
     harness.use_small_chunks()
     assert harness.saving.save_final(LAST) is None
     assert harness.failed()[0].unshared
