@@ -166,7 +166,7 @@ def test_replacement_joins_the_run_of_the_survivor(
         job.signal("survivor", signal.SIGCONT)
 
     nodes = replacement, survivor
-    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job", 120)
+    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job")
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
     assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
     steps = job.steps()
@@ -258,7 +258,7 @@ def test_resubmission_waits_for_an_old_node_that_is_still_terminating(
     job.signal("old", signal.SIGCONT)  # The old node now finds the new broker.
     nodes.append(job.start(1, "new1", extra=flags))
 
-    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job", 120)
+    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job")
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in (*nodes, old))
     assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
     assert job.steps().count(0) == 2
