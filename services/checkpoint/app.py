@@ -25,7 +25,7 @@ def main() -> None:
     """Run the service until SIGTERM."""
     service = Service(
         name=NAME,
-        about="deletes old checkpoints and the files of interrupted saves",
+        about="tracks checkpoint requests, and deletes old checkpoints and the files of interrupted saves",
         initial=CheckpointState,
         decide=decide,
         act=act,

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Collection, Iterable
 
 from reknit.checkpoint.commit import make_durable
 from reknit.checkpoint.delete import delete, has_manifest, remove_directory, remove_leftover_files
 from reknit.checkpoint.lineage import ancestry
-from reknit.checkpoint.manifest import MANIFEST, PIN, list_manifests, parse_directory, run_of
+from reknit.checkpoint.manifest import MANIFEST, PIN, list_manifests, parse_directory, run_of, run_of_saver_claim
 from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.reports import remove_reports
 from reknit.checkpoint.run_record import RunRecords
@@ -38,21 +39,25 @@ def clean_up_checkpoints(
         Fenced: If the run does not hold the latest term.
     """
     try:
-        directories = {parsed: path for path in (root / job).iterdir() if (parsed := parse_directory(path.name))}
+        entries = list((root / job).iterdir())
     except FileNotFoundError:
         return {}
+    directories = {parsed: path for path in entries if (parsed := parse_directory(path.name))}
     listed = list_manifests(root, job)
     # A term that begins after this check inherits everything in the listing, including the checkpoints that are kept.
-    RunRecords(root, job).held_term(run, event_log)
+    records = RunRecords(root, job)
+    term = records.held_term(run, event_log)
     committed = {parsed[1] for item in listed if (parsed := parse_directory(item.path.name))}
     # This is empty until the run has a checkpoint, because the nodes of a resumed run may still be saving until then.
-    resumed_runs = ancestry((item.manifest for item in listed if item.manifest is not None), run) - {run}
+    ended_runs = ancestry((item.manifest for item in listed if item.manifest is not None), run) - {run}
+    ended_runs |= _fenced_runs(records, term) - {run}
+    _remove_saver_claims(entries, ended_runs)
     for (step, checkpoint), path in directories.items():
         if checkpoint in committed or has_manifest(path):
             committed.add(checkpoint)
             continue
         owner = run_of(checkpoint)
-        is_abandoned = catalog.is_abandoned(checkpoint, step) if owner == run else owner in resumed_runs
+        is_abandoned = catalog.is_abandoned(checkpoint, step) if owner == run else owner in ended_runs
         if is_abandoned:
             _remove_uncommitted(path)
     deleted = {checkpoint: "its files are missing" for checkpoint in catalog.kept if checkpoint not in committed}
@@ -71,6 +76,17 @@ def clean_up_checkpoints(
         if checkpoint in catalog.kept:
             remove_reports(path)
     return deleted
+
+
+def _fenced_runs(records: RunRecords, term: int | None) -> set[str]:
+    """Return the runs that can no longer commit. Their files may be the reason why the disk is full."""
+    return set() if term is None else records.runs_before(term)
+
+
+def _remove_saver_claims(entries: Iterable[StoragePath], runs: Collection[str]) -> None:
+    for path in entries:
+        if run_of_saver_claim(path.name) in runs:
+            path.unlink(missing_ok=True)
 
 
 def _remove_uncommitted(path: StoragePath) -> None:

@@ -1,13 +1,22 @@
-"""Decides when the checkpoint service cleans up a job's checkpoints. Its state is derived from the event log."""
+"""Decides when the checkpoint service cleans up or repeats a request. Its state is derived from the event log."""
 
 from __future__ import annotations
 
 import dataclasses
 
-from reknit.checkpoint.manifest import generation_of, is_final_checkpoint, run_of
-from reknit.events import CheckpointCommitted, CheckpointDeleted, CheckpointFailed, JobFinished, JobSubmitted
+from reknit.checkpoint.manifest import generation_of, is_final_checkpoint, is_saver_checkpoint, run_of
+from reknit.events import (
+    CheckpointCommitted,
+    CheckpointDeleted,
+    CheckpointFailed,
+    CheckpointRequested,
+    CheckpointRestored,
+    JobFinished,
+    JobSubmitted,
+    MilestoneReached,
+)
 from reknit.run import lifecycle
-from reknit.service_runner.reducer_types import Decision, ReducerInput
+from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -22,12 +31,16 @@ class Catalog:
         """Return whether a checkpoint of this run that has no manifest is no longer needed."""
         if self.committed is not None and checkpoint == self.committed.checkpoint:
             return False  # Its manifest may not be visible on this machine yet.
+        is_from_saver = is_saver_checkpoint(checkpoint)
+        if is_from_saver and self.failed is not None and checkpoint == self.failed.checkpoint:
+            return True  # The saver has exited, and its next attempt has another ID.
         generation = generation_of(checkpoint)
         if self.failed is not None and generation < generation_of(self.failed.checkpoint):
             return True  # The files of lost writers may be the reason why the disk is full.
         if self.committed is None or generation > generation_of(self.committed.checkpoint):
             return False
-        if is_final_checkpoint(self.committed.checkpoint):
+        is_repeated = is_from_saver and is_saver_checkpoint(self.committed.checkpoint)
+        if is_repeated or is_final_checkpoint(self.committed.checkpoint):
             return step <= self.committed.step
         return step < self.committed.step
 
@@ -41,6 +54,8 @@ class CheckpointState:
     over: bool = False  # Whether that run has finished.
     catalog: Catalog = Catalog()
     needs_cleanup: bool = True
+    request: CheckpointRequested | None = None  # The latest request, until a commit fulfills it.
+    repetition: Publication | None = None  # That request for restarted workers, until it is published.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,13 +70,36 @@ class Cleanup:
 
 
 def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointState]:
-    """Update a job's state, and request a cleanup after the replay of the event log and after each checkpoint."""
+    """Update a job's state, repeat a lost request, and clean up after the replay and after each checkpoint."""
     state = _apply(state, input_.event)
     spec = state.spec
-    if not input_.live or not state.needs_cleanup or spec is None or not spec.checkpoint_dir:
+    if spec is None or not spec.checkpoint_dir:
+        return Decision(state)
+    state = _track_request(state, spec.run, input_)
+    if not input_.live:
         return Decision(state)
     cleanup = Cleanup(spec.checkpoint_dir, spec.run, spec.checkpoint_keep, spec.keep_best, state.catalog)
-    return Decision(dataclasses.replace(state, needs_cleanup=False), do=(cleanup,))
+    return Decision(
+        dataclasses.replace(state, needs_cleanup=False, repetition=None),
+        out=() if state.repetition is None or state.over else (state.repetition,),
+        do=(cleanup,) if state.needs_cleanup else (),
+    )
+
+
+def _track_request(state: CheckpointState, run: str, input_: ReducerInput) -> CheckpointState:
+    """Keep a request until it is fulfilled, because workers forget it when they restart."""
+    event = input_.event
+    if isinstance(event, CheckpointRequested):
+        return dataclasses.replace(state, request=event, repetition=None)
+    if (request := state.request) is None:
+        return state
+    match event:
+        case CheckpointCommitted() if run_of(event.checkpoint) == run and event.step >= request.at_step:
+            return dataclasses.replace(state, request=None, repetition=None)
+        case CheckpointRestored() | MilestoneReached(milestone="restore") if event.run == run:
+            repeated = CheckpointRequested(at_step=max(request.at_step, event.step + 1), reason=request.reason)
+            return dataclasses.replace(state, repetition=Publication(repeated, id=f"request/{run}/{input_.seq}"))
+    return state
 
 
 def _apply(state: CheckpointState, event: object) -> CheckpointState:

@@ -39,4 +39,4 @@ def _save(request: SaveRequest, agent: socket.socket) -> None:
     else:
         from reknit.worker.ring.training.saver import save  # noqa: PLC0415
 
-        save(request)
+        save(request, lambda event: agent_channel.send(agent, agent_channel.CheckpointEnded(event)))

@@ -48,6 +48,7 @@ def worker_spec(
         trace=trace,
         asked_at=time.time_ns(),
         memory=memory,
+        local_workers=max(1, agent_context.nproc),
     )
     return WorkerSpec(
         action.worker,

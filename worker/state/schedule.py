@@ -19,8 +19,8 @@ _COORDINATION_SECONDS = 1.0  # Bounds the time until the ranks notice a request 
 _MAX_COORDINATION_INTERVAL = 200
 STALL_TIMEOUT = 5.0
 """Seconds for which training waits for storage that completes no file."""
-OUTAGE_TIMEOUT = 120.0
-"""Seconds for which ranks that cannot continue without a checkpoint wait for storage that makes no progress."""
+OUTAGE_TIMEOUT = 300.0
+"""Seconds for which workers that cannot continue without a checkpoint wait for storage that makes no progress."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -197,6 +197,22 @@ def is_final_checkpoint(checkpoint: str) -> bool:
     return "end" in checkpoint.rpartition("-")[2]
 
 
+def is_saver_checkpoint(checkpoint: str) -> bool:
+    """Return whether a checkpoint ID identifies one attempt of a saver."""
+    return re.fullmatch(r"g\d+n\d+s\d+", checkpoint.rpartition("-")[2]) is not None
+
+
+def saver_claim_name(run: str, snapshot_generation: int, generation: int) -> str:
+    """Return the name of the file with which the savers of a ring elect their writer."""
+    return f".saving-{run}-g{snapshot_generation}-g{generation}"
+
+
+def run_of_saver_claim(name: str) -> str | None:
+    """Extract the run ID from a result of `saver_claim_name`, or return None for any other file name."""
+    match = re.fullmatch(r"\.saving-(.+)-g\d+-g\d+", name)
+    return match[1] if match else None
+
+
 def generation_of(checkpoint: str) -> int:
     """Extract the generation from a checkpoint ID. An ID without one precedes all generations."""
     match = re.match(r"g(\d+)n", checkpoint.rpartition("-")[2])

@@ -63,6 +63,15 @@ class RunRecords:
         """Return the record of the latest term."""
         return _read(self._path(self.latest_term()))
 
+    def runs_before(self, term: int) -> set[str]:
+        """Return the runs that have held an earlier term, as far as their records are readable."""
+        runs = set()
+        for earlier in self._claimed_terms():
+            with contextlib.suppress(CheckpointError):
+                if earlier < term and (record := _read(self._path(earlier))) is not None:
+                    runs.add(record.run)
+        return runs
+
     def mark(self, run: str) -> None:
         """Record, before a run is requested, that its term refers to this directory."""
         _overwrite(self._directory / "marks" / run, b"")

@@ -172,6 +172,7 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
     trace: str = ""  # The `traceparent` of the trace that records this worker's startup.
     asked_at: int = 0  # Unix time in nanoseconds at which the agent requested this process.
     memory: tuple[str, ...] = ()  # The files in which the agent holds snapshots of the state.
+    local_workers: int = 1  # The number of workers that this node was started with. Other nodes may differ.
 
     @property
     def alone(self) -> bool:

@@ -12,10 +12,12 @@ import pytest
 from reknit.checkpoint.manifest import list_manifests
 from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.restore import read_checkpoint
+from reknit.checkpoint.run_record import RunRecords
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.runtime.atomic_file import DurableFile
 from reknit.worker.state.checkpoints import committer as module
 from reknit.worker.state.checkpoints.pending import Stage
+from reknit.worker.state.checkpoints.writer import Uploads
 from support.checkpoints import JOB, RUN, Saver, save, snapshot
 from support.ring.rings import wait_until
 from support.timeouts import TIMEOUT
@@ -170,3 +172,61 @@ def test_final_wait_counts_progress_on_the_previous_checkpoint(tmp_path: Path, m
         wait_until(lambda: observations() > 1, what="the files of the slow writer count as progress")
     finally:
         fast.cancel(final)
+
+
+@pytest.mark.usefixtures("unblock")
+def test_blocked_write_fails_only_while_the_storage_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_BLOCKED_TIMEOUT", 0.01)
+    a = Saver("a", tmp_path)
+    probes = []
+    with monkeypatch.context() as outage:
+        outage.setattr(a.writer, "can_write_chunk", lambda: probes.append(None))
+        blocked = a.save(1)
+        queued = a.save(2)
+        wait_until(lambda: len(probes) > 2, what="several probes have failed")
+        assert not a.events
+    assert a.reach(queued).is_committed
+    assert "unresponsive" in blocked.error
+
+
+def test_blocked_commit_does_not_delay_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_BLOCKED_TIMEOUT", 0.01)
+    a = Saver("a", tmp_path)
+    is_blocked = threading.Event()
+    is_released = threading.Event()
+
+    def block(*_: object) -> None:
+        is_blocked.set()
+        is_released.wait(TIMEOUT)
+
+    monkeypatch.setattr(a.writer, "can_write_chunk", is_blocked.is_set)
+    with monkeypatch.context() as fault:
+        fault.setattr("reknit.checkpoint.commit.write_manifest", block)
+        assert "unresponsive" in a.reach(a.save(1)).error
+    assert a.reach(a.save(2)).is_committed
+    is_released.set()
+
+
+def test_superseded_final_checkpoint_reports_the_cause(tmp_path: Path) -> None:
+    a = Saver("a", tmp_path)
+    a.reach(a.save(40))
+    assert "step 40 is already saved" in a.reach(a.save(20, is_final=True)).error
+
+
+@pytest.mark.usefixtures("unblock")
+def test_slow_upload_gets_more_time_than_a_failing_one(tmp_path: Path) -> None:
+    a = Saver("a", tmp_path)
+    assert a.upload_allowance() == 0
+    a.writer.uploads = Uploads("s3://bucket", JOB)
+    pending = a.save(1, is_final=True)
+    assert a.upload_allowance() > 3000
+    a.record_error(pending, "access denied")
+    assert a.upload_allowance() == 0
+    a.cancel(pending)
+
+
+def test_directory_is_unshared_only_without_the_mark(tmp_path: Path) -> None:
+    a = Saver("a", tmp_path, term=1)
+    assert a.check_unshared().result()
+    RunRecords(tmp_path, JOB).mark(RUN)
+    assert not a.check_unshared().result()

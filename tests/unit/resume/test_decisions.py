@@ -109,7 +109,7 @@ def test_checkpoint_by_steps_is_postponed_while_storage_is_busy() -> None:
         (900, 1, False, {Wait.UNTIL_STALLED, Wait.THROUGH_OUTAGE}),
         (60, 60, False, {Wait.THROUGH_OUTAGE}),
         (0, 0, True, {Wait.THROUGH_OUTAGE}),
-        (121, 121, False, set()),
+        (301, 301, False, set()),
     ],
 )
 def test_wait_for_storage_depends_on_its_progress(age: float, idle: float, has_stalled: bool, expected: set) -> None:

@@ -40,7 +40,7 @@ def host_copies(context: WorkerContext) -> int:
     if context.snapshot_memory:
         return COPIES
     # The default budget is most of the free memory, from which each worker takes a copy to join or to serve a join.
-    return COPIES + context.nproc_per_node
+    return COPIES + context.local_workers
 
 
 class BackgroundSnapshots:

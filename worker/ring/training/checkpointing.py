@@ -113,7 +113,7 @@ class Checkpointer:
             context,
             announce=self._announce,
             event_log=event_log,
-            local_writers=max(1, context.nproc_per_node),
+            local_writers=context.local_workers,
         )
         self._final = FinalCheckpoint(driver, self._committer)
         self._warm = False

@@ -10,10 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 
-from reknit.checkpoint.deadline import in_background
 from reknit.checkpoint.manifest import final_checkpoint_id, run_of
-from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.run_record import RunRecords
 from reknit.events import (
     AgentLeft,
     CheckpointCommitted,
@@ -44,7 +41,7 @@ class FinalCheckpoint:
         self._committer = committer
         self._lost: set[tuple[str, int]] = set()  # The incarnations that have ended since the last step.
         self._previous_seconds: float | None = None  # The duration of the latest checkpoint.
-        self._sees_mark: Future[bool] | None = None
+        self._unshared_check: Future[bool] | None = None
         self._is_unshared = False
 
     def on_event(self, event: Event) -> None:
@@ -79,7 +76,7 @@ class FinalCheckpoint:
                     return pending.error or f"timed out waiting for {self._driver.context.checkpoint_dir}"
                 writers = self._writers(last)[:chunks]
                 if writers == pending.writers and has_ended:
-                    return pending.error or "a later generation has replaced this state"
+                    return pending.error or "it was not committed"
                 if has_ended:
                     pending = self._start(last, writers, copy_share)
                 elif writers != pending.writers:
@@ -140,10 +137,9 @@ class FinalCheckpoint:
         is_stalled = time.monotonic() - self._committer.progress_at >= STALL_TIMEOUT
         if self._driver.state.saved_step or not (waits_for_peers and is_stalled):
             return
-        if self._sees_mark is None:
-            records = RunRecords(storage_path(context.checkpoint_dir), context.job)
-            self._sees_mark = in_background(lambda: context.term is None or records.is_marked(context.run))
-        if self._sees_mark.done() and self._sees_mark.exception() is None and not self._sees_mark.result():
+        if self._unshared_check is None:
+            self._unshared_check = self._committer.check_unshared()
+        if self._unshared_check.done() and self._unshared_check.result():
             self._is_unshared = True
             reason = (
                 f"the nodes do not share {context.checkpoint_dir}; all nodes must see the same checkpoint directory"

@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import secrets
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.manifest import Manifest, checkpoint_id, file_numbers, list_manifests
+from reknit.checkpoint.manifest import Manifest, checkpoint_id, file_numbers, list_manifests, saver_claim_name
 from reknit.checkpoint.object_store import ObjectPath, storage_path
 from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import chunk_count
+from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.runtime.errors import CheckpointError
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.runtime.event_sink import EventSink
@@ -30,9 +32,10 @@ from .checkpointing import verified_steps
 from .flat_state import weights_are_finite
 
 _CLAIM_POLL_INTERVAL = 0.5
+_Announce = Callable[[CheckpointCommitted | CheckpointFailed], None]
 
 
-def save(request: RingSave) -> None:
+def save(request: RingSave, announce: _Announce) -> None:
     """Save the latest snapshot, or wait while another node saves its own. The agent limits the duration."""
     context = request.context
     pair = FilePair(request.memory)
@@ -41,13 +44,13 @@ def save(request: RingSave) -> None:
     root = storage_path(context.checkpoint_dir)
     # Every node has the whole state, and the broker may be unavailable, so the storage elects the writer. The name
     # ensures that neither a lost node nor one with an outdated snapshot blocks the other savers.
-    claim = root / context.job / f".saving-{context.run}-g{snapshots[0].generation}-g{request.generation}"
+    claim = root / context.job / saver_claim_name(context.run, snapshots[0].generation, request.generation)
     if not _create(claim, context.node) and not _is_own(claim, context.node):
         while claim.exists():  # A scheduler may kill all nodes as soon as one of them exits.
             time.sleep(_CLAIM_POLL_INTERVAL)
         return
     try:
-        _save_if_newer(request, root, pair)
+        _save_if_newer(request, root, pair, announce)
     finally:
         claim.unlink(missing_ok=True)
 
@@ -92,7 +95,7 @@ def _read_first_intact(pair: FilePair, snapshots: list[Part]) -> tuple[Snapshot,
     raise CheckpointError("all snapshots are damaged")
 
 
-def _save_if_newer(request: RingSave, root: StoragePath, pair: FilePair) -> None:
+def _save_if_newer(request: RingSave, root: StoragePath, pair: FilePair, announce: _Announce) -> None:
     context = request.context
     listed = list_manifests(root, context.job)
     latest = next((item.manifest for item in candidates(listed, run=context.run)), None)
@@ -101,7 +104,7 @@ def _save_if_newer(request: RingSave, root: StoragePath, pair: FilePair) -> None
     snapshot, records = _read_first_intact(pair, snapshots)
     ledger = LedgerQueue(context.run, request.terms.slots, EventSink())
     ledger.merge(records)
-    committer = Committer(context.node, context, announce=lambda _event: None, event_log=lambda: request.event_log)
+    committer = Committer(context.node, context, announce=announce, event_log=lambda: request.event_log)
     files = file_numbers(chunk_count(snapshot.layout.total, committer.writer.chunk_bytes))
     pending = PendingCheckpoint(
         checkpoint=checkpoint_id(context.run, snapshot.generation, snapshot.step, saver=secrets.randbits(20)),

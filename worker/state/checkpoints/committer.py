@@ -10,6 +10,7 @@ import collections
 import threading
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -21,10 +22,11 @@ from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
 from reknit.checkpoint.delete import has_manifest, remove_directory
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import commit_locally, list_checkpoints, mark_uploaded
-from reknit.checkpoint.manifest import MANIFEST, Manifest, chunk_file, read_manifest
+from reknit.checkpoint.manifest import MANIFEST, Manifest, chunk_file, is_saver_checkpoint, read_manifest
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import metric_of
 from reknit.checkpoint.reports import Report, list_reports, read_report, remove_reports, write_report
+from reknit.checkpoint.run_record import RunRecords
 from reknit.checkpoint.storage import StoragePath, exists
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
@@ -39,7 +41,9 @@ from .writer import CHUNK_BYTES, MAX_THREADS, Writer, map_concurrently
 _MIN_POLL_INTERVAL = 0.01
 _MAX_POLL_INTERVAL = 1.0
 _POLL_BACKOFF = 1.3
-_PROGRESS_INTERVAL = schedule.OUTAGE_TIMEOUT / 4  # Seconds between two listings of the other writers' files.
+_BLOCKED_TIMEOUT = 60.0  # Seconds that an operation gets both before and after a probe of the storage.
+_UPLOAD_TIMEOUT = 3600.0  # An upload shows no progress until it is complete, and all writers may share one link.
+_PROGRESS_INTERVAL = 30.0  # Seconds between two listings of the other writers' files.
 _REPORT_READERS = 16  # Hundreds of consecutive requests to an object store would take many seconds.
 _log = log.get("checkpoint")
 
@@ -65,7 +69,6 @@ class Committer:
         parent: The latest checkpoint that this process has committed or restored.
         resumed_from: The ID of the checkpoint that another process has restored for this run.
         progress_at: When the storage last completed an operation.
-        upload_pause: The seconds between two uploads, which do not count toward an outage.
     """
 
     def __init__(
@@ -84,7 +87,7 @@ class Committer:
         self.parent: Manifest | None = None
         self.resumed_from: str | None = None
         self.progress_at = time.monotonic()
-        self.upload_pause = CHUNK_BYTES / upload_limit if upload_limit else 0.0
+        self._upload_pause = CHUNK_BYTES / upload_limit if upload_limit else 0.0
         self.writer = Writer(
             name,
             job=context.job,
@@ -98,6 +101,7 @@ class Committer:
         self._announce = announce
         self._event_log = event_log
         self._changed = threading.Condition()
+        self._was_blocked = False  # Whether a blocked operation has failed a checkpoint since the latest success.
         # A slower writer may still be working on the previous checkpoint when this one waits for the final one.
         self._recent_paths: collections.deque[StoragePath] = collections.deque(maxlen=2)
 
@@ -109,6 +113,9 @@ class Committer:
             self.unfinished = (*earlier, pending)
             self._recent_paths.append(self._path(pending))
         in_background(lambda: self._run(pending, earlier))
+        # The client of an object store has its own timeouts, and no checkpoint waits for that of a saver.
+        if self.writer.uploads is None and not is_saver_checkpoint(pending.checkpoint):
+            in_background(lambda: self._fail_if_blocked(pending))
 
     def mark_verified(self, pending: PendingCheckpoint) -> None:
         """Allow this process to report its files, because its snapshot is known to be valid."""
@@ -156,31 +163,81 @@ class Committer:
         if pending.has_ended:
             in_background(lambda: self._remove_own_files(pending))
 
+    def check_unshared(self) -> Future[bool]:
+        """Start to check whether this node has a checkpoint directory of its own, as its launcher has then warned."""
+        context = self._context
+        records = RunRecords(self._root, context.job)
+
+        def lacks_mark() -> bool:
+            try:
+                return context.term is not None and not records.is_marked(context.run)
+            except (OSError, ReknitError):
+                return False
+
+        return in_background(lacks_mark)
+
+    def upload_allowance(self) -> float:
+        """Return the seconds without progress that slow or throttled uploads explain, and that are thus no outage."""
+        has_failed = any(pending.error is not None for pending in self.unfinished)
+        if self.writer.uploads is None or has_failed:
+            return self._upload_pause
+        return self._upload_pause + _UPLOAD_TIMEOUT - schedule.OUTAGE_TIMEOUT
+
     def seconds_until_outage(self) -> float:
         """Return for how much longer a process that needs a checkpoint waits if the storage makes no progress."""
-        return self.progress_at + self.upload_pause + schedule.OUTAGE_TIMEOUT - time.monotonic()
+        return self.progress_at + self.upload_allowance() + schedule.OUTAGE_TIMEOUT - time.monotonic()
 
     def wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
         """Wait until a condition on the pending checkpoints holds, and return False after the timeout."""
         with self._changed:
             return self._changed.wait_for(condition, timeout)
 
-    # The remaining methods run on a checkpoint's own thread.
+    # The remaining methods run on a checkpoint's own threads.
+
+    def _fail_if_blocked(self, pending: PendingCheckpoint) -> None:
+        """Fail a checkpoint whose operation hangs although the storage works, because later ones wait for it.
+
+        A blocked thread keeps its snapshot in memory, so this never happens twice in a row.
+        """
+        while not pending.has_ended:
+            since = pending.busy_since
+            if not self._stays_busy(pending, since) or self._was_blocked:
+                continue
+            if self.writer.can_write_chunk() and self._stays_busy(pending, since):
+                self._was_blocked = True
+                self._fail(pending, f"an operation of {self.name} in {self._path(pending)} is unresponsive")
+                return
+
+    def _stays_busy(self, pending: PendingCheckpoint, since: float | None) -> bool:
+        has_ended = self.wait_for(lambda: pending.has_ended, _BLOCKED_TIMEOUT)
+        return not has_ended and since is not None and pending.busy_since == since
+
+    def _fail(self, pending: PendingCheckpoint, reason: str) -> None:
+        with self._changed:
+            if pending.has_ended:
+                return
+            pending.stage = min(pending.stage, Stage.REPORTED)
+        self.record_error(pending, reason)
 
     def _run(self, pending: PendingCheckpoint, earlier: Sequence[PendingCheckpoint]) -> None:
         while pending in self.unfinished:
             try:
                 self._save(pending, earlier)
-            except (_Cancelled, Superseded):
+            except _Cancelled:
+                break
+            except Superseded as error:
+                if pending.is_final:
+                    self._fail(pending, str(error))
+                else:  # The run has a later checkpoint, so an alert would be misleading.
+                    _log.warning("dropped a delayed checkpoint", checkpoint=pending.checkpoint, reason=str(error))
                 break
             except Exception as error:  # noqa: BLE001 - Later checkpoints would otherwise wait for this one forever.
-                with self._changed:
-                    if pending.has_ended:
-                        break
-                    pending.stage = min(pending.stage, Stage.REPORTED)
-                self.record_error(pending, self._describe(pending, error))
+                if pending.has_ended:
+                    break
+                self._fail(pending, self._describe(pending, error))
                 self.wait_for(lambda: pending.has_ended, RETRY_PAUSE)
             else:
+                self._was_blocked = False
                 break
         self._end(pending)
 
@@ -282,7 +339,6 @@ class Committer:
                 reports[report.writer] = report
                 self._record_progress(pending, f"read the report of {report.writer}")
         missing = [writer for writer in pending.writers if writer not in reports]
-        pending.lacks_reports = bool(missing)
         if missing:
             raise CheckpointError(
                 f"the share of {format_names(missing, 4)} is not visible in {path} on this machine",
@@ -300,6 +356,8 @@ class Committer:
             self._root, draft, self._event_log(), lambda name: self._record_progress(pending, f"checked {name}")
         )
         _withdraw_if_incomplete(path, manifest)
+        if pending.has_ended:  # The commit was blocked, and later ones may have overtaken it.
+            raise _Cancelled
         if self.writer.uploads is not None:
             with suppress(OSError):  # The store has the checkpoint, whatever is wrong with the local copy.
                 mark_uploaded(context.checkpoint_dir, manifest)
@@ -351,7 +409,9 @@ class Committer:
         return self._root / self._context.job / pending.directory
 
     def _wait(self, pending: PendingCheckpoint, condition: Callable[[], bool], timeout: float | None = None) -> None:
+        pending.busy_since = None
         self.wait_for(lambda: pending.has_ended or condition(), timeout)
+        pending.busy_since = time.monotonic()
         if pending.has_ended:
             raise _Cancelled
 
@@ -372,6 +432,7 @@ class Committer:
 
     def _record_progress(self, pending: PendingCheckpoint, operation: str) -> None:
         """Count an operation only once, so that retries which keep failing cannot extend a wait forever."""
+        pending.busy_since = time.monotonic()
         if operation not in pending.operations:
             pending.operations.add(operation)
             self.progress_at = time.monotonic()

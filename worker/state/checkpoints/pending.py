@@ -65,9 +65,9 @@ class PendingCheckpoint:
     files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)  # This process's files on a disk.
     uploaded: set[str] = dataclasses.field(default_factory=set)
     operations: set[str] = dataclasses.field(default_factory=set)  # Those that have counted as progress.
+    busy_since: float | None = None  # The start of the current storage operation, or None while its thread waits.
     expects_reports: bool = True
     error: str | None = None  # The latest failure.
-    lacks_reports: bool = False  # Whether that failure was a missing report.
     is_committed: bool = False
 
     @property

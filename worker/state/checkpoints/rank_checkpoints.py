@@ -297,8 +297,8 @@ class Checkpoints:
 
     def wait(self, wait: Wait) -> bool:
         """Wait until all checkpoints have been committed or have failed, and return False if that takes too long."""
-        pause = self._committer.upload_pause if wait is Wait.THROUGH_OUTAGE else 0.0
         while self._newest is not None:
+            pause = self._committer.upload_allowance() if wait is Wait.THROUGH_OUTAGE else 0.0
             now = time.monotonic()
             ours = self.is_writing(), now - self._started_at, self._committer.progress_at + pause - now
             is_writing, age, negated_idle = self._group.maximum(ours)
@@ -333,16 +333,24 @@ class Checkpoints:
         result = next(reversed(self._queue))
         self._result = result
         self.wait(Wait.UNTIL_STALLED)
-        # The launcher has warned that nodes without a shared directory cannot save, and no retry would change that.
-        spans_nodes = self._group.size > int(os.environ["LOCAL_WORLD_SIZE"])
-        has_saved_before = self._committer.parent is not None or self._announced is not None
-        is_unshared = result.lacks_reports and spans_nodes and not has_saved_before
-        if self._group.maximum([result.is_committed or is_unshared])[0]:
+        if self._group.maximum([result.is_committed])[0] or self._is_unshared(result):
             self.continue_training()
             return True
         self._warn("the checkpoint at the end of the loop is not saved yet, so saving continues in the background")
         self._report_result(result.error)
         return False
+
+    def _is_unshared(self, result: PendingCheckpoint) -> bool:
+        """Return whether only the lack of a shared directory prevents the commit, which no retry would change."""
+        spans_nodes = self._group.size > int(os.environ["LOCAL_WORLD_SIZE"])
+        has_saved_before = self._committer.parent is not None or self._announced is not None
+        is_stored = result.stage >= Stage.REPORTED
+        if not self._group.is_true_on_all(spans_nodes and is_stored and not has_saved_before):
+            return False
+        is_unshared = False
+        with suppress(TimeoutError):
+            is_unshared = self._committer.check_unshared().result(schedule.STALL_TIMEOUT)
+        return bool(self._group.maximum([is_unshared])[0])
 
     def continue_training(self) -> None:
         """Stop treating the checkpoint at the end of the previous loop as the job's result. This is not collective."""

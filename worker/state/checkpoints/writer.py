@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import queue
+import tempfile
 import threading
 import time
 from collections import deque
@@ -101,6 +103,17 @@ class Writer:
             return StoredFile(chunk, name, len(head) + len(body), hasher.hexdigest(), self._worker)
 
         yield from map_concurrently(chunks, write_file, self._threads)
+
+    def can_write_chunk(self) -> bool:
+        """Return whether the disk stores a new file of the size of a chunk. This blocks during an outage."""
+        try:
+            with tempfile.TemporaryFile(dir=self.root, prefix=".probe-") as file:
+                file.write(os.urandom(self.chunk_bytes))
+                file.flush()
+                os.fsync(file.fileno())
+        except OSError:
+            return False
+        return True
 
 
 def _contents(index: Index, snapshot: Snapshot, checkpoint: str, chunk: int) -> tuple[bytes, memoryview]:

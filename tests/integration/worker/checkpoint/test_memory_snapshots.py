@@ -6,12 +6,15 @@ import fcntl
 import itertools
 from pathlib import Path
 
+import msgspec
 import pytest
 import torch
 
 from reknit.checkpoint.manifest import list_manifests
-from reknit.config.child_process_env import AgentContext, Endpoint
+from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
+from reknit.worker.agent.decision.state import Fork
 from reknit.worker.agent.snapshot_store import SnapshotStore
+from reknit.worker.agent.worker_process import worker_spec
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
@@ -139,7 +142,7 @@ def save_from(memory: SnapshotStore, directory: Path) -> list[int]:
     agent = AgentContext(
         endpoint=Endpoint(url=""), job="job", run="run", node="n", nproc=1, script="", checkpoint_dir=str(directory)
     )
-    saver.save(RingSave(agent, memory.shared_paths(), TERMS, 1, None, 0, "", after_failure=False))
+    saver.save(RingSave(agent, memory.shared_paths(), TERMS, 1, None, 0, "", after_failure=False), lambda _event: None)
     return [item.manifest.step for item in list_manifests(directory, "job")]
 
 
@@ -172,7 +175,7 @@ def test_saver_does_not_wait_for_its_own_claim_and_saves_once(memory: SnapshotSt
 def test_snapshots_are_disabled_when_state_outgrows_the_budget(
     memory: SnapshotStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(background_snapshots, "memory_budget", lambda *_: 3 * 20_000)  # Only the weights fit.
+    monkeypatch.setattr(background_snapshots, "memory_budget", lambda *_: 4 * 20_000)  # Only the weights fit.
     worker, steps = Worker(memory, 1), itertools.count(1)
 
     def is_disabled() -> bool:
@@ -181,3 +184,11 @@ def test_snapshots_are_disabled_when_state_outgrows_the_budget(
 
     wait_until(is_disabled, what="the snapshots are disabled")
     assert memory.latest() is None
+
+
+def test_budget_reserves_a_copy_for_each_worker_of_this_node() -> None:
+    agent = AgentContext(
+        endpoint=Endpoint(url=""), job="job", run="run", node="n", nproc=8, nproc_per_node=1, script=""
+    )
+    spec = worker_spec(agent, Fork("n-0", 0, 0, 0), 1, threads=1)
+    assert background_snapshots.host_copies(msgspec.json.decode(spec.context, type=WorkerContext)) == 3 + 8
