@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from reknit.run import terms
@@ -15,6 +16,28 @@ def play(seeds: range) -> set[str]:
 
 def test_sample_of_histories() -> None:
     assert play(range(60)) >= {"continued", "superseded", "late commit", "refused submission"}
+
+
+def lose_log_twice() -> History:
+    """Let the node that has missed the second log reach the third one first."""
+    history = History(0)
+    history._has_faults = history._is_embedded = False
+    history.command = msgspec.structs.replace(history.command, min_nodes=2, max_nodes=2)
+    outdated, current = history._submit()
+    for term, (first, second) in enumerate([(current, outdated), (outdated, current)], start=1):
+        while term not in history.storage.records or outdated.agent is None:
+            history._round()
+        history._apply("lose log", first)
+        first.offline_until = history.now
+        second.offline_until = history.now + 15
+    return history.finish()
+
+
+def test_run_completes_when_an_outdated_survivor_reconnects_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert [node.code for node in lose_log_twice().nodes] == [0, 0]
+    monkeypatch.setattr(terms, "registration", lambda _record, _spec: "now")
+    with pytest.raises(Violation, match="without a competitor"):
+        lose_log_twice()
 
 
 @pytest.mark.slow

@@ -379,7 +379,10 @@ class Bus:
         try:
             return decode_event(stored, self.event_log_id)
         except ReknitError as error:
-            self._count_unreadable(stored.subject, error, seq=stored.seq)
+            if self._event_log.is_from_older_version:
+                _log.debug("skipped an event of an older version", subject=stored.subject, reason=str(error))
+            else:
+                self._count_unreadable(stored.subject, error, seq=stored.seq)
             return None
 
     def _count_unreadable(self, subject: str, error: Exception, **where: int) -> None:

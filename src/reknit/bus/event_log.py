@@ -90,6 +90,7 @@ class EventLog:
         self._latest = 0  # The highest sequence number that this client has seen in this incarnation.
         self._needs_check = True  # Set after a disconnect, because the broker may have lost its store.
         self._witness: tuple[int, float] | None = None  # The number and the timestamp of the latest event read.
+        self._rejected: str | None = None  # The name of an outdated copy that this client could not replace.
         self._served = False
         self._checking = asyncio.Lock()  # A delayed reply must not restore the name of an earlier incarnation.
         self._started = time.monotonic()
@@ -97,9 +98,16 @@ class EventLog:
 
     def note(self, seq: int, stored_at: float = 0.0) -> None:
         """Record that the log has reached a sequence number, so that an outdated copy of it can be recognized."""
-        if stored_at and (self._witness is None or seq > self._witness[0]):
+        # An event from an outdated copy must not replace the evidence against that copy.
+        is_verified = not (self._needs_check or self._checking.locked())
+        if stored_at and is_verified and (self._witness is None or seq > self._witness[0]):
             self._witness = seq, stored_at
         self._latest = max(self._latest, seq)
+
+    @property
+    def is_from_older_version(self) -> bool:
+        """Whether version 0.3 or earlier created the log, which then contains event types that no longer exist."""
+        return self.name == "REKNIT"
 
     @property
     def _replicas(self) -> int:
@@ -157,6 +165,8 @@ class EventLog:
         """Return whether the broker has started from an outdated copy of the incarnation that this client knows."""
         if found["config"]["name"] != self.name:
             return False
+        if self._rejected == self.name and not self._connection.clustered:  # Only a cluster can regain events.
+            return True
         if found["state"]["last_seq"] >= known:
             return await self._has_reused_numbers()
         for _ in range(_LEADER_SETTLE_CHECKS if self._connection.clustered else 0):
@@ -165,24 +175,32 @@ class EventLog:
             if again is None:
                 raise RequestError("the event log no longer exists", "nobody")
             if again["state"]["last_seq"] >= known:
-                return False
+                return await self._has_reused_numbers()
         return True
 
     async def _has_reused_numbers(self) -> bool:
         """Return whether other clients have appended to an outdated copy before this client has reconnected."""
-        if self._witness is None or is_restricted(self._connection) or self._connection.clustered:
+        if self._witness is None or is_restricted(self._connection):
             return False
         seq, stored_at = self._witness
         try:
             message = (await self._call(f"STREAM.MSG.GET.{self.name}", {"seq": seq}))["message"]
-        except Refused:
+        except Refused as refused:
+            if refused.transient:
+                raise
             return False
         return abs(parse_timestamp(message["time"]) - stored_at) > 0.001
 
     async def _replace(self) -> dict[str, Any]:
         """Replace an outdated copy of the log, which would assign the numbers of acknowledged events again."""
-        if is_restricted(self._connection):
-            raise RequestError(f"the stream {self.name} has lost events; delete it to start a new event log", "nobody")
+        # In a cluster, the leader may only be slow, or another broker may still have the events.
+        if is_restricted(self._connection) or self._connection.clustered:
+            problem = f"the stream {self.name} lacks acknowledged events"
+            advice = "if this persists, delete the stream to start a new event log"
+            if self._rejected != self.name:
+                _log.warning(f"{problem}; {advice}")
+            self._rejected = self.name
+            raise RequestError(f"{problem}; {advice}", "nobody")
         _log.warning("the broker has lost acknowledged events; starting a new event log", stream=self.name)
         try:
             await self._call(f"STREAM.DELETE.{self.name}")

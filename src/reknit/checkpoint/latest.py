@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -28,6 +28,9 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
         run: The ID of the run, or an empty string for a new run that resumes an earlier one.
         resume: Whether to include the checkpoints of the run `after` and of the runs that it was resumed from.
         after: The ID of the run to resume. Default: the run that wrote the latest checkpoint.
+
+    Raises:
+        UnsupportedFormat: If one of those runs has a checkpoint of another format.
     """
     known = [item for item in listed if not item.foreign]
     manifests = [item.manifest for item in known if item.manifest is not None]
@@ -41,10 +44,18 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
     usable = [
         item for item in known if (owner := run_of_listed(item)) in runs or (include_unknown and owner not in written)
     ]
+    check_formats(usable, runs if manifests else None)
     depth = {run_id: len(ancestry(manifests, run_id)) for run_id in runs}
     return sorted(
         usable, key=lambda item: (item.manifest is None, (owner := run_of_listed(item)) != run, -depth.get(owner, 0))
     )
+
+
+def check_formats(listed: Sequence[Listed], runs: Container[str] | None) -> None:
+    """Raise `UnsupportedFormat` if one of `runs` has a checkpoint of another format. None stands for all runs."""
+    for item in listed:
+        if item.format_error is not None and (runs is None or run_of_listed(item) in runs):
+            raise item.format_error
 
 
 def read_latest(

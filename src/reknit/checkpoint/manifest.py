@@ -176,6 +176,8 @@ class Listed:
     problem: str = ""  # Why the manifest makes the checkpoint unusable, or empty if it is valid.
     foreign: bool = False  # True if the checkpoint belongs to a different job, or was committed after its term.
     pinned: bool = False  # True if the checkpoint is exempt from retention.
+    is_late: bool = False  # True if the checkpoint was committed after its term.
+    format_error: UnsupportedFormat | None = None  # The error to raise if a run needs this checkpoint.
 
 
 def checkpoint_id(run: str, generation: int, number: int, saver: int | None = None) -> str:
@@ -314,7 +316,7 @@ def _check_format(found: int) -> None:
     if found < FORMAT:
         raise UnsupportedFormat(
             message,
-            hint="use another --job or --checkpoint-dir. To keep the weights, run `reknit checkpoints export` with the "
+            hint="add --resume never to start at step 0. To keep the weights, run `reknit checkpoints export` with the "
             "version of reknit that wrote them, and pass the result to --init-from",
         )
 
@@ -348,7 +350,6 @@ def list_manifests(checkpoint_dir: StoragePath, job: str, *, optional: Container
 
     Raises:
         CheckpointError: If the directory cannot be read. An outage never makes a checkpoint appear missing or damaged.
-        UnsupportedFormat: If a checkpoint has another format. A run must not start as if it did not exist.
     """
     directory = checkpoint_dir / job
     try:
@@ -385,9 +386,11 @@ def _read(path: StoragePath, job: str) -> Listed:
         if is_outage(error):
             raise
         return Listed(path, None, str(error), pinned=pinned)
+    except UnsupportedFormat as error:
+        return Listed(path, None, str(error), pinned=pinned, format_error=error)
     if was_committed_late(path, manifest):
         problem = f"{path.name}: was committed after a later run or broker had taken over the job"
-        return Listed(path, manifest, problem, foreign=True, pinned=pinned)
+        return Listed(path, manifest, problem, foreign=True, pinned=pinned, is_late=True)
     foreign = manifest.job != job
     problem = f"{path.name}: belongs to job {manifest.job}" if foreign else ""
     return Listed(path, manifest, problem, foreign=foreign, pinned=pinned)

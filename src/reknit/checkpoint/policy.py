@@ -18,7 +18,7 @@ import dataclasses
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
-from .lineage import group_lineages
+from .lineage import ancestry, group_lineages
 from .manifest import Listed, Manifest
 from .storage import StoragePath
 
@@ -116,7 +116,24 @@ def find_deletable(
         for item, manifest in own
         if manifest.checkpoint not in kept and not item.pinned
     ]
-    return tuple(reversed(deletable))
+    return (*_obsolete_late(listed, [manifest for _, manifest in own], run), *reversed(deletable))
+
+
+def _obsolete_late(
+    listed: Sequence[Listed], lineage: Sequence[Manifest], run: str
+) -> Iterable[tuple[StoragePath, Manifest, str]]:
+    """Yield the checkpoints that were committed after their term, once the run has saved a later state."""
+    latest = next((manifest for manifest in lineage if manifest.run == run and manifest.finite), None)
+    if latest is None:
+        return
+    runs = ancestry(lineage, run)
+    for item in listed:
+        late = item.manifest
+        if late is None or not item.is_late or item.pinned or late.run not in runs:
+            continue
+        may_be_committed_again = late.run == run and (late.generation, late.step) >= (latest.generation, latest.step)
+        if not may_be_committed_again:
+            yield item.path, late, "it was committed after its term"
 
 
 def _reason_to_delete(manifest: Manifest, keep: int) -> str:

@@ -16,7 +16,6 @@ import contextlib
 import json
 import os
 import re
-import secrets
 import time
 from pathlib import Path
 
@@ -25,11 +24,13 @@ import msgspec
 from reknit.events import JobSubmitted
 from reknit.run import terms
 from reknit.run.resume import RunRecord
-from reknit.runtime.atomic_file import DurableFile, make_directory, sync_directory
+from reknit.runtime.atomic_file import make_directory
 from reknit.runtime.errors import CheckpointError
 
-from .manifest import MANIFEST, RUN_RECORDS, parse_directory, term_end_path
-from .object_store import ObjectPath, storage_path
+from .delete import has_manifest
+from .manifest import RUN_RECORDS, parse_directory, term_end_path
+from .object_store import storage_path
+from .record_file import write_record
 from .storage import StoragePath, exists
 
 _RECORD = re.compile(r"(\d{8})\.json")
@@ -71,6 +72,13 @@ class RunRecords:
                 if earlier < term and (record := _read(self._path(earlier))) is not None:
                     runs.add(record.run)
         return runs
+
+    def latest_of(self, spec: JobSubmitted) -> RunRecord | None:
+        """Return a run's latest record, unless it precedes the term in `spec`."""
+        if spec.term is None:
+            return None
+        records = (_read(self._path(term)) for term in reversed(self._claimed_terms()) if term >= spec.term)
+        return next((record for record in records if record is not None and record.run == spec.run), None)
 
     def mark(self, run: str) -> None:
         """Record, before a run is requested, that its term refers to this directory."""
@@ -161,7 +169,7 @@ class RunRecords:
         names = []
         for path in (self._root / self._job).iterdir():
             with contextlib.suppress(OSError):  # An unreadable checkpoint must be neither hidden nor an obstacle.
-                if parse_directory(path.name) and not exists(path / MANIFEST):
+                if parse_directory(path.name) and not has_manifest(path):
                     names.append(path.name)
         return names
 
@@ -232,41 +240,10 @@ def _read(path: StoragePath) -> RunRecord | None:
         ) from error
 
 
-def _write(path: StoragePath, data: bytes, *, overwrite: bool) -> bool:
-    """Write a file atomically. Return False if `overwrite` is false and another launcher has created the file."""
-    if isinstance(path, ObjectPath):
-        if not overwrite:
-            return path.create(data)
-        path.write_bytes(data)
-        return True
-    assert isinstance(path, Path)
+def _write(path: StoragePath, data: bytes, *, overwrite: bool) -> None:
     try:
-        make_directory(path.parent)
-        # Launchers in different containers can have the same PID, so the temporary name must not depend on it.
-        unique = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-        with DurableFile(unique) as file:
-            file.write(data)
-        if overwrite:
-            unique.replace(path)
-        written = overwrite or _move_unless_exists(unique, path)
-        sync_directory(path.parent)
+        write_record(path, data, overwrite=overwrite)
     except OSError as error:
         raise CheckpointError(
             f"failed to write {path}: {error.strerror or error}", hint="make the checkpoint directory writable"
         ) from error
-    return written
-
-
-def _move_unless_exists(source: Path, target: Path) -> bool:
-    """Move `source` to `target` and return True. If `target` exists, delete `source` and return False."""
-    try:
-        target.hardlink_to(source)
-    except FileExistsError:
-        return False
-    except OSError:  # Some file systems, such as mounted buckets, have no hard links.
-        if target.exists():
-            return False
-        source.replace(target)
-    finally:
-        source.unlink(missing_ok=True)
-    return True

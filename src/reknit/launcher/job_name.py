@@ -10,18 +10,18 @@ import os
 import secrets
 import socket
 import sys
-import tempfile
 from pathlib import Path
 
 import msgspec
 
 from reknit.checkpoint.deadline import call_with_retries, call_within
 from reknit.checkpoint.local_cache import list_checkpoints
-from reknit.checkpoint.object_store import ObjectPath, storage_path
+from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.record_file import write_record
 from reknit.checkpoint.storage import StoragePath
 from reknit.config.home import Home, JobDirectory, ProcessId
 from reknit.config.settings import Settings
-from reknit.runtime.atomic_file import DurableFile
+from reknit.run.resume import hash_command
 from reknit.runtime.errors import ReknitError, RunFailed
 
 from . import output
@@ -30,8 +30,6 @@ from .requeue import Allocation, Claim, Invocation, choose_claim, describe_uncer
 from .run_spec import LaunchSpec
 from .torchrun_flags import Rendezvous, TorchrunConfig, name_from
 from .user_script import Script
-
-_HASH_ITERATIONS = 100_000  # Names are public, so guessing a password among the arguments must be expensive.
 
 
 def random_name(stem: str) -> str:
@@ -134,7 +132,7 @@ class JobNamer:
         # The tasks of one `srun` are independent commands, unless they meet at a rendezvous.
         task = None if has_rendezvous else allocation.task
         salt = json.dumps([allocation.cluster, allocation.job_id, task]).encode()
-        digest = hashlib.pbkdf2_hmac("sha256", self._command, salt, _HASH_ITERATIONS).hex()[:10]
+        digest = hash_command(self._command, salt)[:10]
         # After a requeue on other hosts, only the storage of the checkpoints may be left.
         root = checkpointing.checkpoint_dir or str(self._home.root / "requeues")
         directory = storage_path(root) / f".slurm-{name_from(allocation.job_id, digest)}"
@@ -206,19 +204,6 @@ def _encode_command(settings: Settings, script: Script) -> bytes:
 
 def _write_claim(path: StoragePath, claim: Claim, *, overwrite: bool) -> None:
     """Write a claim atomically. Without `overwrite`, an existing file is left unchanged."""
-    data = msgspec.json.encode(claim)
-    if isinstance(path, ObjectPath):
-        write = path.write_bytes if overwrite else path.create
-        write(data)
-        return
-    assert isinstance(path, Path)
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=path.parent) as temporary:
-        draft = Path(temporary, path.name)
-        with DurableFile(draft) as file:
-            file.write(data)
-        if overwrite:
-            draft.replace(path)
-        else:
-            with contextlib.suppress(FileExistsError):
-                path.hardlink_to(draft)
+    if isinstance(path, Path):
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_record(path, msgspec.json.encode(claim), overwrite=overwrite, require_links=True)

@@ -41,10 +41,12 @@ from reknit.events import (
     JobSubmitted,
     RunEndRequested,
     RunRefused,
+    RunRemembered,
 )
+from reknit.events.job import JOIN_TIMEOUT
 from reknit.run.exit_code import NodeEnd, exit_code
 from reknit.run.storage_wait import STORAGE_TIMEOUT, StorageWait
-from reknit.run.terms import SUPERSEDED, LeaseState
+from reknit.run.terms import SUPERSEDED, LeaseState, registration
 from reknit.runtime import state_files
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import (
@@ -90,7 +92,7 @@ from .run_spec import (
     take_secret,
 )
 from .submission import Entry, Submission
-from .term_lease import TermLease, broker_key
+from .term_lease import TermLease, broker_key, read_own_record
 from .user_script import find
 
 LAUNCHER = "launcher"
@@ -179,6 +181,7 @@ class Launch:
         self._observer = Observer(order.job, screen, self._plane, order.here.grace)
         self._submitted = False
         self._lease: TermLease | None = None
+        self._log_has_run = asyncio.Event()  # Set when the current event log has opened any run of the job.
         self._notices = PreemptionWatcher(order.here.preempt_file, order.here.preempt_url, self._notify)
         self._notice = ""  # The preemption notice, if one was received.
         self._notice_came_first = False  # Whether the notice arrived before any stop signal.
@@ -292,7 +295,7 @@ class Launch:
             on_superseded=lambda: self._request_end(bus),
             notify=self._notify,
         )
-        register = functools.partial(self._register_run, bus)
+        register = functools.partial(self._on_new_log, bus)
         bus.on_new_log.append(register)
         bus.on_disconnect.append(lease.renew_now)
         if bus.event_log_id != entry.event_log:
@@ -335,6 +338,8 @@ class Launch:
     def _on_event(self, received: Received) -> None:
         self._observer.on_event(received)
         event = received.event
+        if isinstance(event, JobSubmitted):
+            self._log_has_run.set()
         if isinstance(event, RunRefused) and event.run == self._spec.run:
             self._fatal = event.reason
             self._stop_requested.set()
@@ -350,11 +355,28 @@ class Launch:
             return "stopping"
         return "running" if bus.connected and bus.event_log_id == self._observer.event_log else "disconnected"
 
-    def _register_run(self, bus: Bus) -> None:
-        """Register this node's run with a new event log. A node that is leaving gives way to a resubmission."""
+    def _on_new_log(self, bus: Bus) -> None:
         bus.discard_unsent()
-        if not (self._stop_requested.is_set() or self._observer.over.is_set()):
-            bus.post(self._order.job, self._observer.memory)
+        self._log_has_run.clear()
+        self._background.start(self._register_run(bus, self._observer.memory, bus.event_log_id))
+
+    async def _register_run(self, bus: Bus, memory: RunRemembered, event_log: str) -> None:
+        """Register this node's run with a new event log. A node that is leaving gives way to a resubmission."""
+        spec = memory.spec
+        decision = registration(await read_own_record(spec, self._order.job), spec)
+        if decision == "defer" and not self._log_has_run.is_set():
+            self._notify(f"waiting for a node with a more recent state of run {spec.run} to reconnect", False)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._log_has_run.wait(), spec.join_timeout or JOIN_TIMEOUT)
+        is_leaving = self._stop_requested.is_set() or self._observer.over.is_set()
+        is_obsolete = bus.event_log_id != event_log or self._spec.run != spec.run
+        if is_leaving or is_obsolete:
+            return
+        if decision != "completed":
+            bus.post(self._order.job, memory)
+        elif self._observer.event_log != event_log:  # Otherwise, the new log reports the end.
+            self._fatal = f"the other nodes completed run {spec.run} while this node was disconnected"
+            self._stop_requested.set()
 
     def _request_end(self, bus: Bus) -> None:
         """Request the end of a run whose term is over, from the event log that controlled it in that term."""

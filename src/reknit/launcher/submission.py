@@ -17,7 +17,7 @@ import msgspec
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.deadline import call_with_retries, call_within, in_thread, list_within
 from reknit.checkpoint.formats.weight_files import weight_files
-from reknit.checkpoint.latest import candidates, run_of_listed
+from reknit.checkpoint.latest import candidates, check_formats, run_of_listed
 from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.run_record import RunRecords
@@ -346,6 +346,7 @@ def choose_starting_point(
     stored = call_with_retries(lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir)
     listed = [one for one in stored if not one.foreign]
     manifests = [one.manifest for one in listed if one.manifest is not None]
+    check_formats(listed, _runs_to_read(spec, last, automatic=automatic))
     if not spec.resume:
         run = resume.run_to_resume(job, spec, last, {run_of_listed(one) for one in listed}) if automatic else ""
         if not run:
@@ -376,6 +377,16 @@ def choose_starting_point(
     if line.latest.workers:
         message += f"; saved with {format_worker_counts(line.latest.workers)}, resuming with {size(spec)}"
     return _with_lineage(spec, line, last), message
+
+
+def _runs_to_read(spec: JobSubmitted, last: RunRecord | None, *, automatic: bool) -> tuple[str, ...] | None:
+    """Return the runs that a command is expected to resume, or None if it could be any run."""
+    if spec.resume_run:
+        return (spec.resume_run,)
+    has_completed = last is not None and last.completed
+    if not spec.resume and (has_completed or not automatic):
+        return ()
+    return None if last is None else last.runs
 
 
 def _with_weights(spec: JobSubmitted) -> JobSubmitted:

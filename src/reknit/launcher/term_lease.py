@@ -19,6 +19,7 @@ from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import ProcessId
 from reknit.events import JobSubmitted
 from reknit.events.job import JOIN_TIMEOUT
+from reknit.run.resume import RunRecord
 from reknit.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, Lease, LeaseState, LeaseWatch
 from reknit.runtime.errors import ReknitError, UsageError
 
@@ -30,6 +31,7 @@ _POLL_INTERVAL = 0.5
 _NOTICE_DELAY = 1.5
 _RELEASE_TIMEOUT = 2.0
 _RECORD_TIMEOUT = 15.0
+_RECOVERY_READ_TIMEOUT = 2.0  # An outage of the storage delays the recovery from a lost log by this much.
 
 
 def broker_key(url: str) -> str:
@@ -77,6 +79,15 @@ async def next_term(
                 f"{EXPIRY_SECONDS:g} s"
             )
         await asyncio.sleep(_POLL_INTERVAL)
+
+
+async def read_own_record(spec: JobSubmitted, job: str) -> RunRecord | None:
+    """Return a run's latest record, or None if it has none or the storage does not respond promptly."""
+    with contextlib.suppress(ReknitError, OSError):
+        async with asyncio.timeout(_RECOVERY_READ_TIMEOUT):
+            record: RunRecord | None = await in_thread(lambda: RunRecords.of(spec, job).latest_of(spec))
+            return record
+    return None
 
 
 def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, Lease | None]]:

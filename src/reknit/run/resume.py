@@ -70,9 +70,14 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(filter(None, (self.run, self.resume_run)))
 
 
+def hash_command(command: bytes, salt: bytes) -> str:
+    """Return a hash that may be public, although the command may contain a password."""
+    return hashlib.pbkdf2_hmac("sha256", command, salt, _HASH_ITERATIONS).hex()
+
+
 def _hash_args(args: tuple[str, ...], salt: str) -> str:
     # One hash covers all arguments, so that they cannot be guessed one at a time.
-    return hashlib.pbkdf2_hmac("sha256", json.dumps(args).encode(), salt.encode(), _HASH_ITERATIONS).hex()
+    return hash_command(json.dumps(args).encode(), salt.encode())
 
 
 def is_outdated(run_state: RunState, record: RunRecord | None) -> bool:

@@ -40,10 +40,25 @@ def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> St
         return "superseded"
     if spec.continuation is None:
         return "claimable"  # The launcher has read the records and the leases before it requested the run.
+    if latest.run == spec.run and latest.completed:
+        return "superseded"
     # A continuation is opened without reading the storage, where another submission may have taken over.
     follows_own_term = latest.run == spec.run or latest.term < (spec.continuation.first_term or 0)
     follows_withdrawn_run = latest.event_log == event_log
     return "claimable" if follows_own_term or follows_withdrawn_run else "superseded"
+
+
+def registration(record: RunRecord | None, spec: JobSubmitted) -> Literal["now", "defer", "completed"]:
+    """Decide when a survivor registers its run with a new event log, given that run's latest record.
+
+    The first registration determines the next term. A node that has missed a term would request one that is taken, so
+    it defers to the nodes that took part in that term.
+    """
+    if record is None or spec.term is None:
+        return "now"
+    if record.completed:
+        return "completed"
+    return "defer" if record.term > spec.term else "now"
 
 
 def is_late(checkpoint: str, unfinished: Container[str]) -> bool:

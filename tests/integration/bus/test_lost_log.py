@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import time
 from pathlib import Path
 
 import pytest
 
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
-from reknit.runtime.errors import LogReplaced
+from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced
 from support.buses import Broker, joined, numbered, numbers, until
 from support.clusters import Cluster
 from support.timeouts import TIMEOUT
@@ -68,8 +69,47 @@ async def test_outdated_copy_is_replaced_even_if_it_has_grown(broker: Broker) ->
         await other.measure()
         assert other.event_log_id == outdated
         survivor._event_log.note(1, received[0].stored - 1)  # This client has read another event with that number.
+        survivor._event_log.mark_for_check()
+        survivor._event_log.note(await other.publish("j", numbered(1)), (await other.backlog())[-1].stored)
         await survivor.measure()
         assert survivor.event_log_id != outdated
+
+
+async def test_leftover_proposal_does_not_repeat_an_incarnation(broker: Broker) -> None:
+    async with joined(broker.endpoint) as bus:
+        lost = bus.event_log_id
+        await bus._event_log._create_stream({"name": "REKNIT-NEXT", "description": lost})
+        await bus._event_log._call(f"STREAM.DELETE.{lost}")
+        await bus.measure()
+        assert bus.event_log_id != lost
+
+
+async def test_log_of_an_older_version_causes_no_warning(broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
+    async with joined(broker.endpoint) as bus:
+        config = (await bus._event_log._call(f"STREAM.INFO.{bus.event_log_id}"))["config"]
+        await bus._event_log._call(f"STREAM.DELETE.{bus.event_log_id}")
+        await bus._event_log._create_stream({**config, "name": "REKNIT"})
+        await bus._connection.request("reknit.j.checkpoint.written", b"\x80")
+    async with joined(broker.endpoint) as bus:
+        await bus.publish("j", numbered(1))
+        assert numbers(await bus.backlog()) == [1]
+    assert "undecodable" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+async def test_outdated_log_of_a_cluster_is_rejected_but_not_deleted(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster:
+        await cluster.formed()
+        async with joined(cluster.endpoint) as survivor, joined(cluster.endpoint) as other:
+            received: list[Received] = []
+            await other.follow(received.append)
+            await other.publish("j", numbered(0))
+            await until(lambda: received)
+            survivor._event_log.note(1, received[0].stored - 1)
+            with pytest.raises(ControlPlaneUnreachable, match="lacks acknowledged events"):
+                await survivor._event_log.ensure(time.monotonic() + 0.1)
+            await other.measure()
+            assert numbers(await other.backlog()) == [0]
 
 
 async def assert_clients_agree(endpoint: Endpoint) -> None:

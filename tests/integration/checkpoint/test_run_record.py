@@ -12,13 +12,22 @@ import pytest
 from reknit.checkpoint import run_record
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk_file, list_manifests
+from reknit.checkpoint.manifest import (
+    FORMAT,
+    INDEX_NUMBER,
+    Manifest,
+    StoredFile,
+    chunk_file,
+    list_manifests,
+    write_manifest,
+)
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import Fenced, RunRecords
 from reknit.events import Continuation, JobSubmitted
-from reknit.run.resume import run_to_resume
-from reknit.run.terms import Lease
-from reknit.runtime.errors import CheckpointError, UsageError
+from reknit.launcher.submission import choose_starting_point
+from reknit.run.resume import RunRecord, run_to_resume
+from reknit.run.terms import Lease, registration
+from reknit.runtime.errors import CheckpointError, UnsupportedFormat, UsageError
 from reknit.services.checkpoint.cleanup import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 
@@ -138,6 +147,43 @@ def test_completed_run_stays_completed(job: Job) -> None:
     assert job.records.latest().completed
 
 
+def test_survivor_cannot_continue_a_completed_run(job: Job) -> None:
+    job.claim(1, "log")
+    job.records.record_completion("run", "log")
+    assert not job.claim(2, "new")
+    assert job.records.latest().completed
+
+
+def test_survivor_learns_from_the_records_what_it_has_missed(job: Job) -> None:
+    spec = JobSubmitted(run="run", script="t.py", term=1)
+    job.claim(1, "first")
+    assert registration(job.records.latest_of(spec), spec) == "now"
+    job.claim(2, "second")
+    assert registration(job.records.latest_of(spec), spec) == "defer"
+    job.records.record_completion("run", "second")
+    job.claim(3, "third", "resubmission")
+    assert registration(job.records.latest_of(spec), spec) == "completed"
+
+
+def test_late_checkpoint_is_deleted_once_a_later_step_is_saved(job: Job) -> None:
+    job.claim(1, "old")
+    with pytest.raises(Fenced):
+        job.commit(30, "old", meanwhile=lambda: job.claim(2, "new"))
+    for step, remaining in ((20, [20, 30]), (40, [40, 20])):
+        job.commit(step, "new")
+        clean_up_checkpoints(job.root, "job", "run", keep=5, catalog=Catalog(), event_log="new")
+        assert [one.manifest.step for one in list_manifests(job.root, "job")] == remaining
+
+
+def test_inaccessible_checkpoint_does_not_prevent_a_claim(tmp_path: Path) -> None:
+    job = Job(str(tmp_path))
+    job.claim(1, "old")
+    loop = tmp_path / "job/step-00000001-run-1"
+    loop.symlink_to(loop)
+    assert job.claim(2, "new")
+    assert loop.name not in (tmp_path / "job/run-records/00000001.end").read_text()
+
+
 def test_leases_end_with_their_release_or_their_term(job: Job) -> None:
     lease = Lease(node="a", renewals=1, state="running", broker="b")
     for holder in ("graceful", "crashed"):
@@ -166,3 +212,23 @@ def test_record_hides_the_arguments_but_recognizes_them(job: Job) -> None:
     for args in ((), ("--password", "other", "\udcff"), ("--passwordhunter2", "\udcff")):
         with pytest.raises(UsageError, match="script argument"):
             run_to_resume("job", msgspec.structs.replace(spec, args=args), record, {"run"})
+
+
+def test_checkpoint_of_another_format_blocks_only_a_resume_of_its_run(tmp_path: Path) -> None:
+    job = Job(str(tmp_path))
+    job.commit(20, "log")
+    (old,) = list_manifests(job.root, "job")
+    path = old.path.rename(old.path.with_name("step-00000020-old-20"))
+    write_manifest(path, msgspec.structs.replace(old.manifest, format=FORMAT - 1))
+    spec = JobSubmitted(run="run", script="t.py", checkpoint_dir=str(tmp_path))
+    for previous in (None, RunRecord(run="old", script="t.py")):
+        with pytest.raises(UnsupportedFormat):
+            choose_starting_point(spec, "job", previous, automatic=True)
+        assert not choose_starting_point(spec, "job", previous, automatic=False)[0].resume
+    with pytest.raises(UnsupportedFormat):
+        candidates(list_manifests(job.root, "job"))
+    assert job.steps() == []
+    job.commit(10, "log")
+    clean_up_checkpoints(job.root, "job", "run", keep=1, catalog=Catalog(), event_log="log")
+    assert choose_starting_point(spec, "job", RunRecord.of(spec), automatic=True)[0].resume_run == "run"
+    assert path.exists()

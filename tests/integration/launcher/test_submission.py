@@ -2,12 +2,81 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from reknit.checkpoint.run_record import RunRecords
 from reknit.config.child_process_env import Endpoint
-from reknit.events import JobSubmitted
+from reknit.config.home import Home, JobDirectory
+from reknit.config.resolve import resolve
+from reknit.events import AgentJoined, AgentLeft, JobSubmitted
+from reknit.launcher import submission, term_lease
 from reknit.launcher.job_reader import ACTIVE_RUN, run_service
+from reknit.launcher.output import Screen
+from reknit.launcher.run_spec import LaunchSpec, build_launch_spec
 from reknit.launcher.submission import has_live_launcher
+from reknit.launcher.torchrun_flags import interpret
+from reknit.launcher.user_script import Script
 from reknit.run.lifecycle import Participation, RunState
-from support.buses import joined
+from reknit.runtime.errors import UsageError
+from support.buses import joined, until
+from support.timeouts import TIMEOUT
+
+
+def command(directory: Path, *, ring: bool = False) -> tuple[LaunchSpec, JobDirectory]:
+    settings = resolve({"ring": ring}, {}, directory)
+    job = Home(directory).job("job")
+    job.make()
+    script = Script(Path("/train.py"), "", (), "train.py")
+    flags = interpret(settings, unique_id="id")
+    return build_launch_spec(settings, flags, script, job, secret="", key=None, meeting=None), job
+
+
+@contextlib.asynccontextmanager
+async def running(order: LaunchSpec) -> AsyncIterator[JobSubmitted]:
+    """Hold the first term of the job, as a launcher with another broker does."""
+    spec = msgspec.structs.replace(order.spec, term=1)
+    lease = term_lease.TermLease(
+        order, "a", "theirs", observe=lambda: (spec, "log", "running"), on_superseded=bool, notify=print
+    )
+    try:
+        await until(lambda: RunRecords.of(spec, "job").latest())
+        yield spec
+    finally:
+        await lease.release()
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(term_lease, "RENEW_SECONDS", 0.02)
+    monkeypatch.setattr(term_lease, "_POLL_INTERVAL", 0.05)
+    monkeypatch.setattr(submission, "_LIVENESS_TIMEOUT", 0.0)
+
+
+async def test_launcher_restores_a_purged_mark(tmp_path: Path) -> None:
+    async with running(command(tmp_path)[0]) as spec:
+        Path(spec.checkpoint_dir, "job/run-records/marks", spec.run).unlink()
+        await until(lambda: RunRecords.of(spec, "job").is_marked(spec.run))
+
+
+@pytest.mark.parametrize("ring", [False, True])
+async def test_unnamed_command_is_refused_when_a_disconnected_run_renews_its_leases(
+    endpoint: Endpoint, tmp_path: Path, ring: bool
+) -> None:
+    order, directory = command(tmp_path, ring=ring)
+    async with joined(endpoint) as bus, running(command(tmp_path, ring=ring)[0]) as spec:
+        await bus.publish("job", spec)
+        await bus.publish("job", AgentJoined(node="a", run=spec.run, host="a", pid=1, nproc=1))
+        await bus.publish("job", AgentLeft(node="a"))
+        with contextlib.ExitStack() as claims, contextlib.closing(Screen()) as screen:
+            second = submission.Submission(bus, order, directory, claims, screen, broker="ours", hosts_broker=False)
+            with pytest.raises(UsageError, match="already running on a"):
+                await asyncio.wait_for(second.enter(), TIMEOUT)
 
 
 async def test_run_has_no_live_launcher_when_only_a_launcher_of_another_run_replies(endpoint: Endpoint) -> None:

@@ -18,7 +18,7 @@ from reknit.events import Event, JobScaled, JobStopRequested, WorkerHeartbeat, W
 from reknit.events.subjects import subject_of
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import StaleWorld, Unauthorized
+from reknit.runtime.errors import ControlPlaneUnreachable, StaleWorld, Unauthorized
 from reknit.security import authority
 from reknit.security.key_file import Key
 from reknit.security.nats_jwt import NKey
@@ -212,6 +212,15 @@ async def test_node_finds_the_log_that_a_new_service_has_created(broker: Broker,
         async with joined(broker.start()):
             await until(lost.is_set)
             assert await client.publish(JOB, numbered(2)) == before
+
+
+async def test_node_keeps_rejecting_an_outdated_log_after_it_has_grown(broker: Broker, keys: Keys) -> None:
+    async with joined(broker.endpoint) as service, joined(user(broker, keys["node"], "agent")) as client:
+        client._event_log.note(await service.publish(JOB, numbered(0)) + 1)
+        for number in (1, 2):
+            with pytest.raises(ControlPlaneUnreachable, match="lacks acknowledged events"):
+                await client._event_log.ensure(deadline=0.0)
+            await service.publish(JOB, numbered(number))
 
 
 async def test_event_log_survives_enabling_and_disabling_security(keys: Keys, tmp_path: Path) -> None:

@@ -259,7 +259,7 @@ def test_checkpoint_of_another_format_is_neither_skipped_nor_deleted(tmp_path: P
     path = save(tmp_path, 20)
     write_manifest(path, msgspec.structs.replace(read_manifest(path), format=number, chunks="another schema"))
     files = set(path.iterdir())
-    for operation in (lambda: list_manifests(tmp_path, JOB), lambda: latest_state(tmp_path, JOB), lambda: delete(path)):
+    for operation in (lambda: latest_state(tmp_path, JOB), lambda: delete(path)):
         with pytest.raises(UnsupportedFormat, match=f"{path.name}.*format {number}") as raised:
             operation()
         assert hint in raised.value.hint

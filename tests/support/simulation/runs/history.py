@@ -66,9 +66,14 @@ class History:
         self._submit()
         for _ in range(_FAULTY_ROUNDS):
             self._round()
+        return self.finish()
+
+    def finish(self) -> History:
+        """Stop injecting faults, and check how the job ends."""
         self._has_faults = False
         self._run_to_end()
         if not any(node.code == 0 for node in self.nodes):
+            self._require(self._may_fail(), "the job failed without a competitor")
             requeued = self._submit()
             self._run_to_end()
             self._require(all(node.code == 0 for node in requeued), "a requeued job did not complete")
@@ -86,6 +91,12 @@ class History:
     def _require(self, condition: bool, problem: str) -> None:
         if not condition:
             raise Violation(f"seed {self.seed}: {problem}; faults: {self.faults}")
+
+    def _may_fail(self) -> bool:
+        """Return whether the run had a competitor, was left without a broker, or has met a documented limit."""
+        has_competitor = any(fault in ("compete", "requeue", "partition") for _, fault, _ in self.faults)
+        has_lost_host = "host not replaced" in self.seen
+        return has_competitor or has_lost_host or "outdated survivor without storage" in self.seen
 
     def check_takeover(self, term: int) -> None:
         for node in self.nodes:
@@ -183,7 +194,19 @@ class History:
 
     def _inject(self) -> None:
         alive = [node for node in self.nodes if node.is_alive]
-        faults = ["lose log", "lose log", "partition", "heal", "compete", "requeue", "crash", "rank", "hang", "outage"]
+        faults = [
+            "lose log",
+            "lose log",
+            "partition",
+            "heal",
+            "compete",
+            "requeue",
+            "crash",
+            "rank",
+            "hang",
+            "outage",
+            "restart service",
+        ]
         if alive:
             self._apply(self._rng.choice(faults), self._rng.choice(alive))
 
@@ -204,6 +227,8 @@ class History:
                 self._start_broker(node.site)
             case "heal" if node.hosted is None:
                 node.isolated_with = None
+            case "restart service":
+                log.restart_service(self.now)
             case "compete":
                 self._submit()
             case "requeue":
@@ -211,6 +236,8 @@ class History:
                     other.terminate()
                 self._submit()
             case "crash":
+                if node in hosts:
+                    self.seen.add("host not replaced")
                 node.kill()
                 self._start_node(node.site)
             case "rank" if node.world is not None:

@@ -22,16 +22,26 @@ class Log:
         self.events: list[Event] = []
         self.run_state = lifecycle.RunState()
         self.needs_tick = False
+        self._stored_at: list[float] = []
         self._ids: set[str] = set()
         self._last: dict[type, int] = {}
         self._service = MembershipState("job", f"membership-{number}")
 
     def append(self, event: Event, now: float) -> int:
         self.events.append(event)
+        self._stored_at.append(now * SERVICE_CLOCK_RATE)
         seq = self._last[type(event)] = len(self.events)
         self.run_state = lifecycle.read(self.run_state, event, seq)
         self.receive(event, now, seq)
         return seq
+
+    def restart_service(self, now: float) -> None:
+        """Replace the membership service with one that knows only the log."""
+        self._service = MembershipState("job", f"{self._service.proposer}+")
+        for seq, (event, at) in enumerate(zip(self.events, self._stored_at, strict=True), start=1):
+            replayed = ReducerInput("job", event, now * SERVICE_CLOCK_RATE, seq, at=at, live=False)
+            self._service = decide(self._service, replayed).state
+        self.needs_tick = True
 
     def publish(self, publication: Publication, expected_log: str, now: float) -> None:
         is_current = publication.expect_last in (None, self._last.get(type(publication.event), 0))

@@ -51,6 +51,7 @@ class Node:
         self._finished: events.JobFinished | None = None
         self._is_refused = False
         self._reads = ""
+        self._registers_at: float | None = None
         self._position = 0
         self._unsent: list[events.Event] = []
         self._connected_at = history.now
@@ -188,6 +189,9 @@ class Node:
             self._reads = log.name
             self._position = 0
             self._unsent.clear()
+            self._on_new_log()
+        if self._registers_at is not None and (now >= self._registers_at or log.run_state.spec is not None):
+            self._registers_at = None
             if self.active_run is not None:
                 log.append(self.memory, now)
         while self._position < len(log.events):
@@ -197,6 +201,25 @@ class Node:
             for event in self._unsent:
                 log.append(event, now)
         self._unsent.clear()
+
+    def _on_new_log(self) -> None:
+        history = self.history
+        spec = self.memory.spec
+        record = history.storage.latest_of(spec)
+        if history.now < self.storage_hangs_until:
+            if record is not None and (record.completed or record.term > spec.term):
+                history.seen.add("outdated survivor without storage")
+            record = None
+        self._registers_at = None
+        match terms.registration(record, spec):
+            case "now":
+                self._registers_at = history.now
+            case "defer":
+                self._registers_at = history.now + JOIN_TIMEOUT
+            case "completed" if self.active_run is not None:
+                history.seen.add("missed completion")
+                self._is_refused = True
+                self.dispatch(agent.Signaled(signal.SIGTERM, history.now))
 
     def _on_event(self, log: Log, event: events.Event, seq: int) -> None:
         now = self.history.now

@@ -39,6 +39,10 @@ class Storage:
     def latest(self) -> RunRecord | None:
         return self.records.get(max(self.records, default=0))
 
+    def latest_of(self, spec: JobSubmitted) -> RunRecord | None:
+        own = [term for term, record in self.records.items() if record.run == spec.run and term >= spec.term]
+        return self.records.get(max(own, default=0))
+
     def readable(self) -> list[Checkpoint]:
         found = [one for one in self.checkpoints if not terms.is_late(one.name, self.ends.get(one.term, ()))]
         return sorted(found, key=lambda one: one.number)
