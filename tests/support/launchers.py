@@ -56,7 +56,10 @@ class Command:
         sandbox.cleanup.enter_context(background.tracking(self._outcome))
 
     def _outcome(self) -> str | None:
-        if self.process.poll() is None or self._sandbox.processes():
+        # Listing all processes at each poll would take the CPU from the job.
+        if any(command.process.poll() is None for command in [self, *self._sandbox.commands]):
+            return None
+        if self._sandbox.processes():
             return None
         self._settle(2.0)
         return f"exit code {self.process.returncode}:\n{self.shown}"
