@@ -23,6 +23,8 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import NoReturn, Self
 
+import psutil
+
 _MARK = "BENCH_MARK"
 
 
@@ -81,9 +83,10 @@ class ProcessTracker:
 
     def alive(self, tag: str = "") -> list[int]:
         """Return the sorted PIDs of all running tracked processes, or only of those with the given tag."""
-        wanted = f"{_MARK}={self._mark}/{tag}".encode()
-        entries = [entry for entry in Path("/proc").iterdir() if entry.name.isdecimal()]
-        return sorted(int(entry.name) for entry in entries if _has_marker(entry, wanted, whole=bool(tag)))
+        marker = f"\0{_MARK}={self._mark}/{tag}".encode()
+        if tag:
+            marker += b"\0"
+        return [pid for pid in psutil.pids() if marker in _environment(pid)]
 
     def kill(self, tag: str = "") -> float:
         """Send SIGKILL to all processes with a tag, like a power failure, and return the wall-clock time of the kill.
@@ -117,15 +120,14 @@ class ProcessTracker:
         self._started.clear()
 
 
-def _has_marker(entry: Path, wanted: bytes, *, whole: bool) -> bool:
+def _environment(pid: int) -> bytes:
+    """Return a process's variables, each between two null bytes. A zombie has none."""
     try:
-        variables = (entry / "environ").read_bytes().split(b"\0")
-        state = (entry / "stat").read_text().rpartition(")")[2].split()[0]
+        # Benchmarks poll all processes while they measure, and pathlib would cost more than the read.
+        with open(f"/proc/{pid}/environ", "rb", buffering=0) as file:  # noqa: PTH123
+            return b"\0" + file.read()
     except OSError:  # The process has exited, or belongs to another user.
-        return False
-    if state in "ZX":
-        return False
-    return wanted in variables if whole else any(variable.startswith(wanted) for variable in variables)
+        return b""
 
 
 def _terminated(number: int, _frame: FrameType | None) -> NoReturn:
