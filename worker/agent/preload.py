@@ -44,7 +44,7 @@ def _enter() -> None:
     process_title.set_title("reknit guard: cleans up after the agent")
     start_guard(int(agent), will, scratch)
     sigterm.ignore_in_parent()
-    process_title.set_title("reknit forkserver: parent of this node's workers")
+    process_title.set_title("reknit forkserver: importing modules")
     override = os.environ.get(PRELOAD)
     for name in os.environ.pop(TEMPORARY, "").split(","):
         os.environ.pop(name, None)
@@ -54,6 +54,7 @@ def _enter() -> None:
     # Freeze the imported objects, so that garbage collection in workers does not trigger copy-on-write.
     gc.freeze()
     gc.enable()
+    process_title.set_title("reknit forkserver: parent of this node's workers")
     threads = len(os.listdir("/proc/self/task"))  # noqa: PTH208
     if threads > 1:
         print(f"reknit: {threads - 1} extra threads are running in the forkserver; workers may hang", file=sys.stderr)  # noqa: T201
