@@ -59,7 +59,7 @@ def apply(runs: RunRequests, log_state: LogState, event: Event, seq: int, at: fl
 def propose(runs: RunRequests, log_state: LogState, broker_time: float) -> JobFinished | list[Publication]:
     """Return the end of the current run, or the events that must precede any other decision."""
     if log_state.open and runs.end is not None:
-        return _end(log_state, runs.end)
+        return _end_on_request(runs, log_state, runs.end)
     undecided = [memory for run, memory in runs.remembered.items() if run not in runs.decided]
     if undecided:
         return _continue(runs, log_state, max(undecided, key=_recency))
@@ -77,6 +77,14 @@ def _end(log_state: LogState, request: RunEndRequested, *, withdrawn: bool = Fal
     return JobFinished(
         run=request.run, outcome=request.outcome, reason=request.reason, step=log_state.committed, withdrawn=withdrawn
     )
+
+
+def _end_on_request(runs: RunRequests, log_state: LogState, request: RunEndRequested) -> JobFinished:
+    """Withdraw a new run that has lost its claim, because the holders of the term may need its nodes and its broker."""
+    is_new = log_state.spec is not None and log_state.spec.continuation is None
+    if request.superseded and is_new and not runs.has_started:
+        return _end(log_state, msgspec.structs.replace(request, outcome="stopped"), withdrawn=True)
+    return _end(log_state, request)
 
 
 def _open(runs: RunRequests, log_state: LogState, spec: JobSubmitted, reason: str) -> JobFinished | list[Publication]:

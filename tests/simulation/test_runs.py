@@ -8,6 +8,7 @@ import pytest
 from reknit.run import terms
 from support.simulation.runs import log
 from support.simulation.runs.history import History, Violation
+from support.simulation.runs.node import Node
 
 
 def play(seeds: range) -> set[str]:
@@ -38,6 +39,31 @@ def test_run_completes_when_an_outdated_survivor_reconnects_first(monkeypatch: p
     monkeypatch.setattr(terms, "registration", lambda _record, _spec: "now")
     with pytest.raises(Violation, match="without a competitor"):
         lose_log_twice()
+
+
+def test_replacement_that_loses_its_claim_waits_for_the_survivors() -> None:
+    history = History(0)
+    history._has_faults = False
+    history._is_embedded = True
+    history.command = msgspec.structs.replace(history.command, min_nodes=2, max_nodes=2)
+    host, survivor = history._submit()
+
+    def join_without_lease(*nodes: Node) -> None:
+        while any(node.agent is None for node in nodes):
+            history._advance_tasks()
+            history._decide()
+            for node in nodes:
+                node.poll()
+
+    join_without_lease(host, survivor)
+    history._apply("lose log", host)
+    survivor.storage_hangs_until = history.now + 5
+    survivor.offline_until = history.now + 25
+    replacement = history.nodes[-1]
+    join_without_lease(replacement)
+    replacement.storage_hangs_until = history.now + 10
+    assert history.finish().seen >= {"superseded", "withdrawn", "continued"}
+    assert (survivor.code, replacement.code) == (0, 0)
 
 
 @pytest.mark.slow

@@ -161,6 +161,7 @@ class RunEndRequested(Event, frozen=True, tag="job.end"):
     run: str
     outcome: Literal["failed", "stopped"]
     reason: str
+    superseded: bool = False  # Another run or event log holds the term.
 
 
 class JobInexact(Event, frozen=True, tag="job.inexact"):
@@ -236,4 +237,4 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     root_worker: str = ""  # If the run failed, the worker on which the failure originated.
     missing_nodes: bool = False  # Whether the run failed because it had too few nodes for `join_timeout` seconds.
     unattributed: bool = False  # The ranks have failed, but the evidence identifies no `root_worker`.
-    withdrawn: bool = False  # The run never started, and its nodes join the run that other nodes remember.
+    withdrawn: bool = False  # The run never started, because another one has precedence. Its nodes submit again.

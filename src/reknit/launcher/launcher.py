@@ -381,7 +381,7 @@ class Launch:
     def _request_end(self, bus: Bus) -> None:
         """Request the end of a run whose term is over, from the event log that controlled it in that term."""
         if bus.connected and bus.event_log_id == self._observer.event_log and not self._observer.over.is_set():
-            request = RunEndRequested(run=self._spec.run, outcome="failed", reason=SUPERSEDED)
+            request = RunEndRequested(run=self._spec.run, outcome="failed", reason=SUPERSEDED, superseded=True)
             bus.post(self._order.job, request, id=f"superseded/{request.run}")
 
     async def _connect(self) -> Bus:

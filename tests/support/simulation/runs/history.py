@@ -95,8 +95,8 @@ class History:
     def _may_fail(self) -> bool:
         """Return whether the run had a competitor, was left without a broker, or has met a documented limit."""
         has_competitor = any(fault in ("compete", "requeue", "partition") for _, fault, _ in self.faults)
-        has_lost_host = "host not replaced" in self.seen
-        return has_competitor or has_lost_host or "outdated survivor without storage" in self.seen
+        has_lost_broker = bool(self.seen & {"host not replaced", "offline beyond join_timeout"})
+        return has_competitor or has_lost_broker or "outdated survivor without storage" in self.seen
 
     def check_takeover(self, term: int) -> None:
         for node in self.nodes:

@@ -84,6 +84,8 @@ class Node:
             if self.memory is not None:
                 self._read(log)
         elif self.history.now - self._connected_at > JOIN_TIMEOUT:
+            if self.offline_until - self._connected_at > JOIN_TIMEOUT:  # The delays of consecutive faults add up.
+                self.history.seen.add("offline beyond join_timeout")
             self._exit(NodeEnd("failed", has_timed_out=True))
         if self._agent_code is not None and self.is_alive:
             self._on_agent_exit()
@@ -180,7 +182,8 @@ class Node:
                 self.renewed_at = None
                 storage.leases.pop((spec.term, self.name), None)
                 if self.log is log and self.active_run == run:
-                    log.append(events.RunEndRequested(run=run, outcome="failed", reason=""), self.history.now)
+                    request = events.RunEndRequested(run=run, outcome="failed", reason="", superseded=True)
+                    log.append(request, self.history.now)
             yield SLEEP
 
     def _read(self, log: Log) -> None:
