@@ -41,9 +41,10 @@ def test_run_preserves_undecodable_names_and_tolerates_a_long_tmpdir(tmp_path: P
         assert "site-packages" not in run.shown  # Only the script's own traceback is printed.
         sandbox.assert_no_processes()
 
-        submitted, *later = (row["event"] for row in sandbox.json("events", "--job", "j"))
+        events = [row["event"] for row in sandbox.json("events", "--job", "j")]
+        (submitted,) = (event for event in events if event["kind"] == "job.submitted")
         assert (submitted["args"], submitted["script"]) == (arguments, str(script))
-        errors = [e["error"] for e in later if e["kind"] in {"worker.failed", "worker.exited"} and e["error"]]
+        errors = [e["error"] for e in events if e["kind"] in {"worker.failed", "worker.exited"} and e["error"]]
         assert errors
         assert all("FileNotFoundError" in str(error) for error in errors)
     finally:

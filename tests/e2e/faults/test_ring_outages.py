@@ -13,6 +13,7 @@ import pytest
 
 from reknit.checkpoint.manifest import is_final_checkpoint, list_manifests
 from reknit.checkpoint.run_record import RunRecords
+from reknit.worker.state.schedule import OUTAGE_TIMEOUT
 from support.agents import until
 from support.faulty_file_system import FaultyFileSystem, mount_or_skip
 from support.launchers import Command, Sandbox
@@ -75,6 +76,7 @@ def test_job_fails_after_script_ends_when_disk_stays_full(sandbox: Sandbox, stor
     node = start_on(sandbox, storage)
     storage.fill()
     sandbox.open("gate")
+    node.wait(OUTAGE_TIMEOUT + TIMEOUT)
     assert finish(node, 1)
     assert "the final checkpoint was not saved" in node.shown
     record = RunRecords(storage.backing, JOB).latest()

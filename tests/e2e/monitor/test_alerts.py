@@ -125,11 +125,12 @@ def test_straggler_is_identified_although_step_times_are_equal(run: Run) -> None
     slow = run.directory / "slow-n-1"
     slow.touch()
     try:
-        until(lambda: run.raised("straggler"), "the alert", TIMEOUT)
+        until(lambda: "n-1" in run.raised("straggler"), "the alert", TIMEOUT)
     finally:
         slow.unlink()
     until(lambda: "straggler" not in run.active(), "the alert to clear", TIMEOUT)
-    assert run.raised("straggler") == ["n-1"]
+    # The subject of the variant `imbalance` is the job.
+    assert [subject for subject in run.raised("straggler") if subject != run.status.job] == ["n-1"]
 
 
 def test_slow_save_that_blocks_heartbeats_is_not_a_failure(run: Run) -> None:

@@ -40,7 +40,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:
     [
         ("membership", 0, "world.changed", {}),
         ("shards", 2, "shards.planned", {}),
-        ("checkpoint", 0, "checkpoint.committed", {}),
+        ("checkpoint", 0, "checkpoint.deleted", {}),
         # This worker has not failed before, so no earlier alert for it can still be active.
         ("monitor", 1, "monitor.alert", {"alert": WORKER_LOST_ALERT, "state": "raised"}),
     ],

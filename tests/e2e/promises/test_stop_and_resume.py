@@ -31,7 +31,7 @@ def is_running(job: RingJob) -> bool:
 def ensure_running(job: RingJob) -> list[Worker]:
     """Run the job's command unless it is running, and return the two workers."""
     if not is_running(job):
-        job.start_node("n", "--ring", "--nproc-per-node", "2", "--allow-chaos")
+        job.start_node("n", "--ring", "--nproc-per-node", "2", "--allow-chaos", "--checkpoint-every-seconds", "86400")
         job.follow_events()
     return job.wait_for_ring(2)
 

@@ -93,9 +93,10 @@ def test_each_incident_has_one_root_and_no_other_traces_are_exported(job: Traced
     assert not job.collector.refused
     roots = []
     for spans in incidents(job.collector):
-        assert len({s.span for s in spans}) == len(spans) > 1, describe(spans)
+        assert len({s.span for s in spans}) == len(spans), describe(spans)
         (root,) = (s for s in spans if not s.parent)
-        assert {s.parent for s in spans} == {"", root.span}, describe(spans)
+        assert len(spans) > 1 or root.name == "checkpoint", describe(spans)  # Only its committer traces a checkpoint.
+        assert {s.parent for s in spans} <= {"", root.span}, describe(spans)
         assert min(spans, key=lambda s: s.start) is root, describe(spans)
         roots.append(root.name)
     # At the end, the first worker that leaves can cause another membership change.
