@@ -96,7 +96,14 @@ class History:
         """Return whether the run had a competitor, was left without a broker, or has met a documented limit."""
         has_competitor = any(fault in ("compete", "requeue", "partition") for _, fault, _ in self.faults)
         has_lost_broker = bool(self.seen & {"host not replaced", "offline beyond join_timeout"})
-        return has_competitor or has_lost_broker or "outdated survivor without storage" in self.seen
+        has_met_limit = "outdated survivor without storage" in self.seen or self._was_replaced_before_its_claim()
+        return has_competitor or has_lost_broker or has_met_limit
+
+    def _was_replaced_before_its_claim(self) -> bool:
+        """Return whether the first run has never reached the storage, and a replacement's run has claimed its term."""
+        runs = [node.memory.spec.run for node in self.nodes if node.memory is not None]
+        claimants = {record.run for record in self.storage.records.values()}
+        return bool(runs and claimants) and runs[0] not in claimants
 
     def check_takeover(self, term: int) -> None:
         for node in self.nodes:
