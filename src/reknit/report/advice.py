@@ -46,12 +46,14 @@ def advise(report: dict[str, Any], incidents: Sequence[dict[str, Any]], *, node_
         for node in report["nodes"]
         if node_count > 1 and node["failures"] >= MIN_NODE_FAILURES and 2 * node["failures"] > failures
     ]
-    costs = sorted(_avoidable_costs(report, incidents), reverse=True)
+    costs = sorted(_avoidable_costs(report, incidents, node_count), reverse=True)
     least = MIN_SHARE * report["wall_seconds"]
     return advice + [text.format(format_duration(seconds)) for seconds, text in costs if seconds > least]
 
 
-def _avoidable_costs(report: dict[str, Any], incidents: Sequence[dict[str, Any]]) -> Iterator[tuple[float, str]]:
+def _avoidable_costs(
+    report: dict[str, Any], incidents: Sequence[dict[str, Any]], node_count: int
+) -> Iterator[tuple[float, str]]:
     """Yield the seconds that each cause has cost, and a suggestion with a placeholder for that duration."""
 
     def seconds(phase: str, kinds: Collection[str]) -> float:
@@ -59,10 +61,11 @@ def _avoidable_costs(report: dict[str, Any], incidents: Sequence[dict[str, Any]]
         return float(sum(one["seconds"] for one in phases if one["phase"] == phase))
 
     is_ring = report["mode"] == "ring"
-    # The job of a failed run may wait for its scheduler, which a spare node does not shorten.
-    waiting = (
-        seconds("waiting_for_nodes", {"node lost", "resize", "preemption", "stop"}) - report["seconds_without_nodes"]
-    )
+    # After a failed run, or the stop of its only node, a job waits for its scheduler. A spare does not shorten that.
+    kinds = {"node lost", "resize"}
+    if node_count > 1:
+        kinds |= {"preemption", "stop"}
+    waiting = seconds("waiting_for_nodes", kinds) - report["seconds_without_nodes"]
     yield (
         waiting,
         "The job waited {} for nodes. Start a spare node, or let it train with fewer nodes with `--nnodes MIN:MAX`.",

@@ -25,6 +25,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.report import reducer
+from reknit.report.advice import advise
 from reknit.report.summary import summarize
 from reknit.report.timeline import Timeline
 from reknit.services.monitor.recovery_trace import count_ended, traces_of
@@ -147,6 +148,13 @@ def test_hang_and_lost_node_start_at_the_last_step_and_lead_to_advice() -> None:
         True,
     )
     assert ["spare node" in report["advice"][0], "--stuck-after" in report["advice"][1]] == [True, True]
+
+
+def test_spare_is_not_suggested_for_a_requeued_job_with_one_node() -> None:
+    report = training_job().report(now=1000)
+    requeue = {"kind": "preemption", "resume": None, "phases": [{"phase": "waiting_for_nodes", "seconds": 500}]}
+    assert "spare node" in " ".join(advise(report, [requeue], node_count=2))
+    assert "spare node" not in " ".join(advise(report, [requeue], node_count=1))
 
 
 def test_failures_during_a_recovery_are_not_counted_twice() -> None:
