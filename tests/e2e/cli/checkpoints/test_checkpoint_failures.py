@@ -74,7 +74,9 @@ def test_training_continues_and_each_failure_is_reported_once(module_sandbox: Sa
     wait_for_steps(run)
     sandbox.call("stop", "--job", "t")
     assert run.wait(TIMEOUT) == 143, run.shown
-    assert any("File exists" in line for line in run.err[-6:]), "the summary names the cause"
+    # The summary has the error of the worker that reported first. One creates the directory, and the other reads it.
+    summary = "\n".join(run.err[-6:])
+    assert "File exists" in summary or "Not a directory" in summary, run.shown
     failed = {event["checkpoint"] for event in events(sandbox, "t", "checkpoint.failed")}
     assert reports() <= len(failed) + 1, run.shown
     assert "Traceback" not in run.shown
