@@ -4,6 +4,7 @@ import gc
 import os
 import sys
 from collections.abc import Generator, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -20,8 +21,11 @@ settings.register_profile("reproducible", deadline=None, derandomize=True)
 settings.load_profile("reproducible")
 
 # A forked data loader must not collect the garbage of earlier tests. Destructors that join threads, such as that of a
-# process group, hang or crash in the child.
-os.register_at_fork(after_in_child=gc.freeze)
+# process group, hang or crash in the child. Other handlers run there before `gc.freeze`, so a threshold of 0 suspends
+# the collector during the fork.
+_resume_collector = partial(gc.set_threshold, *gc.get_threshold())
+os.register_at_fork(before=partial(gc.set_threshold, 0), after_in_child=gc.freeze)
+os.register_at_fork(after_in_parent=_resume_collector, after_in_child=_resume_collector)
 
 
 @pytest.fixture
