@@ -61,7 +61,8 @@ def publish_step(counter: StepCounter, queue: DeviceQueue, step: int) -> None:
 class Coordinator:
     """Schedules the snapshots and checkpoints of a ``reknit.State`` across ranks, and selects one to resume from.
 
-    It is used only under ``reknit run``. All public methods except :meth:`set_looping` are collective.
+    It is used only under ``reknit run``. Its public methods are collective, except for :meth:`set_looping`,
+    :meth:`report_difference` and :meth:`note_data_order_checked`.
 
     Args:
         items: The objects that were passed to ``State``.
@@ -171,6 +172,18 @@ class Coordinator:
         """Record that the loops have returned to their saved position. Only the first call has an effect."""
         self._milestones.restored(self._step)
 
+    def report_difference(self, reason: str) -> None:
+        """Report that the resume differs on this rank. The next coordination point publishes the verdict.
+
+        Args:
+            reason: A clause without a final period that describes the difference and its likely cause.
+        """
+        self._check.report_difference(reason)
+
+    def note_data_order_checked(self) -> None:
+        """Record for the verdict that this rank has skipped the same samples that it had consumed before."""
+        self._check.is_data_order_checked = True
+
     def set_looping(self, *, looping: bool) -> None:
         """Tell the agent whether the script is inside ``state.loop()``, where it can save before stopping."""
         looping = looping and not self._stopped
@@ -252,7 +265,7 @@ class Coordinator:
             return
         self._queue.wait_for_current_stream()
         measured = self._measure(postpone=True)
-        if self._check.last_step:
+        if self._check.last_step or measured.mismatch:
             self._conclude_check()
         evaluation = self.keep_best.take() if measured.evaluated else {}
         self.keep_best.warn_if_unused()

@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from typing import NoReturn
 
+import msgspec
 import torch
 
 from reknit.events import ResumeChecked
@@ -51,6 +52,9 @@ class ResumeCheck:
         self._replay: dict[int, StepDigests] = {}
         self._first_replay: dict[int, StepDigests] | None = None
         self._batch_seconds = 0.0
+        self._reported_difference: str | None = None
+        self.is_data_order_checked = False
+        """Whether the samples that this rank has skipped are known to be those that it had consumed."""
         self.digest_seconds = 0.0
         """The time that the latest recorded step spent on its digests."""
         self.last_step = 0
@@ -110,10 +114,17 @@ class ResumeCheck:
             self._replay[step] = digests
         return digests
 
+    def report_difference(self, reason: str) -> None:
+        """Add a difference that the digests may not show to the next verdict. Only the first one is kept."""
+        if self._reported_difference is None:
+            self._reported_difference = reason
+
     def has_mismatch(self) -> bool:
         """Return whether this rank already knows that the resume differs, so that the verdict need not wait."""
-        if self.is_testing or not self._replay:
+        if self.is_testing:
             return False
+        if self._reported_difference is not None:
+            return True
         comparison = verification.compare(self._original, self._replay)
         return verification.is_conclusive(comparison, deterministic_kernels=self._has_deterministic_kernels())
 
@@ -133,6 +144,8 @@ class ResumeCheck:
             ours = verification.compare(self._original, self._replay)
         else:
             ours = verification.compare(self._original, self._first_replay, self._replay)
+        ours = msgspec.structs.replace(ours, reported_difference=self._reported_difference)
+        self._reported_difference = None
         verdict = verification.verdict(
             self._group.all_gather(ours, Comparison),
             deterministic_kernels=is_test or self._has_deterministic_kernels(),

@@ -48,6 +48,7 @@ class Comparison(msgspec.Struct, frozen=True):
     last_step: int = 0
     differing: dict[str, int] = {}  # Field of `StepDigests` -> the first step in which it differs.
     unstable: frozenset[str] = frozenset()  # The fields in which two replays differ from each other.
+    reported_difference: str | None = None  # A difference that the rank's loops have found.
 
 
 class Verdict(NamedTuple):
@@ -81,6 +82,9 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool) -
         comparisons: The comparison of each rank.
         deterministic_kernels: Whether different weights prove a wrong resume, unless two replays also differ.
     """
+    for rank, one in enumerate(comparisons):
+        if one.reported_difference is not None:
+            return Verdict("differs", f"on rank {rank}, {one.reported_difference}.")
     if not any(one.compared for one in comparisons):
         return None
     unstable = frozenset().union(*(one.unstable for one in comparisons))
