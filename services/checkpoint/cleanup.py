@@ -12,6 +12,7 @@ from reknit.checkpoint.manifest import MANIFEST, PIN, list_manifests, parse_dire
 from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.reports import remove_reports
 from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.step_record import remove_step_record
 from reknit.checkpoint.storage import StoragePath, exists
 from reknit.runtime.errors import CheckpointError
 
@@ -93,4 +94,5 @@ def _remove_uncommitted(path: StoragePath) -> None:
     remove_reports(path)
     remove_leftover_files(path, frozenset())
     (path / MANIFEST).unlink(missing_ok=True)  # A delayed writer may have committed the files meanwhile.
+    remove_step_record(path)
     remove_directory(path)

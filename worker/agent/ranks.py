@@ -119,7 +119,7 @@ class Ranks:
         self._processes: dict[str, RankProcess] = {}
         self._in_rank_order: list[str] = []  # This node's workers in the latest attempt.
         self._servers: dict[str, ReductionServerJoined] = {}
-        self._resume_tests: dict[str, agent_channel.ResumeTest] = {}  # By worker.
+        self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
         self._master_port: socket.socket | None = None
         self._console = context.ranks.console or (0, 1, 2)
         self._log_directory: Path | None = None
@@ -514,8 +514,8 @@ class Ranks:
                 self._post(Post(reached, f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"))
             case agent_channel.ServersSelected(event=selected):
                 self._post(Post(selected, f"servers-{self._generation}-{time.monotonic_ns()}"))
-            case agent_channel.ResumeTestAdvanced(test=test):
-                self._advance_resume_test(worker, test)
+            case agent_channel.ResumeTestProgress() as progress:
+                self._advance_resume_test(worker, progress)
             case agent_channel.Looping():
                 self._set_looping(worker, message)
             case agent_channel.ReadyToStop():
@@ -532,9 +532,9 @@ class Ranks:
         if not process.looping:
             self._send_deferred_signal(worker)
 
-    def _advance_resume_test(self, worker: str, test: agent_channel.ResumeTest) -> None:
-        self._resume_tests[worker] = test
-        if not test.finished:
+    def _advance_resume_test(self, worker: str, progress: agent_channel.ResumeTestProgress) -> None:
+        self._resume_tests[worker] = progress
+        if progress.running is not None:
             self._processes[worker].awaits_kill = True
             self._set_looping(worker, agent_channel.Looping(looping=False))
             self._dispatch_soon(RestartRequested("--test-resume repeats some steps", time.monotonic()))
@@ -554,15 +554,16 @@ class Ranks:
             tuple(self._servers.values()),
             self._spec.on_resume_mismatch,
             self._spec.test_resume,
-            agent_channel.ResumeTest(),
+            agent_channel.ResumeTestProgress(),
             self._reached_step,
             self._event_log,
             latest_checkpoint=self._latest_checkpoint,
+            test_resume_at=self._spec.test_resume_at or None,
         )
 
     def _attach(self, worker: str) -> None:
-        test = self._resume_tests.get(worker, agent_channel.ResumeTest())
-        attached = msgspec.structs.replace(self.attachment(), resume_test=test)
+        progress = self._resume_tests.get(worker, agent_channel.ResumeTestProgress())
+        attached = msgspec.structs.replace(self.attachment(), resume_tests=progress)
         self._processes[worker].attached = True
         with suppress(ConnectionError):
             agent_channel.send(self._processes[worker].channel, attached)

@@ -24,6 +24,7 @@ from reknit.events import (
     Stall,
     Waits,
 )
+from reknit.run.resume_test_plan import ResumeTestPlan
 from reknit.runtime import msgpack_codec
 
 _MAX_MESSAGE_BYTES = 128 * 1024
@@ -77,11 +78,18 @@ class Attach(msgspec.Struct, frozen=True, tag=True):
 
 
 class ResumeTest(msgspec.Struct, frozen=True):
-    """The progress of ``--test-resume`` on one rank, which its agent keeps while the ranks restart."""
+    """One rank's records of a resume test."""
 
-    step: int = 0  # The step of the snapshot that the test resumes from.
+    step: int  # The step of the snapshot that the test resumes from.
+    is_later_epoch: bool  # Whether that step follows the first epoch.
     traces: list[dict[int, tuple[int, ...]]] = []  # The digests by step: first the original ones, then a replay's.
-    finished: bool = False
+
+
+class ResumeTestProgress(msgspec.Struct, frozen=True, tag=True):
+    """Message with the progress of a rank's resume tests, which the agent passes to the rank's next attempt."""
+
+    plan: ResumeTestPlan | None = None
+    running: ResumeTest | None = None  # If it is set, the agent restarts the ranks.
 
 
 class Attached(msgspec.Struct, frozen=True, tag=True):
@@ -95,10 +103,11 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     servers: tuple[ReductionServerJoined, ...] = ()  # The reduction servers that have been offered so far.
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
     test_resume: bool = False
-    resume_test: ResumeTest = ResumeTest()
+    resume_tests: ResumeTestProgress = ResumeTestProgress()
     reached_step: int = 0  # The highest number of steps that a rank has completed, in this run or one that it resumes.
     event_log: str = ""  # The agent's `Bus.event_log_id`, without which a commit is not fenced.
     latest_checkpoint: tuple[int, int] | None = None  # Its generation and step, if the event log has one of this run.
+    test_resume_at: int | None = None
 
 
 class EventLogReplaced(msgspec.Struct, frozen=True, tag=True):
@@ -167,12 +176,6 @@ class MilestonePassed(msgspec.Struct, frozen=True, tag=True):
     event: MilestoneReached
 
 
-class ResumeTestAdvanced(msgspec.Struct, frozen=True, tag=True):
-    """Message that gives the agent the progress of a resume test. Unless the test is finished, the ranks restart."""
-
-    test: ResumeTest
-
-
 class Looping(msgspec.Struct, frozen=True, tag=True):
     """Message that tells the agent whether a rank is inside ``state.loop()``, where it can save before stopping."""
 
@@ -236,7 +239,7 @@ class SignalSent(msgspec.Struct, frozen=True, tag=True):
 Message = (
     Start | Connecting | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
-    | ServerChanged | ServersSelected | ResumeCompared | ResumeTestAdvanced | Terminating | MilestonePassed
+    | ServerChanged | ServersSelected | ResumeCompared | ResumeTestProgress | Terminating | MilestonePassed
     | EventLogReplaced | ResultChanged | SaveRequested | ReplicationChanged
     | Peers | FinalSaveStarted | FinalSaveEnded | SaverChanged | SaverEnded
 )  # fmt: skip

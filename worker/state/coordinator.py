@@ -11,6 +11,8 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any
 
+import msgspec
+
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.run.grace import pending_checkpoint_timeout
@@ -40,8 +42,9 @@ from .restore_order import restore_order
 from .saved import SavedState, Source
 from .snapshots.buffers import SnapshotMemory
 from .snapshots.contents import PartContents
-from .snapshots.parts import Copy, Part, choose, complete_snapshots
+from .snapshots.parts import Copy, Part, StepDigests, choose, complete_snapshots
 from .snapshots.replicated import ReplicatedSnapshots
+from .verification.checkpoint_record import CheckpointRecord, read_trace
 from .verification.resume_check import ResumeCheck
 
 Locate = Callable[[], tuple[bytes, Any]]
@@ -109,7 +112,8 @@ class Coordinator:
         self._idle_since: float | None = None
         self._idle_seconds = 0.0  # For how long the accelerator is idle between a recorded step and the next step.
         self.keep_best = KeepBest(self._context.keep_best, self.group)
-        self._check = ResumeCheck(items, self.group, agent, attached, self._context.run)
+        self._check = ResumeCheck(items, self.group, agent, attached, self._context)
+        self._record: CheckpointRecord | None = None  # That of the latest checkpoint, while it needs further steps.
         self.sigterm = DeferredSigterm(self._is_terminating)
         self._terminating = False
         self._server_changes: collections.deque[agent_channel.ServerChanged] = collections.deque()
@@ -152,7 +156,7 @@ class Coordinator:
                 hint="check that the directory is mounted on all nodes, or add --resume never to start at step 0",
             )
         if found is None:
-            self._check.start(0, None)
+            self._check.start(None, {})
             if self._memory.copies:
                 self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
             if path := self._context.init_from:
@@ -163,9 +167,8 @@ class Coordinator:
             return None
         manifest, saved = found
         self._resume(saved)
-        self._check.start(saved.step, None)
+        self._check.start(saved, read_trace(self._context, manifest.directory, self.group.rank))
         self.group.report(f"resuming after step {saved.step} from checkpoint {manifest.directory}")
-        self.group.report("resume not compared: a checkpoint has no record of later steps")
         return saved
 
     def restored(self) -> None:
@@ -204,13 +207,14 @@ class Coordinator:
             self._queue.wait()  # Earlier steps must not count as the cost of reading a batch from the device.
             self._check.record_batch(item)
 
-    def step_completed(self, locate: Locate, *, first: bool, resumable: bool) -> None:
+    def step_completed(self, locate: Locate, *, first: bool, resumable: bool, is_later_epoch: bool) -> None:
         """Record a training step that the host has launched, and take a snapshot or checkpoint if one is due.
 
         Args:
             locate: Returns the current position of the loops.
             first: Whether the step is the first of its loop. Its duration may differ from that of earlier steps.
             resumable: Whether the script can resume from this position. If not, a snapshot is postponed.
+            is_later_epoch: Whether the step's loop has run before, as far as the loops show that.
         """
         if self._stopped:
             return
@@ -228,19 +232,20 @@ class Coordinator:
         digests = self._check.record_step(self._step) if is_recorded else None
         if digests is not None and not self._has_accelerator:
             self._memory.record(self._step, digests)
+        self._check.step_completed(self._step, is_later_epoch=is_later_epoch)
         if self._step == self._check.last_step:
             self._conclude_check()
         evaluated = resumable and self.keep_best.is_pending
         # The result of a collective that has failed on another rank can reach this rank through a second process group.
-        confirms_digests = self._has_accelerator and self._is_digest_due(self._step)
-        is_scheduled = self._step >= self._next_coordination or 0 < self._check.test_step <= self._step
+        confirms_digests = (self._has_accelerator or self._record is not None) and self._is_digest_due(self._step)
+        is_scheduled = self._step >= self._next_coordination or self._check.is_test_due(self._step)
         if first or evaluated or confirms_digests or is_scheduled:
             with self.keep_best.explaining_delay() if evaluated else nullcontext():
                 measured = self._measure_at_boundary(resumable=resumable)
             if resumable and measured.evaluated and measured.not_evaluated:
                 raise self.keep_best.missing_on_some_ranks()
-            if confirms_digests:
-                self._memory.record(self._step, digests)
+            if confirms_digests and digests is not None:
+                self._keep_confirmed(digests)
             self._meet(locate, measured)
 
     def outer_iteration_completed(self, locate: Locate, *, resumable: bool) -> None:
@@ -265,7 +270,8 @@ class Coordinator:
             return
         self._queue.wait_for_current_stream()
         measured = self._measure(postpone=True)
-        if self._check.last_step or measured.mismatch:
+        is_comparing = self._check.last_step is not None and not self._check.awaits_next_loop(self._step)
+        if is_comparing or measured.mismatch:
             self._conclude_check()
         evaluation = self.keep_best.take() if measured.evaluated else {}
         self.keep_best.warn_if_unused()
@@ -278,8 +284,11 @@ class Coordinator:
 
     def finish_saving(self) -> None:
         """Complete the saves that are in progress, because the script is leaving its loop."""
-        if not self._stopped:
-            self._finish_saving()
+        if self._stopped:
+            return
+        if self._check.awaits_verdict:
+            self._conclude_check()
+        self._finish_saving()
 
     def _before_exit(self, exit_code: int) -> None:
         if exit_code == 0 and self._lacks_final_save:
@@ -340,11 +349,7 @@ class Coordinator:
         self._milestones.reached = max(self._milestones.reached, reached)
         repeated = format_count(self._milestones.reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
-        self._check.start(saved.step, None if saved.resized else copies)
-        if saved.resized:
-            self.group.report("resume not compared: the world size has changed")
-        elif not self._check.last_step:
-            self.group.report("resume not compared: no recorded step is repeated")
+        self._check.start(saved, {} if saved.resized else copies[self.group.rank].digests)
         return saved
 
     def _resume(self, saved: SavedState) -> None:
@@ -372,6 +377,15 @@ class Coordinator:
     def _is_digest_due(self, step: int) -> bool:
         # The first step after a snapshot is always due, because every resume that repeats a step repeats this one.
         return (step - self._snapshot_step - 1) % self._digest_interval == 0
+
+    def _keep_confirmed(self, digests: StepDigests) -> None:
+        """Store the digests of a step that all ranks have completed without a failed collective."""
+        if self._has_accelerator:
+            self._memory.record(self._step, digests)
+        if self._record is not None:
+            self._record.add(self._step, digests)
+            if self._record.is_complete:
+                self._record = None
 
     def _conclude_check(self) -> None:
         if self._check.conclude():
@@ -470,10 +484,12 @@ class Coordinator:
         )
         self._digest_interval = plan.digest_interval
         self._has_accelerator = bool(measured.has_accelerator)
-        starts_test = 0 < self._check.test_step <= self._step and not measured.postpone
+        starts_test = self._check.is_test_due(self._step) and not measured.postpone
         if plan.snapshot or starts_test:
             # This wait is training time. If it hangs, the agent must remain free to save the previous snapshot.
             self._queue.wait_for_current_stream()
+        if plan.stop and self._check.awaits_verdict:
+            self._conclude_check()
         if plan.stop:
             self._start_final_save(measured)
         if plan.snapshot or starts_test:
@@ -490,6 +506,7 @@ class Coordinator:
         if starts_test or (plan.snapshot and self._check.is_testing):
             self._check.start_test(self._step)
         if plan.stop:
+            self._record = None  # A script that handles the signal may run further steps differently.
             is_saved = self._finish_saving(f"saved step {self._step} before stopping" if plan.checkpoint else "")
             self._end_final_save(is_saved=is_saved and plan.checkpoint)
             if measured.stop_requested:
@@ -535,7 +552,8 @@ class Coordinator:
             evaluation=evaluation.get(self.keep_best.metric),
         )
         captured = capture(self._items, {**self._items.values, LOOPS: values})
-        contents = PartContents(captured, position, header, self.group)
+        description = msgspec.structs.replace(captured.description, conditions=self._check.conditions())
+        contents = PartContents(dataclasses.replace(captured, description=description), position, header, self.group)
         # All ranks have now read their tensors, and `state_dict()` may have run further collectives.
         check_process_groups(self._queue.device)
         leaving = self._stop is not None and self._stop.leaving
@@ -554,6 +572,7 @@ class Coordinator:
         _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
         if checkpoint:
             self._checkpoints.start([written], evaluation=evaluation)
+            self._record = self._checkpoints.create_record()
             self._checkpoint_step, self._checkpoint_at = self._step, time.monotonic()
 
     def _start_final_save(self, measured: schedule.Measurements) -> None:

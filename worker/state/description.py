@@ -41,3 +41,4 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
     configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.
     optimizers: dict[str, SavedOptimizer] = {}
+    conditions: dict[str, str] = {}  # See `verification/conditions.py`.

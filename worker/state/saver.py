@@ -11,11 +11,12 @@ import functools
 import os
 import secrets
 import socket
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import msgspec
 import torch.distributed as dist
 
+from reknit.checkpoint.deadline import LISTING_TIMEOUT
 from reknit.checkpoint.policy import metric_of
 from reknit.config.address import split
 from reknit.config.child_process_env import AgentContext
@@ -96,6 +97,9 @@ def _save_latest_snapshot(
         raise CheckpointError(f"the checkpoint of step {part.step} was not written")
     reached = max(copy.last_step for copy in memory.copies if copy.part.snapshot >= part.snapshot)
     group.report(f"saved the snapshot of step {part.step} as a checkpoint; training had reached step {reached}")
+    traces = [copy.digests for copy in complete_snapshots(memory.copies)[part.snapshot]]
+    if group.rank == 0 and any(traces):
+        wait([checkpoints.create_record().copy_from(traces)], LISTING_TIMEOUT)
     group.barrier()
 
 

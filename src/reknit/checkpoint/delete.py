@@ -15,6 +15,7 @@ from reknit.runtime.errors import CheckpointError
 
 from .manifest import MANIFEST, PIN, is_checkpoint_file, read_manifest
 from .reports import remove_reports
+from .step_record import remove_step_record
 from .storage import StoragePath, exists
 
 
@@ -42,6 +43,7 @@ def delete(path: StoragePath) -> None:
     for name in (*files, PIN):
         (path / name).unlink(missing_ok=True)
     remove_reports(path)
+    remove_step_record(path)
     remove_leftover_files(path, frozenset())
     remove_directory(path)
 

@@ -5,6 +5,7 @@
         index-<worker>.msgpack                  `tensor_layout.Index`, written by the owner of chunk 0
         manifest.json                           {"hash": …, "manifest": …}; writing it commits the checkpoint
         pinned                                  optional empty file that exempts the checkpoint from retention
+        step-record                             optional digests of the following steps; see `step_record`
 
 There is no pointer to the latest checkpoint. It is found by listing the manifests and taking the highest `number`,
 which counts a job's checkpoints in commit order. The step cannot be used because a run may roll back, and the time

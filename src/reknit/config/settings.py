@@ -200,8 +200,14 @@ class JobSettings:
     )
     test_resume: bool = _setting(
         False,
-        "Restart the ranks on purpose early in the job, and check that reknit.State repeats the "
-        "following steps exactly. The job fails if the resume differs, and continues otherwise.",
+        "Restart the ranks on purpose early in the job and in its second epoch, and check that reknit.State repeats "
+        "the following steps exactly. The job fails if a resume differs, and continues otherwise.",
+        modes=RESTART,
+    )
+    test_resume_at: NonNegativeInt = _setting(
+        0,
+        "Test a resume from this step, with or without the tests of --test-resume. Choose a step at which all state "
+        "of the script has changed at least once. 0 disables this test.",
         modes=RESTART,
     )
     on_resume_mismatch: Literal["alert", "stop"] = _setting(

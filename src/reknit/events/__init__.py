@@ -72,6 +72,7 @@ from .job import (
     Milestone,
     MilestoneReached,
     ResumeChecked,
+    ResumeVerdict,
     RunEndRequested,
     RunRefused,
     RunRemembered,

@@ -54,6 +54,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     test_resume: bool = (
         False  # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
     )
+    test_resume_at: int = 0  # Restart mode: the step of a further resume test. 0 disables it.
     on_resume_mismatch: Literal["alert", "stop"] = "alert"  # Restart mode: the response to a resume that differs.
     require_hang_detection: bool = False  # Restart mode: fail the run if the ranks cannot detect hangs.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
@@ -177,16 +178,21 @@ class JobInexact(Event, frozen=True, tag="job.inexact"):
     difference: str  # Description of the first difference.
 
 
+ResumeVerdict = Literal["verified", "differs", "nondeterministic", "inconclusive", "not compared"]
+
+
 class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
     """Reports whether the steps that `reknit.State` repeated after a restart gave the same results as before."""
 
     run: str
     generation: int  # The generation of the attempt that repeated the steps.
     step: int  # The step after which the ranks resumed.
-    verdict: Literal["verified", "differs", "nondeterministic"]
-    """`nondeterministic` means that results differ, but that the resume is not known to be the cause."""
+    verdict: ResumeVerdict
+    """A difference is `nondeterministic` if the kernels explain it, and `inconclusive` if a changed setup does."""
     detail: str  # What was compared, or the first difference and its likely causes.
     test: bool = False  # Whether `--test-resume` restarted the ranks on purpose.
+    compared_steps: int = 0
+    tests_later_epoch: bool = False  # Whether a test has restored a step after the first epoch.
 
 
 Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]

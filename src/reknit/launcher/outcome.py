@@ -32,7 +32,7 @@ from reknit.report.timeline import Timeline
 from reknit.run import lifecycle
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.formatting import format_count, format_duration, format_names
-from reknit.status.resume_checks import summarize_checks
+from reknit.status.resume_checks import decisive_test, summarize_checks
 from reknit.status.status import CheckpointStatus, Status
 
 from .output import Color
@@ -297,9 +297,10 @@ def _with_resume_checks(ending: RunSummary, text: str, color: Color) -> tuple[st
     ended = ending.outcome in {"completed", "failed", "stopped"}
     # The line of a run that did not complete already has a reason, which is often the same difference.
     checks = summarize_checks(status, ended=ended, detail=ending.outcome == "completed")
+    test = decisive_test(status)
     if status.resume_mismatch is not None:
         color = "red"
-    elif checks and color == "green" and (status.resume_test is None or status.resume_test.verdict != "verified"):
+    elif checks and color == "green" and (test is None or test.verdict != "verified"):
         color = "yellow"
     return "; ".join([text, *checks]), color
 

@@ -64,6 +64,7 @@ class Incident:
     repeated_steps: int | None = None
     recovered_at: float | None = None  # Set by the last event of the recovery.
     verdict: str | None = None  # The result of comparing the repeated steps with the original ones.
+    compared_steps: int = 0
 
     def enter(self, phase: Phase, at: float, *, has_nodes: bool = True) -> Incident:
         """Return the incident with a further phase, unless it is in that phase already."""

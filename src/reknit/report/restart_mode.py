@@ -38,7 +38,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
         case MilestoneReached() if (event.run, event.generation) == (status.run, attempt.generation):
             timeline = _milestone(timeline, attempt, event, at)
         case ResumeChecked() if (event.run, event.generation) == (status.run, attempt.generation):
-            timeline = timeline.amend(_recovery(attempt), verdict=event.verdict)
+            timeline = timeline.amend(_recovery(attempt), verdict=event.verdict, compared_steps=event.compared_steps)
         case CheckpointCommitted() if attempt.saving_in_recovery is not None:
             timeline = dataclasses.replace(timeline, progress_at=at - event.seconds)
     return timeline

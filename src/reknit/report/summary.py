@@ -122,6 +122,7 @@ def _describe(timeline: Timeline, status: Status, number: int, spans: list[Span]
         "ongoing": ongoing and incident.recovered_at is None,
         "repeated_steps": incident.repeated_steps,
         "resume": incident.verdict,
+        "compared_steps": incident.compared_steps,
         "trace": xxhash.xxh3_128_hexdigest(trace_name(timeline, number).encode()) if is_traced else "",
         "phases": [
             {"phase": span.phase, "label": LABELS[span.phase], "started": span.start, "seconds": span.seconds}

@@ -12,7 +12,7 @@ from reknit.runtime.formatting import format_count, format_time_of_day
 
 from .alerts import silenced_until
 from .progress import metrics_of
-from .resume_checks import summarize_checks
+from .resume_checks import decisive_test, summarize_checks
 from .status import SILENT, Server, Status, Worker, finite_or_none, sort_by_severity
 from .worker_counts import count_spares
 
@@ -131,9 +131,10 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
 
 def _resume(status: Status) -> dict[str, Any]:
     """Describe the first resume that differed and the verdict of `--test-resume`."""
-    checks = {"mismatch": status.resume_mismatch, "test": status.resume_test}
+    checks = {"mismatch": status.resume_mismatch, "test": decisive_test(status)}
+    fields = "verdict step generation detail compared_steps"
     return {
-        **{name: _fields(check, "verdict step generation detail") if check else None for name, check in checks.items()},
+        **{name: _fields(check, fields) if check else None for name, check in checks.items()},
         "summary": summarize_checks(status, ended=status.finished is not None),
     }
 

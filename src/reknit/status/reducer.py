@@ -232,7 +232,11 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
 def _resume_checked(status: Status, event: ResumeChecked) -> Status:
     if event.verdict == "differs" and status.resume_mismatch is None:
         status = dataclasses.replace(status, resume_mismatch=event)
-    return dataclasses.replace(status, resume_test=event) if event.test else status
+    if event.test:
+        # The loops can find a difference after the repeated steps, which replaces the verdict of that test.
+        others = (test for test in status.resume_tests if test.step != event.step)
+        return dataclasses.replace(status, resume_tests=(*others, event))
+    return status if event.verdict in {"verified", "differs"} else dataclasses.replace(status, unverified_resume=event)
 
 
 def _apply_server_event(status: Status, event: ReductionServerJoined | ReductionServerLeft, now: float) -> Status:

@@ -168,7 +168,8 @@ class Status:
     failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
     restarted_in: int = 0  # Restart mode: the first generation that started ranks after `failure`, or 0.
     resume_mismatch: ResumeChecked | None = None  # The first resume that differed. It affects all later steps.
-    resume_test: ResumeChecked | None = None  # The verdict of `--test-resume`.
+    resume_tests: tuple[ResumeChecked, ...] = ()  # The verdicts of `--test-resume` and `--test-resume-at`.
+    unverified_resume: ResumeChecked | None = None  # The latest other resume that was neither verified nor different.
     terms: Terms | None = None
     world: WorldChanged | None = None
     changed: float = 0.0  # Monotonic time of the latest membership change.

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 
 import pytest
 
-from support.launcher_comparison import reknit_run, result_line, run
-from support.launchers import WITH_TORCH, Command, Sandbox
+from support.launcher_comparison import reknit_run, result_line, run, start
+from support.launchers import WITH_TORCH, Command, Sandbox, until_or_exit
 
 
 def run_script(sandbox: Sandbox, *flags: str, code: int = 0, **variables: str) -> Command:
@@ -57,3 +58,50 @@ def test_item_that_ignores_its_state_fails_the_job_without_another_restart(sandb
 
 def test_item_can_opt_out_of_the_restore_check(sandbox: Sandbox) -> None:
     assert "resume verified" in run_script(sandbox, MISTAKE="forgets on purpose", KILL_AT="25").shown
+
+
+def start_epochs(sandbox: Sandbox, *flags: str, ranks: int = 1, scale: str = "1", **variables: str) -> Command:
+    launcher = reknit_run(ranks, "--job=checked", "--checkpoint-dir=checkpoints", *flags)
+    return start(sandbox, launcher, "omitted_item", "", scale, **WITH_TORCH, **variables)
+
+
+@pytest.mark.parametrize("omitted", ["nothing", "optimizer", "scheduler", "generator", "teacher"])
+def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(sandbox: Sandbox, omitted: str) -> None:
+    ranks, expected = (2, "resume verified:") if omitted == "nothing" else (1, "warning: resume differs:")
+    first = start_epochs(sandbox, "--checkpoint-every-steps=32", ranks=ranks, OMIT=omitted, KILL="1", HANG="1")
+    until_or_exit([first], lambda: any(sandbox.directory.glob("checkpoints/*/step-00000032-*/step-record")), "record")
+    first.until(expected)
+    assert "resuming after step 20 from memory" in first.shown
+    sandbox.clean()  # All snapshots are lost with the agent.
+    first.wait()
+
+    second = start_epochs(sandbox, ranks=ranks, OMIT=omitted)
+    assert second.wait() == 0, second.shown
+    assert "resuming after step 32 from checkpoint" in second.shown
+    assert second.shown.count(expected) == 1, second.shown
+    assert "compared step" in sandbox.call("report", "--job=checked").shown
+
+
+def test_changed_argument_does_not_stop_a_resume_from_the_checkpoint_of_a_saver(sandbox: Sandbox) -> None:
+    first = start_epochs(sandbox, "--grace=12", HANG="1")
+    first.until("WAITING")
+    first.signal(signal.SIGTERM)
+    first.wait()
+    second = start_epochs(sandbox, "--resume=latest", "--on-resume-mismatch=stop", scale="2")
+    assert second.wait() == 0, second.shown
+    assert verdicts(sandbox) == [("inconclusive", False)], first.shown + second.shown
+    assert "the change of the command line" in second.shown
+
+
+def test_resume_test_finds_state_that_changes_once_per_epoch(sandbox: Sandbox) -> None:
+    job = start_epochs(sandbox, "--test-resume", OMIT="curriculum")
+    assert job.wait() == 1, job.shown
+    assert verdicts(sandbox) == [("verified", True), ("differs", True)]
+
+
+def test_resume_test_reports_the_steps_that_it_has_covered(sandbox: Sandbox) -> None:
+    job = start_epochs(sandbox, "--test-resume", "--test-resume-at=40", ranks=2)
+    assert job.wait() == 0, job.shown
+    for step, compared in (13, 6), (19, 21), (40, 5):
+        assert f"resume test: verified after step {step} ({compared} compared steps)" in job.shown
+    assert "a later epoch than the first, but not state that first changes after step 40" in job.shown

@@ -55,7 +55,7 @@ class Job(ReducerHarness[View]):
         self.change(status="running", members=members, **fields)
 
     def check(self, verdict: Any, step: int = 40, *, test: bool = False) -> None:
-        self.publish(ResumeChecked("r", self.generation, step, verdict, "the details", test))
+        self.publish(ResumeChecked("r", self.generation, step, verdict, "the details", test, compared_steps=24))
 
     def raised(self, name: str) -> list[Alert]:
         return [alert for alert in self.events(Alert) if (alert.alert, alert.state) == (name, "raised")]
@@ -149,9 +149,20 @@ def test_verdict_of_a_test_is_always_reported(verdict: str, color: str) -> None:
     job.check(verdict, test=True)
     job.check("verified", 80)
     line = job.complete()
-    assert (line[0].partition("; ")[2], line[1]) == (f"resume test: {verdict} after step 40: the details", color)
+    detail = " (24 compared steps)" if verdict == "verified" else ": the details"
+    assert (line[0].split("; ")[1], line[1]) == (f"resume test: {verdict} after step 40{detail}", color)
     assert report(job.state.status)["resume"]["test"]["verdict"] == verdict
     assert bool(job.raised("resume-differs")) == (verdict == "differs")
+
+
+def test_summary_states_what_the_tests_do_not_cover() -> None:
+    job = Job(test_resume=True, test_resume_at=40)
+    job.check("nondeterministic", 13, test=True)
+    job.check("verified", 40, test=True)
+    job.check("not compared", 80)
+    text, color = job.complete()
+    assert text.endswith("later epochs, or state that first changes after step 40; resume not compared after step 80")
+    assert color == "yellow"
 
 
 @pytest.mark.parametrize("mode", ["restart", "ring"])

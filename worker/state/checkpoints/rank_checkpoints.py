@@ -25,6 +25,7 @@ from reknit.checkpoint.manifest import (
     Manifest,
     checkpoint_id,
 )
+from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import RunContext
@@ -41,6 +42,7 @@ from reknit.worker.state.schedule import Wait
 from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.parts import Part, SnapshotId
+from reknit.worker.state.verification.checkpoint_record import CheckpointRecord
 
 from .chunk_plan import ChunkPlan
 from .committer import Committer
@@ -222,6 +224,18 @@ class Checkpoints:
         self._queue[pending] = parts[0].snapshot
         self._newest = pending
         self._committer.start(pending)
+
+    def create_record(self) -> CheckpointRecord:
+        """Return an empty record for the steps that follow the checkpoint that was started last."""
+        pending = self._newest
+        assert pending is not None
+
+        def wait_for_commit() -> bool:
+            self._committer.wait_for(lambda: pending.has_ended, None)
+            return pending.is_committed
+
+        path = storage_path(self._context.checkpoint_dir) / self._context.job / pending.directory
+        return CheckpointRecord(self._group, path, wait_for_commit)
 
     def drop_superseded(self) -> None:
         """Cancel the queued checkpoints that a new snapshot replaces, so that an outage takes bounded memory."""

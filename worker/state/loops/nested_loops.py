@@ -215,7 +215,11 @@ class Loops:
 
     def complete_step(self, *, first: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See :meth:`Coordinator.step_completed`."""
-        self._coordinator.step_completed(self._locate, first=first, resumable=resumable and self._can_return())
+        # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
+        earlier_epochs = self._open[-2].frame.started - 1 if len(self._open) > 1 else self._open[0].frame.ordinal
+        self._coordinator.step_completed(
+            self._locate, first=first, resumable=resumable and self._can_return(), is_later_epoch=earlier_epochs > 0
+        )
 
     def start_step(self) -> None:
         """Record that the weights are about to change, so that an earlier evaluation no longer describes them."""

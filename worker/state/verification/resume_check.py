@@ -1,4 +1,4 @@
-"""Records digests of steps, compares them after a restart, and runs the test of ``--test-resume``."""
+"""Records digests of steps, compares them after a restart, and runs the tests of ``--test-resume``."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from typing import NoReturn
 import msgspec
 import torch
 
+from reknit.config.child_process_env import RunContext
 from reknit.events import ResumeChecked
+from reknit.run.resume_test_plan import ResumeTestPlan, most_advanced
 from reknit.runtime.errors import StateError
 from reknit.worker.process import agent_channel
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items
-from reknit.worker.state.snapshots.parts import Copy, StepDigests
+from reknit.worker.state.saved import SavedState
+from reknit.worker.state.snapshots.parts import StepDigests
 
-from . import step_digests
+from . import conditions, step_digests
 from . import verdict as verification
-from .verdict import Comparison
+from .verdict import Comparison, Trace
 
-STEPS_BEFORE_TEST = 13
-"""Steps before the snapshot of a resume test. It is prime, so that a periodic schedule is not at its start."""
 TESTED_STEPS = 24
 """Steps that a resume test repeats, which include at least two runs of any code that runs every ten steps."""
 
@@ -30,6 +31,8 @@ _PREFIXES = {
     "verified": "resume verified",
     "differs": "warning: resume differs",
     "nondeterministic": "resume is nondeterministic",
+    "inconclusive": "resume check is inconclusive",
+    "not compared": "resume partly checked",
 }
 
 
@@ -44,56 +47,111 @@ class ResumeCheck:
     """
 
     def __init__(
-        self, items: Items, group: Group, agent: socket.socket, attached: agent_channel.Attached, run: str
+        self, items: Items, group: Group, agent: socket.socket, attached: agent_channel.Attached, context: RunContext
     ) -> None:
-        self._items, self._group, self._agent, self._attached, self._run = items, group, agent, attached, run
-        self._resumed_step = self._batch = 0
-        self._original: dict[int, StepDigests] = {}
+        self._items = items
+        self._group = group
+        self._agent = agent
+        self._attached = attached
+        self._run = context.run
+        self._command = conditions.of_command(context.job) if group.rank == 0 else {}
+        self._saved_conditions: dict[str, str] = {}
+        self._resumed_step = 0
+        self._is_resized = False
+        self._has_record = False  # Whether any rank has recorded a step after the resumed state.
+        self._original: Trace = {}
         self._replay: dict[int, StepDigests] = {}
-        self._first_replay: dict[int, StepDigests] | None = None
+        self._first_replay: Trace | None = None
+        self._batch = 0
         self._batch_seconds = 0.0
         self._reported_difference: str | None = None
+        self._has_differed = False
+        self._plan = ResumeTestPlan()
+        self._is_later_epoch = False
+        self._test: agent_channel.ResumeTest | None = None  # The test whose steps are running.
+        self._restarted_for: agent_channel.ResumeTest | None = None  # The test that has caused this attempt.
         self.is_data_order_checked = False
         """Whether the samples that this rank has skipped are known to be those that it had consumed."""
         self.digest_seconds = 0.0
         """The time that the latest recorded step spent on its digests."""
-        self.last_step = 0
-        """The step after which :meth:`conclude` is due, or 0."""
-        self.test_step = 0
-        """The step from which the snapshot of a resume test is due, or 0."""
-        self.is_testing = False
-        """Whether the steps of a resume test are running, during which its snapshot must remain the latest one."""
+        self.last_step: int | None = None
+        """The step after which :meth:`conclude` is due."""
 
-    def start(self, step: int, copies: list[Copy] | None) -> None:
-        """Prepare the comparison for an attempt that starts after ``step``.
+    @property
+    def is_testing(self) -> bool:
+        """Whether the steps of a resume test are running, during which its snapshot must remain the latest one."""
+        return self._test is not None
+
+    @property
+    def awaits_verdict(self) -> bool:
+        """Whether this attempt has resumed for another reason than a test, and has no verdict yet."""
+        return self.last_step is not None and not self.is_testing
+
+    def awaits_next_loop(self, step: int) -> bool:
+        """Return whether all recorded steps belong to a later loop than the one that has ended after ``step``."""
+        return self._has_record and step == self._resumed_step
+
+    def conditions(self) -> dict[str, str]:
+        """Return the value of ``Description.conditions`` for this rank."""
+        return self._command | conditions.of_platform(self._items.accelerator())
+
+    def start(self, saved: SavedState | None, original: Trace) -> None:
+        """Prepare the comparison for this attempt.
 
         Args:
-            step: The number of completed steps.
-            copies: The snapshot that the ranks resume from, if it is in memory and has the current world size.
+            saved: The state that the ranks resume from, if any.
+            original: The steps that this rank has recorded after that state.
         """
-        self._resumed_step = step
-        if copies is not None:
-            self._original = copies[self._group.rank].digests
-            self.last_step = max((step for copy in copies for step in copy.digests), default=0)
-        if self._attached.test_resume:
-            self._continue_test(step if copies is not None else None)
+        if saved is not None:
+            self._resumed_step = saved.step
+            self._is_resized = saved.resized
+            self._saved_conditions = saved.description.conditions
+            self._original = {} if saved.resized else original
+            last_recorded = int(self._group.maximum([max(self._original, default=saved.step)])[0])
+            self._has_record = last_recorded > saved.step
+            # Without a record, the verdict follows the first step, when the loops have run their checks.
+            self.last_step = last_recorded if self._has_record else saved.step + 1
+        if self._attached.test_resume or self._attached.test_resume_at is not None:
+            self._continue_tests()
 
-    def _continue_test(self, step: int | None) -> None:
-        test = self._attached.resume_test
-        progress = self._group.all_gather((test.finished, test.step, len(test.traces)), tuple[bool, int, int])
-        if any(finished for finished, *_ in progress):
+    def _continue_tests(self) -> None:
+        attached = self._attached
+        plan = most_advanced(self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None))
+        if plan is None:
+            plan = ResumeTestPlan.for_run(
+                self._resumed_step, has_default_tests=attached.test_resume, chosen_step=attached.test_resume_at
+            )
+        test = attached.resume_tests.running
+        progress = None if test is None else (test.step, len(test.traces))
+        is_agreed = len(set(self._group.all_gather(progress, tuple[int, int] | None))) == 1
+        if test is None or not is_agreed or test.step != self._resumed_step or self._is_resized:
+            self._store_plan(plan)  # If a real failure has interrupted a test, the plan still contains that test.
             return
-        if test.traces and test.step == step and len(set(progress)) == 1:
-            traces = [{step: StepDigests(*digests) for step, digests in trace.items()} for trace in test.traces]
-            self._original, self._first_replay = traces[0], traces[1] if len(traces) > 1 else None
-            self.is_testing, self.last_step = True, max(self._original)
-        else:  # This is the first attempt, or a real failure has interrupted the test.
-            self.test_step = max(self._resumed_step + STEPS_BEFORE_TEST, self.last_step + 1)
+        traces = [{step: StepDigests(*digests) for step, digests in trace.items()} for trace in test.traces]
+        self._plan = plan
+        self._test = test
+        self._restarted_for = test
+        self._original = traces[0]
+        self._first_replay = traces[1] if len(traces) > 1 else None
+        self.last_step = max(self._original)
+
+    def step_completed(self, step: int, *, is_later_epoch: bool) -> None:
+        """Advance the plan of the resume tests. All ranks must pass the same arguments."""
+        self._is_later_epoch = is_later_epoch
+        if is_later_epoch and self._plan.awaits_later_epoch:
+            self._store_plan(self._plan.in_later_epoch(step))
+        if self._test is not None and self._plan.after_test(self._test.step).is_due(step):
+            self.last_step = step  # A short script could otherwise end before its next test.
+
+    def is_test_due(self, step: int) -> bool:
+        """Return whether the ranks should take the snapshot of a resume test."""
+        return self.last_step is None and self._plan.is_due(step)
 
     def start_test(self, step: int) -> None:
         """Start to record the steps of a resume test. The ranks have just taken a snapshot after ``step``."""
-        self._resumed_step, self._original, self._replay, self._first_replay = step, {}, {}, None
-        self.is_testing, self.test_step, self.last_step = True, 0, step + TESTED_STEPS
+        self._end_comparison()
+        self._test = agent_channel.ResumeTest(step, self._is_later_epoch)
+        self.last_step = step + TESTED_STEPS
 
     def needs(self, step: int) -> bool:
         """Return whether the comparison needs the digests of a step."""
@@ -109,24 +167,24 @@ class ResumeCheck:
         """Compute and return the digests of the step that has just ended."""
         start_time = time.monotonic()
         digests = step_digests.of_step(self._items, self._batch)
+        self._batch = 0  # A step that fetches no batch must not depend on which earlier steps were recorded.
         self.digest_seconds = time.monotonic() - start_time + self._batch_seconds
         if self.needs(step):
             self._replay[step] = digests
         return digests
 
     def report_difference(self, reason: str) -> None:
-        """Add a difference that the digests may not show to the next verdict. Only the first one is kept."""
-        if self._reported_difference is None:
+        """Add a difference that the digests may not show to the next verdict. Only the first one is published."""
+        if self._reported_difference is None and not self._has_differed:
             self._reported_difference = reason
 
     def has_mismatch(self) -> bool:
         """Return whether this rank already knows that the resume differs, so that the verdict need not wait."""
-        if self.is_testing:
-            return False
         if self._reported_difference is not None:
             return True
-        comparison = verification.compare(self._original, self._replay)
-        return verification.is_conclusive(comparison, deterministic_kernels=self._has_deterministic_kernels())
+        if self.is_testing or not self._replay:
+            return False
+        return verification.is_conclusive(self._compare(), deterministic_kernels=self._has_deterministic_kernels())
 
     def conclude(self) -> bool:
         """End the comparison, and publish its verdict.
@@ -137,61 +195,79 @@ class ResumeCheck:
         Raises:
             StateError: If the resume differs, and the job must stop for that reason.
         """
-        is_test = self.is_testing
-        if is_test and not self._original and self._replay:
-            return True
-        if self._first_replay is None:
-            ours = verification.compare(self._original, self._replay)
-        else:
-            ours = verification.compare(self._original, self._first_replay, self._replay)
-        ours = msgspec.structs.replace(ours, reported_difference=self._reported_difference)
+        test = self._test
+        comparisons: list[Comparison] = self._group.all_gather(self._compare(), Comparison)
+        is_deterministic = test is not None or self._has_deterministic_kernels()
+        verdict = verification.verdict(comparisons, deterministic_kernels=is_deterministic, resized=self._is_resized)
+        if test is not None and all(one.reported_difference is None for one in comparisons):
+            if not self._replay:  # The loop has ended after the snapshot, so the next loop starts the test again.
+                self._end_comparison()
+                return False
+            if verdict.outcome != "verified" and self._first_replay is None:
+                return True
+            self._store_plan(self._plan.after_test(test.step))
+        self._end_comparison()
         self._reported_difference = None
-        verdict = verification.verdict(
-            self._group.all_gather(ours, Comparison),
-            deterministic_kernels=is_test or self._has_deterministic_kernels(),
-        )
-        if is_test and verdict is not None and verdict.outcome != "verified" and self._first_replay is None:
-            return True
-        self._original, self._replay, self._first_replay = {}, {}, None
-        self.is_testing, self.last_step = False, 0
-        if verdict is None:
-            self._group.report("resume not compared: no recorded step was repeated")
-        else:
-            self._publish(verdict, is_test=is_test)
+        self._has_differed = verdict.outcome == "differs"
+        self._publish(verdict, max(one.compared for one in comparisons))
         return False
 
     def restart(self) -> NoReturn:
         """Pass the records of a resume test to the agent, which then kills this rank as a failure would."""
-        traces = [trace for trace in (self._original, self._replay) if trace]
-        self._group.report(f"resume test: restarting the ranks to repeat the steps after step {self._resumed_step}")
+        assert self._test is not None
+        traces = [dict(trace) for trace in (self._original, self._replay) if trace]
+        test = msgspec.structs.replace(self._test, traces=traces)
+        self._group.report(f"resume test: restarting the ranks to repeat the steps after step {test.step}")
         self._group.barrier()
-        test = agent_channel.ResumeTest(self._resumed_step, [dict(trace) for trace in traces])
-        agent_channel.send(self._agent, agent_channel.ResumeTestAdvanced(test))
+        agent_channel.send(self._agent, agent_channel.ResumeTestProgress(self._plan, test))
         while True:
             agent_channel.receive(self._agent)
 
-    def _publish(self, verdict: verification.Verdict, *, is_test: bool) -> None:
-        self._group.report(f"{_PREFIXES[verdict.outcome]}: {verdict.detail}")
+    def _compare(self) -> Comparison:
+        if self._first_replay is None:
+            comparison = verification.compare(self._original, self._replay)
+        else:
+            comparison = verification.compare(self._original, self._first_replay, self._replay)
+        return msgspec.structs.replace(
+            comparison,
+            reported_difference=self._reported_difference,
+            is_data_order_checked=self.is_data_order_checked,
+            changed=verification.changed_conditions(self._saved_conditions, self.conditions()),
+        )
+
+    def _end_comparison(self) -> None:
+        self._original = {}
+        self._replay = {}
+        self._first_replay = None
+        self._test = None
+        self.last_step = None
+
+    def _store_plan(self, plan: ResumeTestPlan) -> None:
+        self._plan = plan
         with suppress(OSError):
-            if is_test:
-                agent_channel.send(
-                    self._agent, agent_channel.ResumeTestAdvanced(agent_channel.ResumeTest(finished=True))
-                )
-            if self._group.rank == 0:
-                event = ResumeChecked(
-                    run=self._run,
-                    generation=self._attached.generation,
-                    step=self._resumed_step,
-                    verdict=verdict.outcome,
-                    detail=verdict.detail,
-                    test=is_test,
-                )
+            agent_channel.send(self._agent, agent_channel.ResumeTestProgress(plan))
+
+    def _publish(self, verdict: verification.Verdict, compared_steps: int) -> None:
+        test = self._restarted_for
+        self._group.report(f"{_PREFIXES[verdict.outcome]}: {verdict.detail}")
+        if self._group.rank == 0:
+            event = ResumeChecked(
+                run=self._run,
+                generation=self._attached.generation,
+                step=self._resumed_step,
+                verdict=verdict.outcome,
+                detail=verdict.detail,
+                test=test is not None,
+                compared_steps=compared_steps,
+                tests_later_epoch=test is not None and test.is_later_epoch,
+            )
+            with suppress(OSError):
                 agent_channel.send(self._agent, agent_channel.ResumeCompared(event))
-        if verdict.outcome == "differs" and (is_test or self._attached.on_resume_mismatch == "stop"):
+        if verdict.outcome == "differs" and (test is not None or self._attached.on_resume_mismatch == "stop"):
             self._group.barrier()  # Rank 0 must have sent the event before another rank exits.
-            option = "--test-resume" if is_test else "--on-resume-mismatch stop"
+            cause = "--on-resume-mismatch stop" if test is None else "a resume test"
             raise StateError(
-                f"the resume after step {self._resumed_step} differs, and {option} stops the job in that case",
+                f"the resume after step {self._resumed_step} differs, and {cause} stops the job in that case",
                 hint="declare the missing state, and check the result with --test-resume",
             )
 
@@ -199,4 +275,5 @@ class ResumeCheck:
         if self._items.accelerator() is None:
             return True
         is_enforced = not torch.is_deterministic_algorithms_warn_only_enabled()
-        return torch.are_deterministic_algorithms_enabled() and is_enforced
+        # If cuDNN selects kernels by timing them, a new process can select other ones.
+        return torch.are_deterministic_algorithms_enabled() and is_enforced and not torch.backends.cudnn.benchmark

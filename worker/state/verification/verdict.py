@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Literal, NamedTuple
+import enum
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
+from reknit.events import ResumeVerdict
 from reknit.runtime.formatting import format_count
 from reknit.worker.state.snapshots.parts import StepDigests
 
@@ -39,6 +41,19 @@ _NONDETERMINISM = (
     "nondeterministic kernels (see torch.use_deterministic_algorithms), or random numbers from a source that is "
     "neither seeded nor declared"
 )
+_UNSEEN_CHANGES = "If you have changed an imported module, a configuration or the data, a difference is expected."
+# Transforms compute with floats, and a GPU's generator advances by an amount that depends on the model of the GPU.
+_PLATFORM_DEPENDENT = frozenset({"batch", "torch_generators", "weights"})
+
+
+class Condition(enum.Enum):
+    """Something apart from the state that determines the results of a step. The values are stored in checkpoints."""
+
+    SCRIPT = "script"
+    ARGUMENTS = "command line"
+    HARDWARE = "hardware"
+    TORCH = "torch version"
+    THREADS = "thread count"
 
 
 class Comparison(msgspec.Struct, frozen=True):
@@ -49,12 +64,14 @@ class Comparison(msgspec.Struct, frozen=True):
     differing: dict[str, int] = {}  # Field of `StepDigests` -> the first step in which it differs.
     unstable: frozenset[str] = frozenset()  # The fields in which two replays differ from each other.
     reported_difference: str | None = None  # A difference that the rank's loops have found.
+    is_data_order_checked: bool = False
+    changed: frozenset[Condition] = frozenset()  # Since the state was saved.
 
 
 class Verdict(NamedTuple):
     """The outcome of a comparison on all ranks, and a sentence that explains it."""
 
-    outcome: Literal["verified", "differs", "nondeterministic"]
+    outcome: ResumeVerdict
     detail: str
 
 
@@ -70,44 +87,73 @@ def compare(original: Trace, replay: Trace, second_replay: Trace | None = None) 
     return Comparison(len(steps), max(steps, default=0), differing, frozenset(unstable))
 
 
+def changed_conditions(saved: Mapping[str, str], current: Mapping[str, str]) -> frozenset[Condition]:
+    """Return the conditions that are known for both attempts, and differ."""
+    return frozenset(Condition(name) for name in saved.keys() & current.keys() if saved[name] != current[name])
+
+
 def is_conclusive(comparison: Comparison, *, deterministic_kernels: bool) -> bool:
-    """Return whether a rank has found a difference that nondeterministic kernels cannot explain."""
-    return any(deterministic_kernels or field != "weights" for field in comparison.differing)
+    """Return whether a rank has found a difference that neither its kernels nor a changed condition can explain."""
+    unexplained = comparison.differing.keys() - _affected_by(comparison.changed)
+    return any(deterministic_kernels or field != "weights" for field in unexplained)
 
 
-def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool) -> Verdict | None:
-    """Combine the comparisons of all ranks. Returns ``None`` if no rank has compared a step.
+def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, resized: bool = False) -> Verdict:
+    """Combine the comparisons of all ranks.
 
     Args:
         comparisons: The comparison of each rank.
         deterministic_kernels: Whether different weights prove a wrong resume, unless two replays also differ.
+        resized: Whether the world size has changed since the state was saved.
     """
     for rank, one in enumerate(comparisons):
         if one.reported_difference is not None:
             return Verdict("differs", f"on rank {rank}, {one.reported_difference}.")
-    if not any(one.compared for one in comparisons):
-        return None
     unstable = frozenset().union(*(one.unstable for one in comparisons))
-    explained = unstable if deterministic_kernels else unstable | {"weights"}
+    changed = frozenset().union(*(one.changed for one in comparisons))
+    explained = unstable | _affected_by(changed)
+    if not deterministic_kernels:
+        explained |= {"weights"}
     if first := _first_difference(comparisons, [field for field in _DESCRIPTIONS if field not in explained]):
-        field, where = first
-        causes = _CAUSES.get(field, _UNDECLARED)
-        return Verdict("differs", f"{where} is not the same as before the restart. Likely cause: {causes}.")
-    if first := _first_difference(comparisons, _DESCRIPTIONS):
-        evidence = "two replays also differ" if unstable else "batches, learning rates and generators are identical"
-        detail = f"{first[1]} is not the same as before the restart, but {evidence}. Likely cause: {_NONDETERMINISM}."
-        return Verdict("nondeterministic", detail)
-    steps = format_count(max(one.compared for one in comparisons), "compared step")
-    ranks = f"{sum(one.compared > 0 for one in comparisons)} of {format_count(len(comparisons), 'rank')}"
-    return Verdict(
-        "verified",
-        f"the weights, batches, learning rates and generators are bitwise identical after {steps} "
-        f"(up to step {max(one.last_step for one in comparisons)}) on {ranks}",
-    )
+        field, difference = first
+        return Verdict("differs", f"{difference}. Likely cause: {_CAUSES.get(field, _UNDECLARED)}. {_UNSEEN_CHANGES}")
+    if (first := _first_difference(comparisons, _DESCRIPTIONS)) is None:
+        return _without_difference(comparisons, resized=resized)
+    _, difference = first
+    caveat = "This comparison cannot show whether State is complete."
+    if changed:
+        names = " and the ".join(condition.value for condition in Condition if condition in changed)
+        return Verdict("inconclusive", f"{difference}, which the change of the {names} can explain. {caveat}")
+    evidence = "two replays also differ" if unstable else "batches, learning rates and generators are identical"
+    return Verdict("nondeterministic", f"{difference}, but {evidence}. Likely cause: {_NONDETERMINISM}. {caveat}")
+
+
+def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
+    """Return the fields of `StepDigests` that can differ after a correct resume under changed conditions."""
+    if Condition.SCRIPT in changed or Condition.ARGUMENTS in changed:
+        return frozenset(_DESCRIPTIONS)
+    return _PLATFORM_DEPENDENT if changed else frozenset()
+
+
+def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> Verdict:
+    """State what was checked in a resume in which no rank has found a difference."""
+    order = ", and the data order is unchanged" if all(one.is_data_order_checked for one in comparisons) else ""
+    if compared := max(one.compared for one in comparisons):
+        steps = f"{format_count(compared, 'compared step')} (up to step {max(one.last_step for one in comparisons)})"
+        ranks = f"{sum(one.compared > 0 for one in comparisons)} of {format_count(len(comparisons), 'rank')}"
+        identical = "the weights, batches, learning rates and generators are bitwise identical"
+        return Verdict("verified", f"{identical} after {steps} on {ranks}{order}")
+    if resized:
+        checked = "the shapes of the restored objects were read back"
+        reason = "the world size has changed"
+    else:
+        checked = "the restored objects were read back"
+        reason = "no recorded step was repeated, as is normal after a planned stop"
+    return Verdict("not compared", f"{checked}{order}; the results of steps were not compared, because {reason}")
 
 
 def _first_difference(comparisons: Sequence[Comparison], fields: Iterable[str]) -> tuple[str, str] | None:
-    """Return the field that differs first, and a phrase that locates it. Within a step, causes precede effects."""
+    """Return the field that differs first, and a clause that describes it. Within a step, causes precede effects."""
     found = [
         (one.differing[field], order, rank, field)
         for order, field in enumerate(fields)
@@ -117,4 +163,4 @@ def _first_difference(comparisons: Sequence[Comparison], fields: Iterable[str]) 
     if not found:
         return None
     step, _, rank, field = min(found)
-    return field, f"in step {step}, {_DESCRIPTIONS[field]} of rank {rank}"
+    return field, f"in step {step}, {_DESCRIPTIONS[field]} of rank {rank} is not the same as before the restart"

@@ -92,6 +92,8 @@ def _show_incident(incident: dict[str, Any], bound: str) -> None:
         facts.append(format_count(incident["repeated_steps"], "repeated step"))
     if incident["resume"] is not None:
         facts.append(f"resume {incident['resume']}")
+    if incident["compared_steps"]:
+        facts.append(format_count(incident["compared_steps"], "compared step"))
     node = f" (node {incident['node']})" if incident["node"] else ""
     title = f"incident {incident['number']} at {_format_time(incident['started'])}: {incident['kind']}{node}"
     output.data(f"{title}, {', '.join(facts)}")
