@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import socket
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -19,6 +18,7 @@ from .ddp.bucket_order import ddp_models
 from .ddp.ordered_reduction import OrderedHooks
 from .group import report
 from .items import Items
+from .options import DEFAULT_MAX_TRAININGS, Options
 
 if TYPE_CHECKING:
     from .loops.nested_loops import Loops
@@ -36,8 +36,10 @@ class State:
 
     Each item becomes an attribute. An item is an object with ``state_dict()`` and ``load_state_dict()``, a random
     generator, an ``Accelerator``, or a plain value (a number, string, tensor, array, or a container of these). Items
-    may differ between ranks. The global random generators and the loop positions are saved automatically. A process
-    has one ``State``.
+    may differ between ranks. The global random generators and the loop positions are saved automatically.
+
+    Each outermost loop, and each call of a Trainer, is a *training*. A script may run several trainings, with the same
+    ``State`` or with new ones. A restart skips the finished trainings, and restores the final state of each.
 
     In ring mode, pass the ``State`` to :func:`reknit.join`, without options. It is then sent to joining workers and
     saved in checkpoints, and must be equal on all workers. Random generators are reseeded for each micro-batch instead
@@ -48,6 +50,7 @@ class State:
         on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after resuming with a different world size.
         skip_restore_check: The names of items that must not be read back after a restore, for example because their
             ``state_dict()`` has side effects or their ``load_state_dict()`` ignores some tensors on purpose.
+        max_trainings: The highest number of trainings in the script. Each of them keeps one checkpoint.
         **items: The state to save.
 
     Raises:
@@ -72,10 +75,9 @@ class State:
         snapshot_every: int | None = None,
         on_resize: Callable[[int, int], object] | None = None,
         skip_restore_check: Collection[str] = (),
+        max_trainings: int = DEFAULT_MAX_TRAININGS,
         **items: Any,
     ) -> None:
-        if snapshot_every is not None and (type(snapshot_every) is not int or snapshot_every < 1):
-            raise UsageError(f"snapshot_every must be a positive number of steps, not {snapshot_every!r}")
         if "ordered_reduction" in items:
             raise UsageError(
                 "State no longer has the option ordered_reduction",
@@ -88,7 +90,8 @@ class State:
                 f"skip_restore_check must be a list of the names of declared items, not {skip_restore_check!r}",
                 hint=f"the declared items are: {', '.join(items)}",
             )
-        runner = _Runner(Items(items), snapshot_every or 0, on_resize, skip_restore_check)
+        options = Options(snapshot_every, on_resize, set(skip_restore_check), max_trainings)
+        runner = _Runner(Items(items), options)
         object.__setattr__(self, "_runner", runner)
 
     def loop(self, iterable: Iterable[T], *, replay: bool = False) -> Loop[T]:
@@ -159,20 +162,13 @@ class Loop(Generic[T]):
 class _Runner:
     """Runs ``state.loop()`` with snapshots under ``reknit run``, and as an ordinary loop otherwise."""
 
-    _attached = False  # Whether any State of this process has contacted the agent.
-
-    def __init__(
-        self,
-        items: Items,
-        snapshot_every: int,
-        on_resize: Callable[[int, int], object] | None,
-        unchecked: Collection[str],
-    ) -> None:
+    def __init__(self, items: Items, options: Options) -> None:
         items.reject_fsdp1()
-        self.items, self.unchecked = items, set(unchecked)
+        self.items = items
+        self.options = options
         self.open_loops = 0
-        self._snapshot_every, self._on_resize = snapshot_every, on_resize
-        self._loops: Loops | None = None
+        self.trainer_names: set[str] = set()
+        """The items that a Trainer has declared for the current training."""
         self._checked = False
         self._agent = agent_channel.to_agent()
         mode = from_env(WORKER, WorkerContext).mode if os.environ.get(WORKER) else None
@@ -184,26 +180,14 @@ class _Runner:
             )
         self.hooks = OrderedHooks("ring", compress=False)
         if self._agent is not None:
-            context = from_env(WORKER, WorkerContext)
-            self.hooks = OrderedHooks(context.reduction, compress=context.gradient_dtype == "bf16")
+            self.hooks = _process_hooks()
         self.hooks.register(ddp_models(items))
-
-    def restart_options(self) -> list[str]:
-        """Return the names of the options that the script has set, all of which belong to restart mode."""
-        is_set = {
-            "snapshot_every": self._snapshot_every,
-            "on_resize": self._on_resize,
-            "skip_restore_check": self.unchecked,
-        }
-        return [name for name, value in is_set.items() if value]
 
     def run(self, iterable: Iterable[T], *, replay: bool) -> Iterator[T]:
         if not self.open_loops:
             self.items.reject_fsdp1()  # The script may have wrapped layers since it declared their model.
         return self._counting(
-            self._run_unchanged(iterable)
-            if self._agent is None
-            else self._attach(self._agent).run(iterable, replay=replay)
+            self._run_unchanged(iterable) if self._agent is None else self._run_saving(iterable, replay=replay)
         )
 
     @property
@@ -211,21 +195,16 @@ class _Runner:
         """Whether this process is a rank of ``reknit run`` in restart mode."""
         return self._agent is not None
 
-    @property
-    def has_started(self) -> bool:
-        """Whether a loop has looked for a saved state."""
-        return self._loops is not None
-
     def trainer_loops(self) -> TrainerLoops:
         from .loops.trainer_loops import TrainerLoops  # noqa: PLC0415
 
-        assert self._agent is not None
-        if self.has_started:
-            raise UsageError(
-                "a State can save only one call of a Trainer, and cannot also be used for state.loop()",
-                hint="run each stage of training as a separate job",
-            )
-        return TrainerLoops(self._attach(self._agent))
+        loops = _process_loops()
+        loops.start_training(self.items, self.options)
+        return TrainerLoops(loops, on_close=self._remove_trainer_items)
+
+    def _remove_trainer_items(self) -> None:
+        while self.trainer_names:
+            self.items.values.pop(self.trainer_names.pop(), None)
 
     def _counting(self, loop: Iterator[T]) -> Iterator[T]:
         self.open_loops += 1
@@ -234,18 +213,16 @@ class _Runner:
         finally:
             self.open_loops -= 1
 
-    def _attach(self, agent: socket.socket) -> Loops:
-        if self._loops is None:
-            if _Runner._attached:
-                raise UsageError("a process can use only one State", hint="declare all items in the first one")
-            _Runner._attached = True
-            # Scripts that run without reknit's launcher should not pay for these imports.
-            from .coordinator import Coordinator  # noqa: PLC0415
-            from .loops.nested_loops import Loops  # noqa: PLC0415
-
-            coordinator = Coordinator(self.items, agent, snapshot_every=self._snapshot_every, hooks=self.hooks)
-            self._loops = Loops(self.items, coordinator, self._on_resize, self.unchecked)
-        return self._loops
+    def _run_saving(self, iterable: Iterable[T], *, replay: bool) -> Iterator[T]:
+        loops = _process_loops()
+        if loops.is_looping_over(self.items):
+            yield from loops.run(iterable, replay=replay)
+            return
+        loops.start_training(self.items, self.options)
+        try:
+            yield from loops.run(iterable, replay=replay)
+        finally:
+            loops.end_training()
 
     def _run_unchanged(self, iterable: Iterable[T]) -> Iterator[T]:
         for item in iterable:
@@ -254,6 +231,25 @@ class _Runner:
                 self._checked = True
                 # The script should fail in the same way under every launcher.
                 capture(self.items, self.items.values)
+
+
+@functools.cache
+def _process_hooks() -> OrderedHooks:
+    """Return the hooks of this rank. A model accepts only one hook, but may be declared in several ``State``s."""
+    context = from_env(WORKER, WorkerContext)
+    return OrderedHooks(context.reduction, compress=context.gradient_dtype == "bf16")
+
+
+@functools.cache
+def _process_loops() -> Loops:
+    """Return the loops that all ``State``s of this rank share. The first call is collective."""
+    # Scripts that run without reknit's launcher should not pay for these imports.
+    from .coordinator import Coordinator  # noqa: PLC0415
+    from .loops.nested_loops import Loops  # noqa: PLC0415
+
+    agent = agent_channel.to_agent()
+    assert agent is not None
+    return Loops(Coordinator(agent, _process_hooks()))
 
 
 def items_for_ring(state: State) -> Items:
@@ -268,7 +264,7 @@ def items_for_ring(state: State) -> Items:
             hint="write reknit.join(reknit.State(model=model, optimizer=optimizer))",
         )
     runner = state._runner  # noqa: SLF001 - A public attribute would take a name away from the items.
-    if options := runner.restart_options():
+    if options := runner.options.changed():
         raise UsageError(
             f"these options of State have no meaning in ring mode: {', '.join(options)}", hint="remove them"
         )
@@ -298,7 +294,6 @@ class TrainerHandle:
         self._state = State() if state is None else state
         self._runner = self._state._runner  # noqa: SLF001 - A public attribute would take a name away from the items.
         self._caller = caller
-        self._own_names: set[str] = set()
         if self._runner.in_ring_mode:
             raise UsageError(f"{caller} is not available in ring mode", hint="remove --ring")
         self.saves = self._runner.saves
@@ -308,9 +303,9 @@ class TrainerHandle:
         """Add the framework's objects to the ``State``, and look for a saved state. This is collective.
 
         Raises:
-            UsageError: If the script has declared one of the names itself, or if the ``State`` has been used before.
+            UsageError: If the script has declared one of the names itself, or if another training is running.
         """
-        if not self._runner.has_started:
+        if not self._runner.open_loops:
             self.declare(**items)
         return self._runner.trainer_loops()
 
@@ -320,18 +315,18 @@ class TrainerHandle:
         Raises:
             UsageError: If the script has declared one of the names itself.
         """
-        if taken := (items.keys() - self._own_names) & self._runner.items.values.keys():
+        if taken := (items.keys() - self._runner.trainer_names) & self._runner.items.values.keys():
             raise UsageError(
                 f"{self._caller} declares {', '.join(sorted(taken))} itself",
                 hint="remove these items from the State, or rename them if they are other objects",
             )
-        self._own_names.update(items)
+        self._runner.trainer_names.update(items)
         for name, item in items.items():
             setattr(self._state, name, item)
 
     def skip_restore_check(self, name: str) -> None:
         """Exempt an item of the framework from being read back after a restore."""
-        self._runner.unchecked.add(name)
+        self._runner.options.skip_restore_check.add(name)
 
 
 def _check_name(name: str) -> None:

@@ -6,6 +6,7 @@ import collections
 import dataclasses
 import math
 import socket
+import sys
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
@@ -38,12 +39,14 @@ from .initial_state import initialize
 from .items import Items
 from .keep_best import KeepBest
 from .milestones import Milestones
+from .options import Options
 from .restore_order import restore_order
 from .saved import SavedState, Source
 from .snapshots.buffers import SnapshotMemory
 from .snapshots.contents import PartContents
 from .snapshots.parts import Copy, Part, StepDigests, choose, complete_snapshots
 from .snapshots.replicated import ReplicatedSnapshots
+from .trainings import RankState, Trainings, copy_to_host, fits_in_memory
 from .verification.checkpoint_record import CheckpointRecord, read_trace
 from .verification.resume_check import ResumeCheck
 
@@ -68,29 +71,23 @@ class Coordinator:
     :meth:`report_difference` and :meth:`note_data_order_checked`.
 
     Args:
-        items: The objects that were passed to ``State``.
         agent: The socket to the agent.
-        snapshot_every: Steps between two snapshots; 0 selects the interval from their cost.
         hooks: The communication hooks for reduction servers and bf16 gradients.
     """
 
-    def __init__(
-        self,
-        items: Items,
-        agent: socket.socket,
-        *,
-        snapshot_every: int,
-        hooks: OrderedHooks,
-    ) -> None:
+    def __init__(self, agent: socket.socket, hooks: OrderedHooks) -> None:
+        items = Items({})  # Each training supplies its own.
         self._items, self._agent = items, agent
         self._context = from_env(WORKER, WorkerContext)
         self.group = Group()
+        self.trainings = Trainings(self.group, self._context)
+        self._has_started = False
         self._step_counter = StepCounter()
         attached = agent_channel.attach(agent, self._step_counter.descriptor)
         reporter = agent if self.group.rank == 0 else None
         self._milestones = Milestones(reporter, attached, self._context.run, self._step_counter.descriptor)
         checkpoints = CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
-        self._intervals = schedule.Intervals(snapshot_every, checkpoints)
+        self._intervals = schedule.Intervals(checkpoints=checkpoints)
         self._requested_step = 0
         self._generation, self._snapshot_count = attached.generation, 0
         self._memory = ReplicatedSnapshots(self.group, agent, attached, self._context)
@@ -143,7 +140,64 @@ class Coordinator:
         hooks.use(servers)
         return servers
 
-    def find_saved(self) -> SavedState | None:
+    def start_training(self, items: Items, options: Options) -> SavedState | None:
+        """Start the next training, and return the state that it resumes from, or its final state if it is skipped."""
+        self._use(items)
+        if self._stopped:
+            return None
+        may_have_saved_state = not self._has_started or self.trainings.is_skipped
+        if self._has_started:
+            self.group.renew()
+            self._save_previous_training()
+            self.trainings.start_next(options.max_trainings)
+        self._has_started = True
+        self._intervals = dataclasses.replace(self._intervals, snapshot_steps=options.snapshot_every or 0)
+        # The costs of another state do not apply, and an unknown cost causes a snapshot after the first step.
+        self._snapshot_durations.clear()
+        self._snapshot_seconds = 0.0
+        self._memory.replication_seconds = 0.0
+        self._next_coordination = 0
+        self._timer = schedule.StepTimer(self._step, time.monotonic())
+        return self._find_saved() if may_have_saved_state else None
+
+    def hold_final_state(self, locate: Locate) -> None:
+        """Copy the state of a training that ends without a checkpoint. This is not collective."""
+
+        def copy() -> RankState:
+            check_process_groups(self._queue.device)  # The copy would wait for a failed collective.
+            state = copy_to_host(self._capture(locate))
+            check_process_groups(self._queue.device)
+            return state
+
+        if not (self._stopped or self._terminating or self.trainings.is_skipped or sys.is_finalizing()):
+            self.trainings.hold(copy)
+
+    def end_training(self) -> None:
+        """Release the items, so that the script can free their memory. This is not collective."""
+        self._use(Items({}))
+
+    def _use(self, items: Items) -> None:
+        self._items = items
+        self._check.use(items)
+        self.bucket_orders.use(items)
+
+    def _save_previous_training(self) -> None:
+        if (held := self.trainings.take_held()) is not None:
+            self._save_result(lambda: held, self._measure_at_end(), evaluation={}, planned=True)
+        has_memory = self.group.is_true_on_all(fits_in_memory(self._checkpoints.unsaved_final_bytes))
+        if not has_memory and not self._finish_saving():
+            raise CheckpointError(
+                f"failed to save the final state of training {self.trainings.number}, which cannot remain in memory",
+                hint=f"check that {self._context.checkpoint_dir} is available and has free space",
+            )
+
+    def _skip_training(self, later: Part) -> SavedState:
+        saved = self.trainings.skip(later, self._read)
+        self._step = saved.step
+        recorder.step = saved.step
+        return saved
+
+    def _find_saved(self) -> SavedState | None:
         """Return the state to resume from, or ``None`` if the run starts from the beginning."""
         if (saved := self._find_snapshot()) is not None:
             return saved
@@ -155,14 +209,16 @@ class Coordinator:
                 "contain any of its checkpoints",
                 hint="check that the directory is mounted on all nodes, or add --resume never to start at step 0",
             )
-        if found is None:
+        if found is not None and found[1].header.training > self.trainings.number:
+            return self._skip_training(found[1].header)
+        if found is None or found[1].header.training < self.trainings.number:
             self._check.start(None, {})
             if self._memory.copies:
                 self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
-            if path := self._context.init_from:
+            if self.trainings.number == 1 and (path := self._context.init_from):
                 self.group.report(initialize(self._items, path, self._context.init_digest, self.group.is_true_on_all))
             self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
-            self._start_at(0)
+            self._start_at(self._step)
             self.restored()
             return None
         manifest, saved = found
@@ -173,7 +229,8 @@ class Coordinator:
 
     def restored(self) -> None:
         """Record that the loops have returned to their saved position. Only the first call has an effect."""
-        self._milestones.restored(self._step)
+        if not self.trainings.is_skipped:
+            self._milestones.restored(self._step)
 
     def report_difference(self, reason: str) -> None:
         """Report that the resume differs on this rank. The next coordination point publishes the verdict.
@@ -266,18 +323,33 @@ class Coordinator:
             resumable: Whether the code after the loop needs only saved state. If not, a restart prefers the previous
                 snapshot, so that the last iteration assigns its variables again.
         """
-        if self._stopped:
+        if self._stopped or self.trainings.is_skipped:
             return
+        measured = self._measure_at_end()
+        evaluation = self.keep_best.take() if measured.evaluated else {}
+        self.keep_best.warn_if_unused()
+        self._save_result(lambda: self._capture(locate), measured, evaluation=evaluation, planned=resumable)
+
+    def _measure_at_end(self) -> schedule.Measurements:
         self._queue.wait_for_current_stream()
         measured = self._measure(postpone=True)
         is_comparing = self._check.last_step is not None and not self._check.awaits_next_loop(self._step)
         if is_comparing or measured.mismatch:
             self._conclude_check()
-        evaluation = self.keep_best.take() if measured.evaluated else {}
-        self.keep_best.warn_if_unused()
+        return measured
+
+    def _save_result(
+        self,
+        read: Callable[[], RankState],
+        measured: schedule.Measurements,
+        *,
+        evaluation: dict[str, float],
+        planned: bool,
+    ) -> None:
         self._start_final_save(measured)
         with self._step_counter.saving():
-            self._snapshot(locate, checkpoint=True, evaluation=evaluation, planned=resumable, is_result=True)
+            self._snapshot(read, checkpoint=True, evaluation=evaluation, planned=planned, is_result=True)
+            self.trainings.final_checkpoint = self._checkpoints.newest_directory
             self._memory.wait_for_replication()
             self._end_final_save(is_saved=self._checkpoints.finish_result())
             self.group.barrier()
@@ -295,6 +367,13 @@ class Coordinator:
             self.group.report(
                 "the training loop was left early, so reknit's latest checkpoint may be older than the final weights"
             )
+        if exit_code == 0 and self.trainings.is_skipped:
+            error = (
+                f"the script ended after training {self.trainings.number}, but the saved run had started another one; "
+                "after a restart, a script must start the same trainings, including the finished ones"
+            )
+            with suppress(OSError):
+                agent_channel.send(self._agent, agent_channel.ResultChanged(error))
         self._checkpoints.wait_before_exit(exit_code)
 
     def _find_snapshot(self) -> SavedState | None:
@@ -304,6 +383,13 @@ class Coordinator:
         preferred = choose(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps))
         headers = [copies[0].part for copies in complete.values()]
         for part in restore_order(headers, self._checkpoints.latest_position(), preferred=preferred):
+            if part.training > self.trainings.number:
+                try:
+                    return self._skip_training(part)
+                except CheckpointError as error:  # The ranks may have failed before they could commit it.
+                    self.group.report(f"warning: skipped the snapshot of step {part.step}: {error}")
+            if part.training != self.trainings.number:
+                continue
             if part.is_result and part.planned and part.previous in complete and not self._is_saved(part.step):
                 continue  # A Trainer that resumed after its last step would not write the final checkpoint again.
             if (saved := self._from_memory(complete[part.snapshot])) is not None:
@@ -319,7 +405,8 @@ class Coordinator:
     def _read(self, source: Source) -> SavedState:
         try:
             saved = SavedState(source, self.group.rank, self.group.size)
-            saved.fetch(lambda: dict(self._items.sharded_tensors()))
+            if saved.header.training == self.trainings.number:
+                saved.fetch(lambda: dict(self._items.sharded_tensors()))
         except CheckpointError:
             source.close()
             raise
@@ -496,7 +583,10 @@ class Coordinator:
             evaluation = self.keep_best.take() if measured.evaluated else {}
             with self._step_counter.saving():
                 self._snapshot(
-                    locate, checkpoint=plan.checkpoint, evaluation=evaluation, planned=plan.stop or starts_test
+                    lambda: self._capture(locate),
+                    checkpoint=plan.checkpoint,
+                    evaluation=evaluation,
+                    planned=plan.stop or starts_test,
                 )
         if starts_test and not self._intervals.in_memory:
             raise UsageError(
@@ -530,14 +620,24 @@ class Coordinator:
             return dataclasses.replace(measured, writing=self._checkpoints.has_pending)
         return measured
 
+    def _capture(self, locate: Locate) -> RankState:
+        position, values = locate()
+        return RankState(capture(self._items, {**self._items.values, LOOPS: values}), position)
+
     def _snapshot(
-        self, locate: Locate, *, checkpoint: bool, evaluation: dict[str, float], planned: bool, is_result: bool = False
+        self,
+        read: Callable[[], RankState],
+        *,
+        checkpoint: bool,
+        evaluation: dict[str, float],
+        planned: bool,
+        is_result: bool = False,
     ) -> None:
         if evaluation or is_result:
             self._checkpoints.wait(schedule.Wait.UNTIL_STALLED)
         self._checkpoints.drop_superseded()
         start_time = time.monotonic()
-        position, values = locate()
+        captured, position = read()
         self._snapshot_count += 1
         header = Part(
             snapshot=(self._generation, self._snapshot_count),
@@ -550,8 +650,8 @@ class Coordinator:
             loop_ended=is_result and not planned,
             is_result=is_result,
             evaluation=evaluation.get(self.keep_best.metric),
+            final_checkpoints=self.trainings.earlier if self.group.rank == 0 else (),
         )
-        captured = capture(self._items, {**self._items.values, LOOPS: values})
         description = msgspec.structs.replace(captured.description, conditions=self._check.conditions())
         contents = PartContents(dataclasses.replace(captured, description=description), position, header, self.group)
         # All ranks have now read their tensors, and `state_dict()` may have run further collectives.

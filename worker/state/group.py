@@ -28,20 +28,30 @@ class Group:
     """
 
     def __init__(self) -> None:
-        initialized = dist.is_initialized()
-        if not initialized and int(os.environ.get("WORLD_SIZE", "1")) > 1:
-            raise UsageError(
-                "State needs a process group to keep the snapshots of several ranks consistent",
-                hint="call torch.distributed.init_process_group() before the first state.loop()",
-            )
-        self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if initialized else (0, 1)
+        self.rank, self.size = _rank_and_size()
         self._group: Any = None
         self._work: Any = None  # Kept so that no gloo thread frees its tensor while the interpreter exits.
         if self.size > 1:
-            if (timeout := default_group_timeout()) is None:
-                self.report(f"warning: {GROUP_TIMEOUT.name} failed, so {GROUP_TIMEOUT.without_it}")
-            timeout = max(timeout or _MIN_TIMEOUT, _MIN_TIMEOUT)
-            self._group = dist.new_group(backend="gloo", timeout=timeout)
+            self._create()
+
+    def renew(self) -> None:
+        """Create the group again if the script has destroyed all process groups, and has initialized a new one."""
+        if _rank_and_size() != (self.rank, self.size):
+            raise UsageError(
+                "the rank or the world size of the default process group has changed between two trainings",
+                hint="initialize each process group with the ranks that the launcher has assigned",
+            )
+        if self.size > 1:
+            try:
+                dist.get_backend(self._group)
+            except ValueError:
+                self._create()
+
+    def _create(self) -> None:
+        if (timeout := default_group_timeout()) is None:
+            self.report(f"warning: {GROUP_TIMEOUT.name} failed, so {GROUP_TIMEOUT.without_it}")
+        timeout = max(timeout or _MIN_TIMEOUT, _MIN_TIMEOUT)
+        self._group = dist.new_group(backend="gloo", timeout=timeout)
 
     def maximum(self, values: Sequence[float]) -> list[float]:
         """Return the elementwise maximum over all ranks."""
@@ -98,6 +108,17 @@ class Group:
         """Print a message for the user on rank 0."""
         if self.rank == 0:
             report(message)
+
+
+def _rank_and_size() -> tuple[int, int]:
+    if dist.is_initialized():
+        return dist.get_rank(), dist.get_world_size()
+    if int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        raise UsageError(
+            "State needs a process group to keep the snapshots of several ranks consistent",
+            hint="call torch.distributed.init_process_group() before the first state.loop()",
+        )
+    return 0, 1
 
 
 def report(message: str) -> None:

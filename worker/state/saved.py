@@ -66,6 +66,7 @@ class SavedState:
         self._new_world_size = world_size
         self._segments = locate(source.parts)
         self._verified: dict[tuple[int, int], Buffer] = {}
+        self.header = source.parts[0]
         self.step = source.parts[0].step
         self.world_size = len(source.parts)
         self.resized = world_size != self.world_size

@@ -81,6 +81,8 @@ class Manifest(Part, frozen=True):
     parts: str = ""
     """Restart mode: where each rank's data is, as JSON. A rank then need not read the index, which is large."""
     after_failure: bool = False  # True if a failing job wrote it from its last snapshot, which may hold the cause.
+    requires: tuple[str, ...] = ()
+    """The directories of the earlier trainings' final checkpoints, which a resume from this checkpoint also reads."""
     term: int | None = None  # The term in which the checkpoint was committed, or None if the run had none.
     format: int = FORMAT  # Version of the checkpoint format.
 
@@ -126,6 +128,7 @@ def draft_manifest(
     measured: Mapping[str, float] | None = None,
     parts: str = "",
     after_failure: bool = False,
+    requires: Iterable[str] = (),
 ) -> Manifest:
     """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
 
@@ -154,6 +157,7 @@ def draft_manifest(
         measured=measured or {},
         parts=parts,
         after_failure=after_failure,
+        requires=tuple(requires),
     )
 
 

@@ -2,7 +2,8 @@
 
 The retention policy keeps the latest n checkpoints, the best one by `--keep-best`, and those that are protected with
 `reknit checkpoints pin`. A checkpoint with NaN or Inf weights does not count toward n, and is kept only while it is the
-latest of all. The same holds for a checkpoint that a failing job wrote from its last snapshot.
+latest of all. The same holds for a checkpoint that a failing job wrote from its last snapshot. The final checkpoint
+of an earlier training of the script is kept for as long as a remaining checkpoint requires it.
 
 Only checkpoints of the current run, and those that it was resumed from, are deleted. A new run under an old job name
 therefore never deletes what an unrelated run saved.
@@ -111,12 +112,19 @@ def find_deletable(
     valid = [manifest.checkpoint for _, manifest in own if manifest.finite and not manifest.after_failure]
     kept = {manifest.checkpoint for _, manifest in own[:1]} | set(valid[:keep])
     kept.add(best(goal, [manifest for _, manifest in own if manifest.finite]))
+    expired = {manifest.checkpoint for item, manifest in own if not item.pinned} - kept
+    required = _required_directories(listed, without=expired)
     deletable = [
         (item.path, manifest, _reason_to_delete(manifest, keep))
         for item, manifest in own
-        if manifest.checkpoint not in kept and not item.pinned
+        if manifest.checkpoint in expired and manifest.directory not in required
     ]
     return (*_obsolete_late(listed, [manifest for _, manifest in own], run), *reversed(deletable))
+
+
+def _required_directories(listed: Sequence[Listed], *, without: set[str]) -> set[str]:
+    manifests = [item.manifest for item in listed if item.manifest is not None and not item.foreign]
+    return {name for manifest in manifests if manifest.checkpoint not in without for name in manifest.requires}
 
 
 def _obsolete_late(
@@ -145,7 +153,10 @@ def _reason_to_delete(manifest: Manifest, keep: int) -> str:
 def find_dependent_run(listed: Sequence[Listed], checkpoint: str) -> str:
     """Return the ID of the run that could no longer be resumed if `checkpoint` were deleted, or "" if there is none."""
     own = [item.manifest for item in listed if item.manifest is not None and not item.problem]
+    directories = {one.directory for one in own if one.checkpoint == checkpoint}
     for lineage in group_lineages(own):
+        if not directories.isdisjoint(lineage.latest.requires):
+            return lineage.run
         if [one.checkpoint for one in own if one.finite and one.run in lineage.runs] == [checkpoint]:
             return lineage.run
     return ""

@@ -105,7 +105,8 @@ class TorchState:
                 result = function()
             finally:
                 self._commits = None
-        self._state.elastic_returned.append(result is not None)
+            self._copy(self, self._state)
+            self._state.elastic_returned.append(result is not None)
         return result
 
     def _check_result_is_known(self) -> None:

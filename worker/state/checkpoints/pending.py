@@ -54,6 +54,7 @@ class PendingCheckpoint:
     workers: int = 0
     evaluation: Mapping[str, float] | None = None
     after_failure: bool = False
+    requires: Sequence[str] = ()
     parts: str = ""
     terms: Terms | None = None
     chain: int = 0
@@ -113,4 +114,5 @@ class PendingCheckpoint:
             measured=self.evaluation,
             parts=self.parts,
             after_failure=self.after_failure,
+            requires=self.requires,
         )

@@ -89,6 +89,8 @@ class Checkpoints:
         self._concluded: PendingCheckpoint | None = None  # The latest one that all ranks have finished writing.
         self._newest: PendingCheckpoint | None = None
         self._result: PendingCheckpoint | None = None  # The checkpoint after a loop, until the script trains again.
+        # The checkpoints at the ends of trainings. Later checkpoints require them, so they are never given up.
+        self._final: dict[PendingCheckpoint, SnapshotId] = {}
         self._result_lock = threading.Lock()
         self._started_at = time.monotonic()  # When the latest checkpoint was started or concluded.
         self._has_stalled = False
@@ -104,7 +106,18 @@ class Checkpoints:
     @property
     def snapshots_in_use(self) -> set[SnapshotId]:
         """The snapshots from whose memory this rank may still be writing files."""
-        return {snapshot for pending, snapshot in self._queue.items() if pending.shares}
+        return {snapshot for pending, snapshot in (self._queue | self._final).items() if pending.shares}
+
+    @property
+    def unsaved_final_bytes(self) -> int:
+        """The memory that this rank holds for final checkpoints that the storage has not accepted yet."""
+        return sum(len(share.snapshot.memory) for pending in self._final for share in pending.shares)
+
+    @property
+    def newest_directory(self) -> str:
+        """The directory of the checkpoint that was started last."""
+        assert self._newest is not None
+        return self._newest.directory
 
     def _latest(self, listed: Sequence[Listed]) -> Manifest | None:
         """Return the manifest of the latest checkpoint that this run may resume from, and make it the parent."""
@@ -213,6 +226,7 @@ class Checkpoints:
             workers=len(parts),
             evaluation=evaluation,
             after_failure=after_failure,
+            requires=list(filter(None, parts[0].final_checkpoints)),
         )
         if self._group.rank == 0:
             pending.parts = encode_parts(parts, CHUNK_BYTES)
@@ -239,13 +253,16 @@ class Checkpoints:
 
     def drop_superseded(self) -> None:
         """Cancel the queued checkpoints that a new snapshot replaces, so that an outage takes bounded memory."""
-        remaining = self._committer.cancel_superseded(list(self._queue))
-        self._queue = {pending: self._queue[pending] for pending in remaining}
+        queue = list(self._queue)
+        replaceable = [pending for pending in queue[1:] if pending not in self._final]
+        remaining = self._committer.cancel_superseded(queue[:1] + replaceable)
+        for pending in set(replaceable) - set(remaining):
+            del self._queue[pending]
 
     def cancel(self) -> None:
-        """Give up all checkpoints whose commit has not started. All ranks must call this method."""
-        while self._queue:
-            pending, _ = self._queue.popitem()
+        """Give up the checkpoints that are neither final nor being committed. All ranks must call this method."""
+        for pending in [pending for pending in reversed(self._queue) if pending not in self._final]:
+            del self._queue[pending]
             self._committer.cancel(pending)
 
     def is_written_within(self, seconds: float | None) -> bool:
@@ -300,13 +317,13 @@ class Checkpoints:
         if previous is not None and discards_previous:
             self._committer.discard(previous)
         if not has_failed:
-            pending.is_final = pending is self._result
+            pending.is_final = pending in self._final
             self._committer.expect_no_more_reports(pending)
             return
         error = next(filter(None, self._group.all_gather(pending.error, str | None)))
         if not pending.is_committed:  # A retry may have succeeded.
             self._committer.record_error(pending, error)
-        if pending is not self._result:
+        if pending not in self._final:
             self._committer.cancel(pending)
 
     def wait(self, wait: Wait) -> bool:
@@ -346,8 +363,12 @@ class Checkpoints:
         """
         result = next(reversed(self._queue))
         self._result = result
+        self._final[result] = self._queue[result]
         self.wait(Wait.UNTIL_STALLED)
         if self._group.maximum([result.is_committed])[0] or self._is_unshared(result):
+            del self._final[result]
+            if result not in self._queue:
+                self._committer.cancel(result)
             self.continue_training()
             return True
         self._warn("the checkpoint at the end of the loop is not saved yet, so saving continues in the background")
@@ -368,13 +389,9 @@ class Checkpoints:
 
     def continue_training(self) -> None:
         """Stop treating the checkpoint at the end of the previous loop as the job's result. This is not collective."""
-        result = self._result
-        if result is None:
-            return
-        self._result = None
-        self._report_result()
-        if result not in self._queue:
-            self._committer.cancel(result)
+        if self._result is not None:
+            self._result = None
+            self._report_result()
 
     def wait_before_exit(self, exit_code: int) -> None:
         """Give the commits and retries a bounded time to finish after the script has ended. This is not collective."""

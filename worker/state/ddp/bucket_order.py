@@ -53,6 +53,10 @@ class BucketOrders:
         self._awaited: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._is_available = True
 
+    def use(self, items: Items) -> None:
+        """Continue with the items of another training. This is not collective."""
+        self._items = items
+
     def postpones_snapshot(self) -> bool:
         """Return whether a snapshot should wait one step for a static graph. It waits only once for each model."""
         halfway = [model for model, order in self._orders().values() if order == _HALFWAY]
@@ -60,10 +64,11 @@ class BucketOrders:
         self._awaited.update(halfway)
         return postpones
 
-    def read(self) -> dict[str, tuple[str, str]]:
-        """Return the configuration and the bucket order of each model, by path."""
+    def read(self, *, rebuild: bool = True) -> dict[str, tuple[str, str]]:
+        """Return the configuration and the bucket order of each model, by path. Only a rebuild is collective."""
         return {
-            path: (_torch_compat.bucket_configuration(model), order) for path, (model, order) in self._orders().items()
+            path: (_torch_compat.bucket_configuration(model), order)
+            for path, (model, order) in self._orders(rebuild=rebuild).items()
         }
 
     def restore(self, saved: Mapping[str, tuple[str, str]], *, early: bool = False) -> None:

@@ -6,7 +6,7 @@ One iteration of an innermost ``state.loop()`` counts as a training step. Snapsh
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -21,8 +21,10 @@ from reknit.worker.state import dtensors, random_state
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.description import LOOPS
 from reknit.worker.state.items import Items
+from reknit.worker.state.options import Options
 from reknit.worker.state.random_state import RandomState
 from reknit.worker.state.restore import Restorer
+from reknit.worker.state.saved import SavedState
 from reknit.worker.state.verification.restore_check import check_restored
 
 from . import accelerate_loaders, skipping
@@ -45,6 +47,11 @@ _NOT_REDISTRIBUTED = (
     "can be redistributed"
 )
 
+_CONSECUTIVE_INNER_LOOPS = (
+    "an iteration contains several state.loop() calls; after a restart in a later one, the code between them runs "
+    "again with later weights, so if that code saves or evaluates the model, make the enclosing loop a plain loop"
+)
+
 _Moment = tuple[bytes, dict[str, Any]]
 """The serialized global RNG state, and the scalars and generators in ``State``, at one point of the script."""
 
@@ -60,6 +67,7 @@ class Frame(msgspec.Struct, kw_only=True):
     samples_per_step: int = 0  # The global batch size, if the loader can be redistributed.
     samples_before: int = 0  # Samples of this epoch that were used at other world sizes.
     ended: bool = False
+    was_left: bool = False  # The script has ended the loop early, so its remaining items must not be used.
     at_first_item: RandomState | None = None  # If other code ran after the iterator was created. A sampler draws here.
 
 
@@ -100,29 +108,44 @@ class _Resume:
 class Loops:
     """Tracks the nested ``state.loop()`` calls of a script, and resumes them at the saved position.
 
-    The constructor is collective.
+    A process has one instance, which runs its trainings one after the other.
 
     Args:
-        items: The objects that were passed to ``State``.
         coordinator: Takes the snapshots.
-        on_resize: Called with the saved and the current world size after the state is restored, if they differ.
-        unchecked: The names of the items that are not read back after a restore.
     """
 
-    def __init__(
-        self,
-        items: Items,
-        coordinator: Coordinator,
-        on_resize: Callable[[int, int], object] | None,
-        unchecked: Collection[str],
-    ) -> None:
-        self._items, self._coordinator, self._on_resize = items, coordinator, on_resize
-        self._unchecked = unchecked
-        self._device = items.accelerator()
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._items = Items({})
+        self._options = Options()
+        self._saved: SavedState | None = None  # `None` once the saved position is reached.
         self._open: list[Loop] = []
-        self._outermost_loops: list[_Moment | None] = []
         self._has_undeclared_generator = False
         self._warnings: set[str] = set()
+        self._loaders = WorkerLoaders({}, self._warn)
+        self.report = coordinator.group.report
+
+    def is_looping_over(self, items: Items) -> bool:
+        """Return whether a loop of the ``State`` with these items is running."""
+        return bool(self._open) and items is self._items
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether the current training only restores its final state, because the saved run is in a later one."""
+        return self._coordinator.trainings.is_skipped
+
+    def start_training(self, items: Items, options: Options) -> None:
+        """Look for the saved state of the next training, before its outermost loop starts. This is collective."""
+        if self._open:
+            raise UsageError(
+                "a Trainer or the loop of another State cannot start inside a running state.loop() or Trainer",
+                hint="use a plain loop over the folds or stages, such as `for fold in range(5)`; a restart skips the "
+                "finished ones",
+            )
+        coordinator = self._coordinator
+        self._items = items
+        self._options = options
+        self._device = items.accelerator()
         if items.lacks_optimizer():
             coordinator.group.report("warning: State has a trainable model but no optimizer, whose state would be lost")
         if items.lacks_accelerator():
@@ -130,8 +153,7 @@ class Loops:
                 "warning: State has an optimizer of Accelerate but not the Accelerator, so the accumulation counter, "
                 "the gradient scaler and the epochs of the loaders would be lost; add accelerator=accelerator"
             )
-        self.report = coordinator.group.report
-        self._saved = coordinator.find_saved()  # `None` once the saved position is reached.
+        self._saved = coordinator.start_training(items, options)
         self._target = Position([], random_state.capture(self._device))
         self._values: dict[str, Any] = {}
         self._shared_generators: set[str] = set()
@@ -142,29 +164,36 @@ class Loops:
             self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
             self._find_shared_generators()
             self._restore_rng_tracker()
-        is_resized = self._saved is not None and self._saved.resized
-        self._loaders = WorkerLoaders({} if is_resized else self._values.get("idle_loaders", {}), self._warn)
+            self._loaders = WorkerLoaders({} if self._saved.resized else self._values["idle_loaders"], self._warn)
+
+    def end_training(self) -> None:
+        """Release the objects of the training, so that the script can free their memory."""
+        self._items = Items({})
+        self._options = Options()
+        self._saved = None
+        self._coordinator.end_training()
 
     def run(self, iterable: Iterable[Any], *, replay: bool = False) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
         depth = len(self._open)
         siblings = self._siblings(depth)
         ordinal = len(siblings)
+        if ordinal:
+            self._report_once(_CONSECUTIVE_INNER_LOOPS, _CONSECUTIVE_INNER_LOOPS)
         if self._saved is not None and ordinal < self._target.frames[depth].ordinal:
-            if not depth and not ordinal:
-                self._restore_early()  # The code after this loop must not see the initial weights.
-                self._coordinator.group.report(
-                    "skipping loops that had ended before the restart, so the variables that they assign are not set; "
-                    "if a plain loop over epochs encloses them, wrap it in state.loop() too"
-                )
             siblings.append(self._values["siblings"][depth][ordinal])
             self._return_to(siblings[ordinal])
             return
         loop = self.enter(iterable, replay=replay)
         try:
-            yield from self._iterate(loop, depth)
+            if not self.is_skipped and not loop.frame.was_left:
+                yield from self._iterate(loop, depth)
             if not depth:
-                self.save_end(loop, resumable=False)
+                self.save_end(loop, resumable=loop.frame.was_left)
+        except GeneratorExit:
+            if not depth:
+                self.hold_end(loop)
+            raise
         finally:
             self.leave(loop)
 
@@ -223,12 +252,25 @@ class Loops:
 
     def start_step(self) -> None:
         """Record that the weights are about to change, so that an earlier evaluation no longer describes them."""
+        if self.is_skipped:
+            raise UsageError(
+                "a finished training cannot be extended, because the saved run has already started a later one",
+                hint="restore its previous number of steps or epochs, or start a new run with --resume never",
+            )
         self._coordinator.keep_best.discard()
 
     def save_end(self, loop: Loop, *, resumable: bool) -> None:
         """Write a checkpoint after an outermost loop has ended. See :meth:`Coordinator.loop_ended`."""
         loop.frame.ended = True
         self._coordinator.loop_ended(self._locate, resumable=resumable)
+
+    def hold_end(self, loop: Loop) -> None:
+        """Copy the state with which an outermost loop is left, in case a training follows. This is not collective."""
+        if self._saved is None and loop in self._open:
+            del self._open[1:]
+            loop.frame.ended = True
+            loop.frame.was_left = True
+            self._coordinator.hold_final_state(lambda: self._locate(collective=False))
 
     def finish_saving(self) -> None:
         """Wait for the replication of the latest snapshot, and commit a checkpoint that is being written."""
@@ -238,9 +280,10 @@ class Loops:
         """Close a loop, and the loops inside it."""
         if loop in self._open:
             depth = self._open.index(loop)
-            # If a device error is ending the loop, reading the device's generator raises that error again.
-            with suppress(torch.AcceleratorError):
-                self._siblings(depth)[loop.frame.ordinal] = self._moment()
+            if depth:
+                # If a device error is ending the loop, reading the device's generator raises that error again.
+                with suppress(torch.AcceleratorError):
+                    self._siblings(depth)[loop.frame.ordinal] = self._moment()
             del self._open[depth:]
             if not depth:
                 self._coordinator.set_looping(looping=False)
@@ -264,7 +307,7 @@ class Loops:
         return all(outer.at_iteration is not None for outer in self._open[:-1])
 
     def _siblings(self, depth: int) -> list[_Moment | None]:
-        return self._open[depth - 1].inner_loops if depth else self._outermost_loops
+        return self._open[depth - 1].inner_loops if depth else []
 
     def _iterate(self, loop: Loop, depth: int) -> Iterator[Any]:
         first, steps_in_a_row = True, 0
@@ -323,6 +366,7 @@ class Loops:
         innermost = depth == len(self._target.frames) - 1
         frame.started = target.started if innermost else target.started - 1
         frame.at_first_item = target.at_first_item
+        frame.was_left = target.was_left
         if frame.samples_per_step and target.samples_per_step:
             source = self._redistribute(loop, source, target)
         elif saved.resized and frame.started and not isinstance(source, Sequence):
@@ -484,7 +528,7 @@ class Loops:
         self._coordinator.bucket_orders.restore(self._values.get("buckets", {}))
         restorer = Restorer(self._items, saved)
         restorer.restore(names)
-        check_restored(self._items, saved, names - iterated - set(self._unchecked), group)
+        check_restored(self._items, saved, names - iterated - self._options.skip_restore_check, group)
         restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self._restore_random(self._target.random)
         self._saved = None
@@ -493,8 +537,8 @@ class Loops:
             before, after = self._target.frames[-1].samples_per_step, loop.frame.samples_per_step
             batch = f", and the global batch size from {before} to {after}" if before and after else ""
             group.report(f"the world size changed from {saved.world_size} to {group.size}{batch}")
-            if self._on_resize is not None:
-                self._on_resize(saved.world_size, group.size)
+            if self._options.on_resize is not None:
+                self._options.on_resize(saved.world_size, group.size)
 
     def _restore_early(self) -> None:
         """Restore the saved objects that can already be loaded, before the script reaches the saved loop position.
@@ -536,7 +580,7 @@ class Loops:
             state = random_state.merge(random_state.capture(self._device), state, self._shared_generators)
         random_state.restore(state, self._device)
 
-    def _locate(self) -> tuple[bytes, Any]:
+    def _locate(self, *, collective: bool = True) -> tuple[bytes, Any]:
         frames = [loop.frame for loop in self._open]
         position = Position(frames, random_state.capture(self._device), _torch_compat.has_rng_tracker())
         innermost = self._open[-1].iterable
@@ -546,8 +590,8 @@ class Loops:
             "prefetching": [loop.prefetching and loop.prefetching.state_dict() for loop in self._open],
             "idle_loaders": self._loaders.idle_states(active),
             "iterations": [loop.at_iteration for loop in self._open[:-1]],
-            "siblings": [self._outermost_loops, *(loop.inner_loops for loop in self._open[:-1])],
-            "buckets": self._coordinator.bucket_orders.read(),
+            "siblings": [self._siblings(depth) for depth in range(len(self._open))],
+            "buckets": self._coordinator.bucket_orders.read(rebuild=collective),
             "iterable": innermost.state_dict() if skipping.saves_position(innermost) else None,
         }
         return msgpack_codec.encode(position), values

@@ -31,10 +31,15 @@ class TrainerLoops:
     be an item of the ``State``.
 
     Args:
-        loops: The loops of a ``State`` to which all items have been assigned.
+        loops: The loops of a ``State`` to which all items have been assigned, after the start of the training.
+        on_close: Called once, when the training has ended.
     """
 
-    def __init__(self, loops: Loops) -> None:
+    def __init__(self, loops: Loops, on_close: Callable[[], None]) -> None:
+        self._on_close = on_close
+        self._is_closed = False
+        self.is_skipped = loops.is_skipped
+        """Whether the training only restores its final state, because the saved run is in a later one."""
         self._loops = loops
         self._epochs: Loop | None = None
         self._batches: Loop | None = None
@@ -116,8 +121,18 @@ class TrainerLoops:
         self.close()
 
     def stop_early(self) -> None:
-        """Leave the loops before training has reached its end. The latest snapshot or checkpoint remains resumable."""
+        """Leave the loops without a final checkpoint, unless they are closed already.
+
+        The latest snapshot remains resumable. If another training starts, the current state becomes the final one.
+        """
+        if self._is_closed:
+            return
+        if self._epochs is None:
+            self.start(())
+        assert self._epochs is not None
+        self.end_epoch()
         self._loops.finish_saving()
+        self._loops.hold_end(self._epochs)
         self.close()
 
     def close(self) -> None:
@@ -126,6 +141,10 @@ class TrainerLoops:
         if self._epochs is not None:
             self._loops.leave(self._epochs)
             self._epochs = None
+        if not self._is_closed:
+            self._is_closed = True
+            self._loops.end_training()
+            self._on_close()
 
 
 def _until_end(advance: Callable[[], Any]) -> Iterator[Any]:

@@ -46,6 +46,13 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     loop_ended: bool = False  # An outermost loop had run to its end.
     is_result: bool = False  # The checkpoint at the end of an outermost loop is written from this snapshot.
     evaluation: float | None = None  # The value of the metric of `--keep-best` for this state.
+    final_checkpoints: tuple[str | None, ...] = ()
+    """In the part of rank 0: the directory of each earlier training's final checkpoint, or None if it has none."""
+
+    @property
+    def training(self) -> int:
+        """In the part of rank 0: the number of the training in which the snapshot was taken, starting at 1."""
+        return len(self.final_checkpoints) + 1
 
     @property
     def generation(self) -> int:
@@ -127,6 +134,8 @@ def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fi
         return part.snapshot
     previous = complete[part.previous][0].part
     if not previous.world_size == part.world_size == world_size or part.planned:
+        return part.snapshot
+    if previous.training != part.training and not part.loop_ended:
         return part.snapshot
     brief = not fixed_interval and part.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
     cheap = brief or part.step - previous.step == 1

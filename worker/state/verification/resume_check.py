@@ -95,6 +95,10 @@ class ResumeCheck:
         """Return the value of ``Description.conditions`` for this rank."""
         return self._command | conditions.of_platform(self._items.accelerator())
 
+    def use(self, items: Items) -> None:
+        """Continue with the items of another training. This is not collective."""
+        self._items = items
+
     def start(self, saved: SavedState | None, original: Trace) -> None:
         """Prepare the comparison for this attempt.
 

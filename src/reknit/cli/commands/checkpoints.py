@@ -419,7 +419,7 @@ def rm(
     run = find_dependent_run(list_manifests(found.path.parent.parent, found.path.parent.name), name)
     if run and not last:
         raise UsageError(
-            f"{name} is the only valid checkpoint from which run {run} can resume",
+            f"run {run} could not resume without {name}",
             hint="add --last to delete it anyway",
         )
     delete(found.path)

@@ -1,0 +1,37 @@
+"""The options of ``reknit.State``."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+
+from reknit.runtime.errors import UsageError
+
+DEFAULT_MAX_TRAININGS = 32
+"""This allows three repetitions of a tenfold cross-validation, but not a checkpoint for each of hundreds of epochs."""
+_HIGHEST_MAX_TRAININGS = 500  # The header of a snapshot has a fixed size, and names a checkpoint for each training.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Options:
+    """The arguments of ``State`` that are not items. The constructor raises ``UsageError`` if one is invalid."""
+
+    snapshot_every: int | None = None
+    on_resize: Callable[[int, int], object] | None = None
+    skip_restore_check: set[str] = dataclasses.field(default_factory=set)
+    max_trainings: int = DEFAULT_MAX_TRAININGS
+
+    def __post_init__(self) -> None:
+        """Check the numbers."""
+        steps = self.snapshot_every
+        if steps is not None and (type(steps) is not int or steps < 1):
+            raise UsageError(f"snapshot_every must be a positive number of steps, not {steps!r}")
+        limit = self.max_trainings
+        if type(limit) is not int or not 1 <= limit <= _HIGHEST_MAX_TRAININGS:
+            raise UsageError(f"max_trainings must be between 1 and {_HIGHEST_MAX_TRAININGS}, not {limit!r}")
+
+    def changed(self) -> list[str]:
+        """Return the names of the options that differ from their defaults."""
+        defaults = Options()
+        names = (field.name for field in dataclasses.fields(self))
+        return [name for name in names if getattr(self, name) != getattr(defaults, name)]

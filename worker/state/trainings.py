@@ -1,0 +1,160 @@
+"""Numbers the trainings of a script, and keeps track of their final states. See docs/design/trainings.md.
+
+A *training* is an outermost ``state.loop()``, or one call of a Trainer.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Callable
+from typing import NamedTuple
+
+import torch
+
+from reknit.checkpoint.object_store import storage_path
+from reknit.config.child_process_env import RunContext
+from reknit.runtime.errors import CheckpointError, UsageError
+
+from .capture import CapturedState
+from .checkpoints.source import CheckpointSource
+from .group import Group
+from .saved import SavedState, Source
+from .snapshots import staging
+from .snapshots.parts import Part
+from .snapshots.store import memory_budget
+
+_EPOCH_REMEDY = "if these trainings are epochs, write `for epoch in state.loop(range(epochs))`"
+
+
+class RankState(NamedTuple):
+    """The serialized items of one rank, and the position of its loops."""
+
+    captured: CapturedState
+    position: bytes
+
+
+def fits_in_memory(size: int) -> bool:
+    """Return whether each rank of this node could allocate another ``size`` bytes of host memory."""
+    return size * int(os.environ["LOCAL_WORLD_SIZE"]) <= memory_budget(0)
+
+
+def copy_to_host(state: RankState) -> RankState:
+    """Return a copy that refers to none of the script's tensors. Raises ``MemoryError`` if it would not fit."""
+    size = sum(tensor.nbytes for tensor in state.captured.tensors)
+    if not fits_in_memory(size):
+        raise MemoryError(f"a copy needs {size >> 20} MiB of host memory for each rank")
+    copies = []
+    for tensor in state.captured.tensors:
+        copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+        if tensor.nbytes:
+            whole = staging.Piece(tensor=0, start=0, size=tensor.nbytes, offset=0)
+            staging.copy([tensor], [whole], copy.view(-1).view(torch.uint8).numpy())
+        copies.append(copy)
+    return RankState(dataclasses.replace(state.captured, tensors=copies, indices={}), state.position)
+
+
+class Trainings:
+    """The trainings that this process has started.
+
+    Attributes:
+        earlier: The directory of each earlier training's final checkpoint, or None for one that has none.
+        final_checkpoint: That directory for the current training, once it is known.
+        is_skipped: Whether the current training had finished, and a later one had started, before the restart.
+    """
+
+    def __init__(self, group: Group, context: RunContext) -> None:
+        self._group = group
+        self._context = context
+        self._held: RankState | None = None
+        self._copy_error: str | None = None
+        self.earlier: tuple[str | None, ...] = ()
+        self.final_checkpoint: str | None = None
+        self.is_skipped = False
+
+    @property
+    def number(self) -> int:
+        """The number of the current training, starting at 1."""
+        return len(self.earlier) + 1
+
+    def hold(self, copy: Callable[[], RankState]) -> None:
+        """Keep the final state of a training that has ended without a checkpoint, in case another one follows."""
+        try:
+            self._held = copy()
+        except Exception as error:  # noqa: BLE001 - The script may be failing, and its own error must be reported.
+            self._copy_error = f"rank {self._group.rank} failed to copy it: {type(error).__name__}: {error}"
+
+    def take_held(self) -> RankState | None:
+        """Return the final state that still needs a checkpoint, if all ranks have it. This is collective."""
+        held = self._held
+        self._held = None
+        if self.final_checkpoint is not None:
+            return None
+        if self._group.is_true_on_all(held is not None):
+            return held
+        errors = self._group.all_gather(self._copy_error, str | None)
+        cause = next(filter(None, errors), "it has ended with an exception")
+        self._group.report(
+            f"warning: the final state of training {self.number} was not saved, so the following trainings cannot "
+            f"resume after a failure: {cause}"
+        )
+        return None
+
+    def start_next(self, limit: int) -> None:
+        """Continue with the next training. Raises ``UsageError`` if ``limit`` trainings have already run."""
+        if self.number >= limit:
+            raise UsageError(
+                f"the script starts more than {limit} trainings (outermost loops or calls of a Trainer), and each of "
+                "them keeps a checkpoint; no state was lost",
+                hint=f"{_EPOCH_REMEDY} in a new run; to continue this run, pass a higher max_trainings to State",
+            )
+        if self.number == 1 and not self.is_skipped:
+            self._explain(limit)
+        self.earlier += (self.final_checkpoint,)
+        self.final_checkpoint = None
+        self.is_skipped = False
+        self._copy_error = None
+
+    def skip(self, later: Part, read: Callable[[Source], SavedState]) -> SavedState:
+        """Return the final state of the current training, given a state of a ``later`` one. This is collective.
+
+        Raises:
+            CheckpointError: On all ranks, if any rank cannot read it.
+        """
+        directory = later.final_checkpoints[self.number - 1]
+        saved = None
+        problem = None
+        if directory is None:
+            problem = "it was never saved"
+        else:
+            try:
+                path = storage_path(self._context.checkpoint_dir) / self._context.job / directory
+                saved = read(CheckpointSource(path))
+            except CheckpointError as error:
+                problem = str(error)
+        if problem := next(filter(None, self._group.all_gather(problem, str | None)), None):
+            if saved is not None:
+                saved.close()
+            raise CheckpointError(
+                f"the final state of training {self.number} is unavailable, so the script cannot return to training "
+                f"{later.training}: {problem}",
+                hint="restore that checkpoint, or delete the later ones with `reknit checkpoints rm` to repeat "
+                "their steps, or start a new run with --resume never",
+            )
+        assert saved is not None
+        saved.check_world_size()
+        self.final_checkpoint = directory
+        self.is_skipped = True
+        self._group.report(
+            f"skipping training {self.number}, and restoring its final state from checkpoint {directory}; undeclared "
+            "variables that it assigns are not set"
+        )
+        return saved
+
+    def _explain(self, limit: int) -> None:
+        self._group.report(
+            "a second training starts; a restart skips each finished training and restores only its declared state, "
+            f"from a checkpoint that is kept; the job fails after {limit} trainings (max_trainings), so {_EPOCH_REMEDY}"
+        )
+        if self._context.init_from:
+            self._group.report("--init-from applies only to the first training")
