@@ -78,6 +78,7 @@ nav:
           - how-to/torchrun-scripts.md
           - how-to/resume-with-state.md
           - how-to/state-recipes.md
+          - how-to/several-trainings.md
           - how-to/gpu-nodes.md
       - Ring mode:
           - how-to/ring-mode.md
@@ -122,6 +123,7 @@ nav:
       - design/job-names.md
       - design/standby-processes.md
       - design/state.md
+      - design/trainings.md
       - design/transformers.md
       - design/lightning.md
       - design/ring-protocol.md

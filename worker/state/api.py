@@ -305,8 +305,7 @@ class TrainerHandle:
         Raises:
             UsageError: If the script has declared one of the names itself, or if another training is running.
         """
-        if not self._runner.open_loops:
-            self.declare(**items)
+        self.declare(**items)
         return self._runner.trainer_loops()
 
     def declare(self, **items: Any) -> None:

@@ -68,6 +68,7 @@ def test_script_runs_to_its_end_during_an_outage(sandbox: Sandbox, storage: Faul
     job.until("waiting for the final checkpoint")
     storage.heal()
     assert_result_is_saved(sandbox, storage, job)
+    assert set(saved_steps(storage)) >= set(range(5, 31, 5)), "a resume needs the final state of each training"
     if fault in ("hang", "commit"):
         assert 18 in saved_steps(storage)
         assert 23 not in saved_steps(storage)

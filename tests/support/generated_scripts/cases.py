@@ -11,6 +11,7 @@ RANKS = {"ddp": 3, "fsdp": 2, "hsdp": 4, "tensor": 2, "pipeline": 2}
 EPOCHS, STEPS_PER_EPOCH, MAX_STEPS = 4, 5, 18
 ACCUMULATE = 2  # An accumulation across steps spans the end of every other epoch.
 EVALUATE_EVERY = 3
+FIRST_STAGE_EPOCHS = 2
 
 CHOICES = {
     "parallelism": tuple(RANKS),
@@ -18,6 +19,7 @@ CHOICES = {
     "scheduler": ("none", "warmup_cosine", "per_epoch", "plateau"),
     "loader": ("shuffle", "sampler", "workers", "persistent", "stateful", "stream", "random"),
     "loop": ("epochs", "break", "prefetch", "iterator"),
+    "trainings": ("one", "stages", "earlier_model"),
     "accumulation": ("none", "in_step", "across_steps", "across_steps_no_sync"),
     "evaluation": ("none", "per_epoch", "periodic"),
     "clear": ("before_forward", "after_update", "in_place"),
@@ -35,6 +37,7 @@ _RULES = (
     ("scheduler", {"plateau"}, "evaluation", {"per_epoch", "periodic"}),
     ("loader", {"random"}, "loop", {"prefetch", "iterator"}),
     ("loop", {"prefetch", "iterator"}, "loader", {"stateful", "random"}),
+    ("trainings", {"stages"}, "loop", {"epochs", "break"}),
     ("moment", {"accumulation"}, "accumulation", {"in_step", "across_steps", "across_steps_no_sync"}),
     ("moment", {"evaluation"}, "evaluation", {"per_epoch", "periodic"}),
     # The first step creates communicators, and the process group's timeout does not apply to that.
@@ -51,6 +54,7 @@ class Case:
     scheduler: str
     loader: str
     loop: str
+    trainings: str
     accumulation: str
     evaluation: str
     clear: str
@@ -108,6 +112,8 @@ def _last_step(loop: str) -> int:
 def _possible_steps(row: Row) -> list[int]:
     """Return the steps in which the row's moment occurs."""
     steps = range(3, MAX_STEPS - 2)  # From step 3 on, all ranks have saved a snapshot.
+    if row["trainings"] == "stages":
+        steps = range(FIRST_STAGE_EPOCHS * STEPS_PER_EPOCH + 1, steps.stop)
     steps_per_update = ACCUMULATE if row["accumulation"].startswith("across_steps") else 1
     evaluate_every = EVALUATE_EVERY if row["evaluation"] == "periodic" else STEPS_PER_EPOCH
     return {

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
 import hypothesis.strategies as st
+import msgspec
 import pytest
 from hypothesis import given
 
 from reknit.checkpoint.manifest import Listed, Manifest, StoredFile
-from reknit.checkpoint.policy import find_deletable
+from reknit.checkpoint.policy import find_deletable, find_dependent_run
 
 INDEX = StoredFile(number=-1, file="index-w.msgpack", bytes=1, hash="")
 CHUNK = StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=1, hash="")
@@ -121,3 +123,15 @@ def test_latest_valid_checkpoint_is_always_kept(rows: list[tuple[int, bool, bool
     assert not set(expected) & set(good[: max(1, keep)])
     assert set(expected) <= set(good)
     assert all(not pinned for s, pinned, _ in rows if s in expected)
+
+
+def requiring(listed: Listed, *steps: int) -> Listed:
+    requires = tuple(item(step).path.name for step in steps)
+    return dataclasses.replace(listed, manifest=msgspec.structs.replace(listed.manifest, requires=requires))
+
+
+def test_final_checkpoint_of_a_training_is_kept_while_a_remaining_checkpoint_requires_it() -> None:
+    listed = [requiring(item(60), 30), requiring(item(50), 20), requiring(item(40, pinned=True), 10)]
+    listed += [item(30), item(20), item(10)]
+    assert deleted_steps(listed, keep=1) == [20, 50]
+    assert find_dependent_run(listed, "r-30") == "r"

@@ -9,7 +9,6 @@ from typing import Any
 
 from reknit.runtime.errors import UsageError
 from reknit.worker.state.api import State, TrainerHandle
-from reknit.worker.state.group import report
 
 from . import _compat
 from .fit import Fit
@@ -24,7 +23,7 @@ _REJECTED_CALLBACKS = {
 
 
 def attach(trainer: Any, state: State | None = None, *, replay: bool = False) -> None:
-    """Make the next ``trainer.fit()`` survive failures, and resume at the exact batch.
+    """Make each ``trainer.fit()`` survive failures, and resume at the exact batch.
 
     Under ``reknit run``, the model, the optimizers, the callbacks, the logged metrics and the position in the loader
     are saved to memory between optimizer steps. Under ``python`` or ``torchrun``, the call changes nothing. The loss
@@ -52,21 +51,28 @@ def attach(trainer: Any, state: State | None = None, *, replay: bool = False) ->
     _compat.probe(trainer)
     _check_strategy(trainer, package)
     original: Callable[..., None] = trainer.fit
-    has_run = False
 
-    @functools.wraps(original)
+    if isinstance(original, _AttachedFit):  # The script attaches before each call, perhaps with another State.
+        original = original.original
+
     def fit(*args: Any, **kwargs: Any) -> None:
-        nonlocal has_run
-        if has_run:
-            report(f"warning: {_CALLER} saves only the first call of fit, so a restart repeats this call completely")
-            original(*args, **kwargs)
-            return
-        has_run = True
         _check_checkpoint_path(inspect.signature(original).bind(*args, **kwargs).arguments.get("ckpt_path"))
         with Fit(trainer, handle, functools.partial(_check_setup, trainer, package), replay=replay).installed():
             original(*args, **kwargs)
 
-    trainer.fit = fit
+    trainer.fit = _AttachedFit(fit, original)
+
+
+class _AttachedFit:
+    """The replacement of ``Trainer.fit``, which a further call of :func:`attach` replaces in turn."""
+
+    def __init__(self, fit: Callable[..., None], original: Callable[..., None]) -> None:
+        functools.update_wrapper(self, original)
+        self._fit = fit
+        self.original = original
+
+    def __call__(self, *args: Any, **kwargs: Any) -> None:
+        self._fit(*args, **kwargs)
 
 
 def _check_strategy(trainer: Any, package: Any) -> None:

@@ -70,6 +70,8 @@ class Fit:
             for name, path in _compat.METHODS.items():
                 stack.enter_context(wrapped(*_compat.owner_and_name(self._trainer, path), getattr(self, f"_{name}")))
             yield
+            if self._started is not None:
+                self._started.stop_early()  # Lightning skips its loop if the limits leave nothing to train.
 
     def _loops(self) -> TrainerLoops:
         """Look for a saved state on the first call. A script can make Lightning open the loader during the setup."""
@@ -130,7 +132,7 @@ class Fit:
         self._loops().start(())
         if has_ended:
             self._finish_resume(counters)
-            if self._trainer.should_stop:
+            if self._trainer.should_stop and not self._loops().is_skipped:
                 self._loops().report("no further step runs, because the saved run had ended with trainer.should_stop")
 
     def _start_epoch(self, original: Callable[[], None]) -> None:
@@ -171,7 +173,7 @@ class Fit:
             if trainer.optimizers != self._optimizers:
                 raise UsageError(
                     "reknit.lightning.attach does not support replacing the optimizers during training",
-                    hint="create all optimizers in configure_optimizers, or run each stage as a separate job",
+                    hint="create all optimizers in configure_optimizers, or call fit once for each stage",
                 )
             self._loops().step_completed(irregular=not started)
         self._has_uncounted_batch = True

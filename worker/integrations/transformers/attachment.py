@@ -16,7 +16,7 @@ from reknit.worker.state.accelerate_items import unwrap_optimizer
 from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.loops.accelerate_loaders import WithIterator
 
-from . import _compat, settings
+from . import _compat, best_checkpoint, settings
 from .progress import CallbackStates, Position, TrainerProgress
 
 if TYPE_CHECKING:
@@ -55,7 +55,10 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
     if not handle.saves:
         return
     if any(isinstance(callback, _Attachment) for callback in trainer.callback_handler.callbacks):
-        raise UsageError("reknit.transformers.attach was called twice for this Trainer", hint="remove one call")
+        raise UsageError(
+            "reknit.transformers.attach was called twice for this Trainer",
+            hint="remove the second call; the first one applies to every call of train()",
+        )
     _compat.probe_methods()
     settings.reject_unsupported(trainer)
     # It comes first, so that the other callbacks see the restored step, as they do when the Trainer itself resumes.
@@ -89,6 +92,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
     def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
         trainer = self._trainer
         _compat.probe_attributes(trainer)
+        self._start_time = None  # The script may call `train()` several times.
+        self._epoch_offset = 0
         self._progress = TrainerProgress(trainer)
         items = {"model": trainer.model_wrapped, "scheduler": trainer.lr_scheduler, "trainer": self._progress}
         items["callbacks"] = CallbackStates(trainer)
@@ -97,6 +102,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._loops = self._handle.start(**items)
         for setting in settings.inexact_settings(trainer):
             self._loops.report(f"warning: the Trainer may not resume exactly: {setting}")
+        best_checkpoint.claim_directory(args, self._loops.report)
         self._is_resuming = self._loops.restore_counters(["trainer"])
         self._counted_step = trainer.state.global_step
         self._eval_on_start = args.eval_on_start
@@ -181,11 +187,16 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
     def _finish(self, start_time: float) -> float:
         if self._start_time is None:  # No epoch has run.
-            self._loops.close()
+            self._loops.stop_early()
             return start_time
+        self._progress.position.best_checkpoint = best_checkpoint.identify(
+            self._trainer, expected=self._progress.position.best_checkpoint if self._loops.is_skipped else None
+        )
         if self._progress.position.finished:
-            self._loops.close()
+            self._loops.stop_early()
         elif self._trainer.state.global_step < self._trainer.state.max_steps:
+            self._progress.position.finished = True  # This state is saved only if another training follows.
+            self._record_time()
             self._loops.stop_early()  # A callback may have stopped for a time limit, and expect to continue later.
         else:
             self._progress.position.finished = True

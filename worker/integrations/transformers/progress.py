@@ -37,6 +37,7 @@ class Position:
     skipped_steps: int = 0  # The steps of this epoch that the script's own checkpoint had already completed.
     seconds: float = 0.0  # The training time of all attempts, without the lost steps.
     finished: bool = False
+    best_checkpoint: str | None = None  # See `best_checkpoint.identify`.
 
 
 class TrainerProgress:

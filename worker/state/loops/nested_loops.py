@@ -245,7 +245,7 @@ class Loops:
     def complete_step(self, *, first: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See :meth:`Coordinator.step_completed`."""
         # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
-        earlier_epochs = self._open[-2].frame.started - 1 if len(self._open) > 1 else self._open[0].frame.ordinal
+        earlier_epochs = self._open[-2].frame.started - 1 if len(self._open) > 1 else len(self._coordinator.trainings.earlier)
         self._coordinator.step_completed(
             self._locate, first=first, resumable=resumable and self._can_return(), is_later_epoch=earlier_epochs > 0
         )

@@ -399,7 +399,7 @@ def rm(
     *,
     last: Annotated[
         bool,
-        typer.Option("--last", help="Delete the checkpoint even if it is the only one from which its run can resume."),
+        typer.Option("--last", help="Delete the checkpoint even if its run cannot resume without it."),
     ] = False,
 ) -> None:
     """Delete a checkpoint, even a damaged one.

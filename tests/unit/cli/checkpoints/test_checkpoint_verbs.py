@@ -103,7 +103,7 @@ def test_pin_unpin_and_rm(root: Path) -> None:
     call_for_job("rm", "1")
     call_for_job("rm", "3")
     assert ids() == ["run-b-2", "run-a-2"]
-    assert "only valid checkpoint" in call_for_job("rm", "run-a-2", code=2).stderr
+    assert "could not resume without" in call_for_job("rm", "run-a-2", code=2).stderr
     call_for_job("rm", "run-a-2", "--last")
     assert ids() == ["run-b-2"]
     assert [path.name for path in root.glob("saved/job/*")] == ["step-00000002-run-b-2"]

@@ -1,0 +1,53 @@
+"""The code after each training sees the same weights as under torchrun, whichever training a restart interrupts."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from reknit.checkpoint.manifest import list_manifests
+from support.launcher_comparison import reknit_run, result_line, run, run_in_sequence, torchrun
+from support.launchers import WITH_TORCH, Command, Sandbox
+
+
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
+    outcomes = run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_folds": {"PLAIN": "1"}})
+    return outcomes["state_folds"].result
+
+
+def run_folds(sandbox: Sandbox, *flags: str, ranks: int = 2, code: int = 0, **variables: str) -> Command:
+    launcher = reknit_run(ranks, "--job=folds", "--checkpoint-dir=checkpoints", "--keep=1", *flags)
+    return run(sandbox, launcher, "state_folds", "", code=code, **WITH_TORCH, **variables)
+
+
+@pytest.mark.parametrize("new_state", ["", "1"])
+def test_folds_resume_exactly_after_kills_in_and_between_them(sandbox: Sandbox, expected: str, new_state: str) -> None:
+    job = run_folds(sandbox, "--max-restarts=9", KILL_AT="after-0 12 after-1 15 20 after-2", NEW_STATE=new_state)
+    assert result_line(job.out) == expected, job.shown
+    assert len(list(sandbox.directory.glob("killed-*"))) == 6
+    assert "skipping training 2" in job.shown
+    assert "reknit: warning" not in job.shown, job.shown
+
+
+def test_final_states_survive_retention_a_new_run_and_a_resize(sandbox: Sandbox, expected: str) -> None:
+    run_folds(sandbox, "--checkpoint-every-steps=2", "--max-restarts=0", code=1, KILL_AT="20")
+    resized = result_line(run_folds(sandbox, ranks=1).out)
+    assert resized.split()[:3] == expected.split()[:3]
+    assert result_line(run_folds(sandbox, "--resume=latest", ranks=1).out) == resized
+
+    shortened = run_folds(sandbox, "--resume=latest", ranks=1, code=1, FOLDS="1")
+    assert "must start the same trainings" in shortened.shown
+
+    latest = list_manifests(sandbox.directory / "checkpoints", "folds")[0]
+    shutil.rmtree(latest.path.with_name(latest.manifest.requires[1]))
+    failed = run_folds(sandbox, "--resume=latest", "--max-restarts=0", ranks=1, code=1)
+    assert "the final state of training 2 is unavailable" in failed.shown
+
+
+def test_run_with_too_many_trainings_continues_with_a_higher_limit(sandbox: Sandbox, expected: str) -> None:
+    assert "more than 2 trainings" in run_folds(sandbox, code=2, MAX_TRAININGS="2").shown
+    resumed = run_folds(sandbox)
+    assert "resuming after step 13" in resumed.shown
+    assert result_line(resumed.out) == expected
