@@ -47,7 +47,7 @@ def test_final_states_survive_retention_a_new_run_and_a_resize(sandbox: Sandbox,
 
 
 def test_run_with_too_many_trainings_continues_with_a_higher_limit(sandbox: Sandbox, expected: str) -> None:
-    assert "more than 2 trainings" in run_folds(sandbox, code=2, MAX_TRAININGS="2").shown
+    assert "more than 2 trainings" in run_folds(sandbox, code=1, MAX_TRAININGS="2").shown
     resumed = run_folds(sandbox)
     assert "resuming after step 13" in resumed.shown
     assert result_line(resumed.out) == expected

@@ -95,11 +95,11 @@ class TorchState:
         with contextlib.closing(commits):
             completed_earlier = next(commits, None) is None
             self._copy(self._state, self)
+            if self._resized:
+                self._apply_resize()
             if completed_earlier:
                 self._check_result_is_known()
                 return None
-            if self._resized:
-                self._apply_resize()
             self._commits = commits
             try:
                 result = function()
