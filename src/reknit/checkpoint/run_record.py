@@ -80,13 +80,13 @@ class RunRecords:
         records = (_read(self._path(term)) for term in reversed(self._claimed_terms()) if term >= spec.term)
         return next((record for record in records if record is not None and record.run == spec.run), None)
 
-    def mark(self, run: str) -> None:
-        """Record, before a run is requested, that its term refers to this directory."""
-        _overwrite(self._directory / "marks" / run, b"")
+    def mark(self, run: str, *, has_term: bool = True) -> None:
+        """Record, before a run is requested, that this is its directory, to which its term refers."""
+        _overwrite(self._mark_path(run, has_term=has_term), b"")
 
-    def is_marked(self, run: str) -> bool:
+    def is_marked(self, run: str, *, has_term: bool = True) -> bool:
         """Return whether this is the directory that the launcher which requested the run sees."""
-        return exists(self._directory / "marks" / run)
+        return exists(self._mark_path(run, has_term=has_term))
 
     def standing(self, spec: JobSubmitted, event_log: str) -> terms.Standing:
         """Return whether a run holds its term, may claim it, or has lost it."""
@@ -193,6 +193,10 @@ class RunRecords:
 
     def _path(self, term: int) -> StoragePath:
         return self._directory / f"{term:08d}.json"
+
+    def _mark_path(self, run: str, *, has_term: bool) -> StoragePath:
+        # The names differ because `held_term` must not fence a run that claims no term.
+        return self._directory / "marks" / (run if has_term else f"{run}.independent")
 
     def _lease_path(self, term: int, holder: str) -> StoragePath:
         return self._directory / "leases" / f"{term:08d}-{holder}"

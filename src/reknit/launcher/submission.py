@@ -217,11 +217,12 @@ class Submission:
         is_independent = not (order.named or order.spec.resume or decision.gives_up)
         term = await next_term(order, self._broker, self._screen.note, is_independent=is_independent)
         spec, notice = await in_thread(_submission, order, run_state, decision)
-        if term is not None:
-            with contextlib.suppress(OSError):  # `TermLease` tries again, and reports the cause.
-                await in_thread(
-                    call_with_retries, lambda: RunRecords.of(spec, order.job).mark(spec.run), spec.checkpoint_dir
-                )
+
+        def mark() -> None:
+            RunRecords.of(spec, order.job).mark(spec.run, has_term=term is not None)
+
+        with contextlib.suppress(OSError):  # `TermLease` tries again, and reports the cause.
+            await in_thread(call_with_retries, mark, spec.checkpoint_dir)
         return msgspec.structs.replace(spec, term=term), notice
 
 
@@ -297,7 +298,8 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
     try:
         fault, _ = lasting_fault(where, job)
         if not fault:
-            is_shared = spec.term is None or call_within(lambda: RunRecords.of(spec, job).is_marked(spec.run), where)
+            has_term = spec.term is not None
+            is_shared = call_within(lambda: RunRecords.of(spec, job).is_marked(spec.run, has_term=has_term), where)
             return "" if is_shared else _NOT_SHARED.format(where=where)
     except (StoreUnreachable, OSError) as error:
         _log.warning("the checkpoint directory is unavailable; joining without checking it", error=str(error))
@@ -376,6 +378,8 @@ def choose_starting_point(
         message += f"; all {terms.epochs} epochs are complete, so training continues only if the script requests more"
     if line.latest.workers:
         message += f"; saved with {format_worker_counts(line.latest.workers)}, resuming with {size(spec)}"
+    if last is not None and last.run == line.run and (difference := last.difference_from(spec)):
+        message += f"; that run had a different {difference}"
     return _with_lineage(spec, line, last), message
 
 

@@ -206,9 +206,11 @@ class TermLease:
 
     def _renew(self, spec: JobSubmitted, event_log: str, state: LeaseState) -> bool:
         """Renew the lease, claim the term if necessary, and return whether the run is superseded."""
-        if spec.term is None:
-            return False
         records = RunRecords.of(spec, self._order.job)
+        if spec.term is None:
+            if spec.run == self._order.spec.run and not records.is_marked(spec.run, has_term=False):
+                records.mark(spec.run, has_term=False)
+            return False
         if not records.is_marked(spec.run):
             if self._claimed_for is None and spec.run != self._order.spec.run:
                 return False  # This node has a directory of its own, whose terms belong to other runs.

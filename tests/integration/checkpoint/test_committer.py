@@ -225,8 +225,9 @@ def test_slow_upload_gets_more_time_than_a_failing_one(tmp_path: Path) -> None:
     a.cancel(pending)
 
 
-def test_directory_is_unshared_only_without_the_mark(tmp_path: Path) -> None:
-    a = Saver("a", tmp_path, term=1)
+@pytest.mark.parametrize("term", [1, None])
+def test_directory_is_unshared_only_without_the_mark(tmp_path: Path, term: int | None) -> None:
+    a = Saver("a", tmp_path, term=term)
     assert a.check_unshared().result()
-    RunRecords(tmp_path, JOB).mark(RUN)
+    RunRecords(tmp_path, JOB).mark(RUN, has_term=term is not None)
     assert not a.check_unshared().result()

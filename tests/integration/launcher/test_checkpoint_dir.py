@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from reknit.checkpoint.run_record import RunRecords
 from reknit.events import JobSubmitted
 from reknit.launcher.preflight import check_checkpoint_dir, checkpoint_dir_fault
 from reknit.launcher.submission import check_shared_checkpoint_dir
@@ -106,5 +107,9 @@ def test_joining_node_needs_write_access_only_for_periodic_checkpoints(tmp_path:
         with pytest.raises(UsageError, match="/proc/x"):
             check_shared_checkpoint_dir(JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x", **interval), "j")  # type: ignore[arg-type]
     fine = JobSubmitted(run="r", script="t.py", checkpoint_dir=str(tmp_path), checkpoint_every_steps=5)
+    assert "does not share" in check_shared_checkpoint_dir(fine, "j")
+    records = RunRecords.of(fine, "j")
+    records.mark(fine.run, has_term=False)
+    assert records.held_term(fine.run, "log") is None
     assert check_shared_checkpoint_dir(fine, "j") == ""
     assert check_shared_checkpoint_dir(JobSubmitted(run="r", script="t.py"), "j") == ""

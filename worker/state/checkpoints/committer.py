@@ -170,7 +170,7 @@ class Committer:
 
         def lacks_mark() -> bool:
             try:
-                return context.term is not None and not records.is_marked(context.run)
+                return not records.is_marked(context.run, has_term=context.term is not None)
             except (OSError, ReknitError):
                 return False
 

@@ -11,6 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from reknit.checkpoint.manifest import read_manifest
+from reknit.checkpoint.run_record import RunRecords
 from reknit.events import CheckpointCommitted, CheckpointFailed, Range, WorkerFinished
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, StepDecision
 from reknit.worker.ring.training import final_checkpoint
@@ -53,6 +54,8 @@ class Harness:
             keep_best="min:loss",
             term=term,
         )
+        if term is None:  # A launcher marks the directory that the nodes share.
+            RunRecords(directory, driver.context.job).mark(driver.context.run, has_term=False)
         driver.protocol.membership.enter_ring(world(1, *map(member, "wvs")))
         self.saving = Checkpointer(
             driver, tracked, Snapshotter(tracked), (self.weights, self.optimizers) if verify else None
