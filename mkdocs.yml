@@ -79,6 +79,7 @@ nav:
           - how-to/resume-with-state.md
           - how-to/state-recipes.md
           - how-to/several-trainings.md
+          - how-to/change-a-run.md
           - how-to/gpu-nodes.md
       - Ring mode:
           - how-to/ring-mode.md
@@ -121,6 +122,7 @@ nav:
       - design/disturbances.md
       - design/hangs.md
       - design/job-names.md
+      - design/changes.md
       - design/standby-processes.md
       - design/state.md
       - design/trainings.md

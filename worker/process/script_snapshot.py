@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import importlib.util
+import inspect
 import io
 import os
 import sys
@@ -43,7 +44,7 @@ def read_loaded_sources() -> dict[str, bytes]:
     texts: dict[str, bytes] = {}
     main = sys.modules.get("__main__")
     for module in (main, *list(sys.modules.values())):
-        file = getattr(module, "__file__", None)
+        file = inspect.getattr_static(module, "__file__", None)  # `getattr` could load a lazy module.
         if isinstance(file, str) and file.endswith(".py") and (module is main or is_user_file(file)):
             with suppress(OSError):
                 path = Path(file).absolute()

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import StateError, UsageError
 
-from . import accelerate_items, deepspeed_items, optimizers
+from . import accelerate_items, deepspeed_items, hyperparameters, optimizers
 from .dtensors import is_dtensor
 from .group import report
 
@@ -98,6 +98,8 @@ class Items:
         self._can_inspect_fsdp = True
         self.has_fixed_objects = False
         """Whether only plain values may be assigned, because ring mode has started to train."""
+        self.hyperparameters = {name: found for name, item in values.items() if (found := hyperparameters.read(item))}
+        """The hyperparameters that each optimizer had before its training started."""
 
     def assign(self, name: str, value: Any, *, in_loop: bool) -> None:
         """Replace an item, or add a new one.
@@ -119,6 +121,8 @@ class Items:
                 hint=f"create the object before the loop, as in State({name}={type(value).__name__}(...)), and start "
                 "to use it at the intended step, as in `if state.step > 15:`",
             )
+        if not in_loop and value is not current and (found := hyperparameters.read(value)):
+            self.hyperparameters[name] = found
         self.replace(name, value)
 
     def replace(self, name: str, value: Any) -> None:

@@ -407,6 +407,13 @@ class NodeSettings:
         "--grace. A rank that is blocked in a collective is killed without this wait.",
         modes=RESTART,
     )
+    accelerate_config: str = _setting(
+        "",
+        "Configuration file of `accelerate launch` to apply, including mixed precision, FSDP and DeepSpeed. `default` "
+        "selects Accelerate's default file, and `none` hides the notice that this file is ignored.",
+        modes=RESTART,
+        metavar="FILE|default|none",
+    )
     health_check: str = _setting(
         "",
         "Shell command that checks this node when it starts, and after it has caused a failure. If "

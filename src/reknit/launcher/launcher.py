@@ -59,7 +59,7 @@ from reknit.runtime.errors import (
 )
 from reknit.runtime.telemetry import environment
 
-from . import output, process_supervisor, reduction_servers, rendezvous, torchrun_flags
+from . import accelerate_config, output, process_supervisor, reduction_servers, rendezvous, torchrun_flags
 from .control_plane import ControlPlane
 from .host_list_reporter import HostReader
 from .job_name import JobNamer
@@ -112,6 +112,7 @@ def run_node(settings: Settings, script: str, args: tuple[str, ...]) -> int:
     settings, warnings = restrict_to_mode(settings)
     for warning in warnings:
         output.warn(warning)
+    settings = accelerate_config.apply(settings)
     flags = torchrun_flags.interpret(settings, unique_id=str(uuid.uuid4()))
     for note in flags.notes:
         output.note(note)

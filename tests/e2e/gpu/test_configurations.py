@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 import torch
 
 from support.framework_jobs import preloading, require, run_source, without_reknit
 from support.gpu_jobs import JOB, GpuJobs, reports, results
 from support.job_events import JobEvents
-from support.launcher_comparison import SCRIPTS, reknit_run, torchrun
+from support.launcher_comparison import SCRIPTS, reknit_run, start, torchrun
 from support.launchers import Command, until_or_exit
+from support.restart_jobs import READY
 
 STOP_ON_MISMATCH = "--on-resume-mismatch=stop"
 
@@ -39,6 +42,26 @@ def test_hsdp_and_tensor_parallelism_resume_exactly(gpu_jobs: GpuJobs) -> None:
 def test_accelerate_with_a_compiled_model_resumes_exactly(gpu_jobs: GpuJobs) -> None:
     """From three ranks on, the layout of DDP's buckets affects the result."""
     assert_exact_resume(gpu_jobs, "gpu_accelerate", ranks=3, kill=15, preload="accelerate")
+
+
+@pytest.mark.gpu
+def test_accelerate_config_gives_the_result_of_accelerate_launch(gpu_jobs: GpuJobs) -> None:
+    sandbox = gpu_jobs.sandbox
+    fsdp = "{fsdp_version: 2, fsdp_reshard_after_forward: true, fsdp_cpu_ram_efficient_loading: false}"
+    sandbox.script("fsdp.yaml", f"distributed_type: FSDP\nmixed_precision: bf16\nnum_processes: 2\nfsdp_config: {fsdp}")
+    launcher = [sys.executable, "-m", "accelerate.commands.launch", "--config_file=fsdp.yaml", "--main_process_port=0"]
+    expected = start(sandbox, launcher, "gpu_accelerate_config", "expected", "plain")
+    assert expected.wait() == 0, expected.shown
+
+    job = gpu_jobs.start("kill=5", script="gpu_accelerate_config", flags="--accelerate-config=fsdp.yaml")
+    job.until(READY)
+    sandbox.open("continue")
+    gpu_jobs.finish(job)
+
+    assert_resumed_once(job)
+    assert results(job) == results(expected)
+    assert results(job, kind="SETTINGS")[0] == ["bf16", True]
+    assert all(results(job, kind="STANDBY").values())
 
 
 @pytest.mark.gpu

@@ -18,6 +18,7 @@ from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.torch_features import RNG_TRACKER
 from reknit.worker.state import dtensors, random_state
+from reknit.worker.state.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.description import LOOPS
 from reknit.worker.state.items import Items
@@ -124,6 +125,7 @@ class Loops:
         self._warnings: set[str] = set()
         self._loaders = WorkerLoaders({}, self._warn)
         self.report = coordinator.group.report
+        self._changes = ScriptChanges(coordinator.group.rank, self.report)
 
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""
@@ -162,6 +164,8 @@ class Loops:
             items.check_saved(description.items)
             self._target = msgpack_codec.decode(description.position, Position)
             self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
+            if not self.is_skipped:
+                self._changes.compare_sources(self._values.get("script"))
             self._find_shared_generators()
             self._restore_rng_tracker()
             self._loaders = WorkerLoaders({} if self._saved.resized else self._values["idle_loaders"], self._warn)
@@ -244,6 +248,7 @@ class Loops:
 
     def complete_step(self, *, first: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See :meth:`Coordinator.step_completed`."""
+        self._changes.step_completed(self._items)
         # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
         earlier_epochs = self._open[-2].frame.started - 1 if len(self._open) > 1 else len(self._coordinator.trainings.earlier)
         self._coordinator.step_completed(
@@ -533,6 +538,9 @@ class Loops:
         self._restore_random(self._target.random)
         self._saved = None
         saved.close()
+        is_adjusted = saved.resized and self._options.on_resize is not None
+        if not self.is_skipped and not is_adjusted:
+            self._changes.optimizers_restored(self._items, self._values.get("script"))
         if saved.resized:
             before, after = self._target.frames[-1].samples_per_step, loop.frame.samples_per_step
             batch = f", and the global batch size from {before} to {after}" if before and after else ""
@@ -591,6 +599,7 @@ class Loops:
             "idle_loaders": self._loaders.idle_states(active),
             "iterations": [loop.at_iteration for loop in self._open[:-1]],
             "siblings": [self._siblings(depth) for depth in range(len(self._open))],
+            "script": self._changes.record(self._items),
             "buckets": self._coordinator.bucket_orders.read(rebuild=collective),
             "iterable": innermost.state_dict() if skipping.saves_position(innermost) else None,
         }

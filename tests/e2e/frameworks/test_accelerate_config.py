@@ -1,0 +1,87 @@
+"""With `--accelerate-config`, the ranks have the environment that `accelerate launch` gives them."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from reknit.launcher.accelerate_config import default_file
+from support.clusters import free_ports
+from support.framework_jobs import require
+from support.launchers import Sandbox
+from support.timeouts import TIMEOUT
+
+SCRIPT = """
+import json, os, pathlib, sys
+if sys.argv[1] == "restarted" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    sys.exit(1)
+prefixes = "ACCELERATE_", "FSDP_", "PARALLELISM_", "NCCL_", "OMP_", "KMP_AFFINITY", "CUDA_VISIBLE", "WORLD_SIZE"
+variables = {"WORLD_SIZE": "1"} | {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
+pathlib.Path(f"{sys.argv[1]}-{os.environ.get('RANK', 0)}").write_text(json.dumps(variables))
+"""
+CONFIGS = {
+    "single": "distributed_type: 'NO'\nuse_cpu: true\ndynamo_config: {dynamo_backend: EAGER}",
+    "fsdp": "distributed_type: FSDP\nnum_processes: 2\nfsdp_config: {fsdp_version: 2, fsdp_offload_params: true}",
+    "deepspeed": "distributed_type: DEEPSPEED\nnum_processes: 2\ndeepspeed_config: {zero_stage: 3}",
+}
+
+
+def configure(sandbox: Sandbox, config: str) -> None:
+    sandbox.script("train.py", SCRIPT)
+    sandbox.env |= {"HF_HOME": str(sandbox.directory), "DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}
+    path = default_file(sandbox.env)
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"mixed_precision: bf16\n{config}\n")
+
+
+def environments(sandbox: Sandbox, name: str) -> list[dict[str, str]]:
+    return [json.loads(path.read_text()) for path in sorted(sandbox.directory.glob(f"{name}-*"))]
+
+
+def under_accelerate(sandbox: Sandbox) -> list[dict[str, str]]:
+    command = [sys.executable, "-m", "accelerate.commands.launch", "--main_process_port=0", "train.py", "expected"]
+    subprocess.run(command, cwd=sandbox.directory, env=sandbox.env, check=True, timeout=TIMEOUT)
+    expected = environments(sandbox, "expected")
+    assert expected[0]["ACCELERATE_MIXED_PRECISION"] == "bf16"
+    return expected
+
+
+@pytest.mark.parametrize("name", ["single", "deepspeed"])
+def test_default_file_gives_the_environment_of_accelerate(sandbox: Sandbox, name: str) -> None:
+    if name == "deepspeed":
+        require(name)
+    configure(sandbox, CONFIGS[name])
+    sandbox.call("run", "--accelerate-config=default", "train.py", "actual")
+    assert environments(sandbox, "actual") == under_accelerate(sandbox)
+
+
+def test_restarted_ranks_of_two_nodes_have_the_fsdp_settings(sandbox: Sandbox) -> None:
+    configure(sandbox, CONFIGS["fsdp"])
+    expected = under_accelerate(sandbox)
+    configure(sandbox, CONFIGS["fsdp"] + "\nnum_machines: 2")
+    [port] = free_ports(1)
+    flags = ["--nnodes=2", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{port}"]
+    flags.append(f"--accelerate-config={default_file(sandbox.env)}")
+    for node in [sandbox.start("run", *flags, "train.py", "restarted") for _ in range(2)]:
+        assert node.wait() == 0, node.shown
+    assert environments(sandbox, "restarted") == expected
+
+
+def test_default_file_is_ignored_with_a_notice(sandbox: Sandbox) -> None:
+    configure(sandbox, CONFIGS["fsdp"])
+    assert "--accelerate-config default" in sandbox.call("run", "train.py", "actual").shown
+    [actual] = environments(sandbox, "actual")
+    assert "ACCELERATE_MIXED_PRECISION" not in actual
+    assert "Accelerate" not in sandbox.call("run", "--accelerate-config=none", "train.py", "actual").shown
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [("num_machines: 2", "--nnodes is not set"), ("", "does not set num_processes"), ("typo: 1", "unknown keys")],
+)
+def test_unusable_file_is_rejected(sandbox: Sandbox, line: str, cause: str) -> None:
+    configure(sandbox, f"distributed_type: MULTI_GPU\n{line}")
+    assert cause in sandbox.call("run", "--accelerate-config=default", "train.py", code=2).shown

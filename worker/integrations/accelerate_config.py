@@ -1,0 +1,63 @@
+"""A program that converts a configuration file of ``accelerate launch`` to the environment of the ranks.
+
+The launcher runs it in a separate process, because Accelerate imports torch. Its arguments are the configuration file
+and the path to which it writes the result as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+from accelerate import utils
+from accelerate.commands import launch
+
+from reknit.runtime import _accelerate_compat
+from reknit.runtime.errors import UsageError
+
+_RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
+
+
+def read(path: str) -> dict[str, Any]:
+    """Return the variables that ``accelerate launch`` would set, and the size of the job that it would start."""
+    args, config = _accelerate_compat.launch_arguments(launch, path)
+    if args.tpu or config.compute_environment != utils.ComputeEnvironment.LOCAL_MACHINE:
+        raise UsageError("reknit cannot start jobs on TPUs or on SageMaker")
+    machines = max(1, args.num_machines)
+    processes = None  # A file may leave the number to the command line.
+    if config.distributed_type == utils.DistributedType.NO:
+        processes = 1
+    elif config.num_processes > 0:
+        processes = max(1, config.num_processes // machines)
+    environment = {
+        name: value
+        for name, value in _environment(args).items()
+        if os.environ.get(name) != value and name not in _RENDEZVOUS_VARIABLES
+    }
+    return {"environment": environment, "machines": machines, "processes_per_machine": processes}
+
+
+def _environment(args: Any) -> dict[str, str]:
+    # reknit connects the nodes, so Accelerate must not require an address, a free port or mpirun.
+    args.num_machines = 1
+    args.main_process_port = 0
+    args.mpirun_hostfile = None
+    environment: dict[str, str]
+    if args.use_deepspeed:
+        _, environment = utils.prepare_deepspeed_cmd_env(args)
+    elif args.use_fsdp or args.use_megatron_lm or args.multi_gpu:
+        environment = utils.prepare_multi_gpu_env(args)
+    else:
+        _, environment = utils.prepare_simple_launcher_cmd_env(args)
+        return environment
+    if not utils.check_cuda_p2p_ib_support():
+        environment.setdefault("NCCL_P2P_DISABLE", "1")
+        environment.setdefault("NCCL_IB_DISABLE", "1")
+    return environment
+
+
+if __name__ == "__main__":
+    Path(sys.argv[2]).write_text(json.dumps(read(sys.argv[1])), encoding="utf-8")

@@ -1,0 +1,75 @@
+"""Reports how the script differs from the one that saved the state. See docs/design/changes.md."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+import msgspec
+
+from reknit.runtime import msgpack_codec
+from reknit.runtime.formatting import format_names
+from reknit.worker.process import script_snapshot
+
+from . import hyperparameters
+from .hyperparameters import Hyperparameters
+from .items import Items
+
+_LISTED_FILES = 5
+
+
+class _Record(msgspec.Struct, frozen=True):
+    sources: dict[bytes, str]  # The digest of each file, by its path, which need not be valid UTF-8.
+    optimizers: dict[str, Hyperparameters]
+
+
+def _decode(record: bytes) -> _Record:
+    return msgpack_codec.decode(record, _Record)
+
+
+class ScriptChanges:
+    """Compares the source files and the declared hyperparameters with those of a saved state. Only rank 0 does so."""
+
+    def __init__(self, rank: int, report: Callable[[str], None]) -> None:
+        self._is_enabled = rank == 0
+        self._report = report
+        texts = script_snapshot.read_loaded_sources() if self._is_enabled else {}
+        self._sources = {os.fsencode(path): digest for path, digest in script_snapshot.digests(texts).items()}
+        # For each restored optimizer, the saved values and the ones that the script has declared.
+        self._pending: dict[str, tuple[Hyperparameters, Hyperparameters]] = {}
+
+    def record(self, items: Items) -> bytes | None:
+        """Return the value to save for a later comparison."""
+        return msgpack_codec.encode(_Record(self._sources, items.hyperparameters)) if self._is_enabled else None
+
+    def compare_sources(self, record: bytes | None) -> None:
+        """Report the edited files. This precedes the restore, because an edit may be the reason that it fails."""
+        if record is None:
+            return
+        saved = _decode(record).sources
+        if edited := [os.fsdecode(path) for path, digest in self._sources.items() if saved.get(path, digest) != digest]:
+            self._report(
+                f"warning: the code in {format_names(edited, _LISTED_FILES)} has changed since the state was saved; "
+                "training continues with the new code"
+            )
+
+    def optimizers_restored(self, items: Items, record: bytes | None) -> None:
+        """Record that the saved hyperparameters have replaced those of the script."""
+        if record is None or not self._is_enabled:
+            return
+        for name, saved in _decode(record).optimizers.items():
+            if name in items.hyperparameters:
+                self._pending[name] = saved, items.hyperparameters[name]
+                items.hyperparameters[name] = saved
+
+    def step_completed(self, items: Items) -> None:
+        """After the first resumed step, report each changed hyperparameter and whether the script has applied it."""
+        while self._pending:
+            name, (saved, declared) = self._pending.popitem()
+            if items.hyperparameters.get(name) is not saved:
+                continue  # The restored training had ended, and the script has declared the next optimizer.
+            for change in hyperparameters.compare(saved, declared):
+                current = change.value_in(items.values.get(name))
+                self._report(change.describe(name, current))
+                if current == change.now:
+                    saved[change.option] = declared[change.option]
