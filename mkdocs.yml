@@ -126,6 +126,7 @@ nav:
       - design/standby-processes.md
       - design/state.md
       - design/trainings.md
+      - design/data-order.md
       - design/transformers.md
       - design/lightning.md
       - design/ring-protocol.md

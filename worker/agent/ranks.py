@@ -559,6 +559,7 @@ class Ranks:
             self._event_log,
             latest_checkpoint=self._latest_checkpoint,
             test_resume_at=self._spec.test_resume_at or None,
+            allow_dataset_change=self._spec.allow_dataset_change,
         )
 
     def _attach(self, worker: str) -> None:

@@ -108,6 +108,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     event_log: str = ""  # The agent's `Bus.event_log_id`, without which a commit is not fenced.
     latest_checkpoint: tuple[int, int] | None = None  # Its generation and step, if the event log has one of this run.
     test_resume_at: int | None = None
+    allow_dataset_change: bool = False
 
 
 class EventLogReplaced(msgspec.Struct, frozen=True, tag=True):

@@ -49,6 +49,7 @@ from .snapshots.replicated import ReplicatedSnapshots
 from .trainings import RankState, Trainings, copy_to_host, fits_in_memory
 from .verification.checkpoint_record import CheckpointRecord, read_trace
 from .verification.resume_check import ResumeCheck
+from .verification.verdict import Condition
 
 Locate = Callable[[], tuple[bytes, Any]]
 """A callback that returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
@@ -89,6 +90,7 @@ class Coordinator:
         checkpoints = CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
         self._intervals = schedule.Intervals(checkpoints=checkpoints)
         self._requested_step = 0
+        self.allows_dataset_change = attached.allow_dataset_change
         self._generation, self._snapshot_count = attached.generation, 0
         self._memory = ReplicatedSnapshots(self.group, agent, attached, self._context)
         agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
@@ -239,6 +241,10 @@ class Coordinator:
             reason: A clause without a final period that describes the difference and its likely cause.
         """
         self._check.report_difference(reason)
+
+    def accept_dataset_change(self) -> None:
+        """Record for the verdict that the repeated steps use another dataset, and are therefore expected to differ."""
+        self._check.accepted_changes.add(Condition.DATASET)
 
     def note_data_order_checked(self) -> None:
         """Record for the verdict that this rank has skipped the same samples that it had consumed before."""

@@ -217,6 +217,12 @@ class JobSettings:
         modes=RESTART,
         metavar="alert|stop",
     )
+    allow_dataset_change: bool = _setting(
+        False,
+        "Let reknit.State resume although the length of the dataset has changed. Training continues at the saved "
+        "batch number, so the interrupted epoch may repeat some samples and omit others.",
+        modes=RESTART,
+    )
     verify_weights: bool = _setting(
         True, "Check in every training step that all workers have identical weights.", modes=RING
     )

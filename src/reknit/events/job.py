@@ -56,6 +56,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     )
     test_resume_at: int = 0  # Restart mode: the step of a further resume test. 0 disables it.
     on_resume_mismatch: Literal["alert", "stop"] = "alert"  # Restart mode: the response to a resume that differs.
+    allow_dataset_change: bool = False  # Restart mode: resume although the length of the dataset has changed.
     require_hang_detection: bool = False  # Restart mode: fail the run if the ranks cannot detect hangs.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
     resume: bool = False  # Whether to resume from the latest checkpoint in the lineage of `resume_run`.

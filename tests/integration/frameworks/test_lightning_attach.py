@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, RandomSampler
 import reknit.lightning
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.integrations.lightning import _compat, api, batches
+from reknit.worker.state.loops.pipeline import Pipeline
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
 
@@ -49,7 +50,7 @@ def test_generator_of_a_wrapped_sampler_is_found(package: Any) -> None:
     wrapper = package.trainer.connectors.data_connector.DistributedSamplerWrapper
     sampler = RandomSampler(range(8), generator=torch.Generator())
     loader: Any = DataLoader(range(8), sampler=wrapper(sampler, num_replicas=2, rank=0))
-    assert _compat.wrapped_generator(loader) is sampler.generator
+    assert any(variable.owner is sampler.generator for variable in Pipeline(loader).variables)
 
 
 def test_attach_changes_nothing_outside_reknit_run(package: Any) -> None:

@@ -64,12 +64,13 @@ class Attempt:
 
 def save_generators(loader: DataLoader) -> Callable[[DataLoader], None]:
     """Return a function that restores the generators, as `state.loop()` does."""
-    shared, own = random_state.capture(None), [one.get_state() for one in skipping.generators(loader)]
+    shared = random_state.capture(None)
+    own = None if loader.generator is None else loader.generator.get_state()
 
     def restore(other: DataLoader) -> None:
         random_state.restore(shared, None)
-        for generator, state in zip(skipping.generators(other), own, strict=True):
-            generator.set_state(state)
+        if own is not None:
+            other.generator.set_state(own)
 
     return restore
 

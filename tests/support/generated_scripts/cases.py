@@ -17,7 +17,8 @@ CHOICES = {
     "parallelism": tuple(RANKS),
     "optimizer": ("sgd", "adamw", "flattened", "zero"),
     "scheduler": ("none", "warmup_cosine", "per_epoch", "plateau"),
-    "loader": ("shuffle", "sampler", "workers", "persistent", "stateful", "stream", "random"),
+    "loader": ("shuffle", "sampler", "workers", "persistent", "stateful", "stream", "random", "own_generator"),
+    "wrapper": ("none", "progress_bar", "epoch_counter", "prefetcher"),
     "loop": ("epochs", "break", "prefetch", "iterator"),
     "trainings": ("one", "stages", "earlier_model"),
     "accumulation": ("none", "in_step", "across_steps", "across_steps_no_sync"),
@@ -27,6 +28,7 @@ CHOICES = {
     "snapshot_every": ("1", "3"),
     "interruption": ("sigkill", "abort", "exception", "sigterm_one", "sigterm_all", "stop"),
     "moment": ("first_step", "accumulation", "before_update", "epoch_end", "evaluation", "last_step"),
+    "epoch": ("first", "second", "later"),
 }
 CUDA_INTERRUPTIONS = ("nccl_timeout", "cuda_error", "out_of_memory")
 
@@ -40,6 +42,12 @@ _RULES = (
     ("trainings", {"stages"}, "loop", {"epochs", "break"}),
     ("moment", {"accumulation"}, "accumulation", {"in_step", "across_steps", "across_steps_no_sync"}),
     ("moment", {"evaluation"}, "evaluation", {"per_epoch", "periodic"}),
+    ("loader", {"persistent", "stateful", "random"}, "wrapper", {"none"}),
+    ("loop", {"prefetch", "iterator"}, "wrapper", {"none"}),
+    ("wrapper", {"epoch_counter"}, "loader", {"sampler", "workers"}),
+    ("trainings", {"stages"}, "epoch", {"later"}),  # The interruption is in the second stage.
+    ("moment", {"first_step"}, "epoch", {"first"}),
+    ("moment", {"last_step"}, "epoch", {"later"}),
     # The first step creates communicators, and the process group's timeout does not apply to that.
     ("interruption", {"nccl_timeout"}, "moment", set(CHOICES["moment"]) - {"first_step"}),
 )
@@ -53,6 +61,7 @@ class Case:
     optimizer: str
     scheduler: str
     loader: str
+    wrapper: str
     loop: str
     trainings: str
     accumulation: str
@@ -62,6 +71,7 @@ class Case:
     snapshot_every: str
     interruption: str
     moment: str
+    epoch: str
     step: int
     device: str
 
@@ -111,9 +121,11 @@ def _last_step(loop: str) -> int:
 
 def _possible_steps(row: Row) -> list[int]:
     """Return the steps in which the row's moment occurs."""
-    steps = range(3, MAX_STEPS - 2)  # From step 3 on, all ranks have saved a snapshot.
-    if row["trainings"] == "stages":
-        steps = range(FIRST_STAGE_EPOCHS * STEPS_PER_EPOCH + 1, steps.stop)
+    steps = {
+        "first": range(3, STEPS_PER_EPOCH + 1),  # From step 3 on, all ranks have saved a snapshot.
+        "second": range(STEPS_PER_EPOCH + 1, 2 * STEPS_PER_EPOCH + 1),
+        "later": range(2 * STEPS_PER_EPOCH + 1, MAX_STEPS - 2),
+    }[row["epoch"]]
     steps_per_update = ACCUMULATE if row["accumulation"].startswith("across_steps") else 1
     evaluate_every = EVALUATE_EVERY if row["evaluation"] == "periodic" else STEPS_PER_EPOCH
     return {

@@ -156,13 +156,6 @@ def has_validated(trainer: Any) -> bool:
     return bool(trainer.fit_loop.epoch_loop.val_loop._has_run)
 
 
-def wrapped_generator(loader: object) -> torch.Generator | None:
-    """Return the generator of a sampler that Lightning has put into a ``DistributedSamplerWrapper``."""
-    dataset = getattr(getattr(loader, "sampler", None), "dataset", None)
-    generator = getattr(getattr(dataset, "_sampler", None), "generator", None)
-    return generator if isinstance(generator, torch.Generator) else None
-
-
 def prefetched_batches(fetcher: Any) -> list[Any] | None:
     """Return the batches that were fetched ahead, or ``None`` if ``training_step`` fetches its batches itself."""
     batches = getattr(fetcher, "batches", None)

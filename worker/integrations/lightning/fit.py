@@ -57,7 +57,6 @@ class Fit:
         self._optimizers: list[Any] = []
         self._fetcher: Any = None  # `None` before the first epoch and after the last.
         self._samples_per_batch = 0
-        self._generator_state = b""
         self._has_uncounted_batch = False
         self._warnings: set[str] = set()
 
@@ -205,7 +204,8 @@ class Fit:
         if self._phase is _Phase.RESUMING:
             # An empty loader draws the same seed, so that the following hooks get the same random numbers as before.
             empty: Any = []
-            return iter(DataLoader(empty, generator=loader.generator) if isinstance(loader, DataLoader) else empty)
+            draws_globally = isinstance(loader, DataLoader) and loader.generator is None
+            return iter(DataLoader(empty) if draws_globally else empty)
         if self._phase is _Phase.STARTING:
             loops.start(())
             loops.start_epoch()
@@ -214,8 +214,6 @@ class Fit:
         return self._open_batches(loader)
 
     def _open_batches(self, loader: Any) -> Iterator[Any]:
-        generator = _compat.wrapped_generator(loader)
-        self._generator_state = b"" if generator is None else random_state.to_bytes(generator.get_state())
         self._samples_per_batch = skipping.samples_per_step(loader)
         return self._loops().open_batches(loader, replay=self._replay)
 
@@ -224,7 +222,6 @@ class Fit:
         return {
             "has_ended": self._fetcher is None,
             "prefetched_batches": [batches.pack(batch) for batch in prefetched or ()],
-            "sampler_generator": self._generator_state,
             "samples_per_batch": self._samples_per_batch,
             "accumulation": self._trainer.accumulate_grad_batches,
             "has_validated": _compat.has_validated(self._trainer),
@@ -236,8 +233,6 @@ class Fit:
         for one in _compat.validation_loaders(self._trainer) if position["has_validated"] else ():
             if getattr(one, "persistent_workers", False):
                 iter(one)  # Only the first iterator of such a loader draws a seed from the global generator.
-        if (generator := _compat.wrapped_generator(loader)) is not None and position["sampler_generator"]:
-            generator.set_state(random_state.from_bytes(position["sampler_generator"]))
         rest = itertools.chain(map(batches.unpack, position["prefetched_batches"]), self._open_batches(loader))
         with self._intercepting(loader, lambda _: rest):
             iter(self._fetcher)

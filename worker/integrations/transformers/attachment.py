@@ -138,7 +138,11 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._loader.set_epoch(epoch.epoch)
         # The Trainer must not create a second iterator, which would draw a seed and start workers.
         unused = WithIterator(self._loader, lambda: iter(()))
+        trained_steps = trainer.state.global_step - self._progress.position.first_step
         try:
+            if trained_steps >= epoch.num_update_steps_per_epoch:
+                # The dataset has shrunk, so the Trainer would end the epoch without requesting a batch.
+                self._loops.open_batches(self._loader, replay=self._replay)
             original(epoch._replace(train_dataloader=unused, start_time=self._start_time))
         except BaseException:
             self._loops.close()

@@ -22,6 +22,7 @@ from reknit.worker.state import random_state
 from reknit.worker.state.random_state import RandomState
 
 from . import skipping
+from .skipping import Observe, unobserved
 
 
 class LoaderState(TypedDict):
@@ -42,9 +43,12 @@ class LoaderIterator:
     Args:
         loader: A loader over a map-style dataset, with at least one worker process.
         saved: The state to resume from. Iteration then starts at the batch ``saved["start"]``.
+        observe: Receives the indices of the first epoch, including the skipped ones.
     """
 
-    def __init__(self, loader: DataLoader[Any], saved: LoaderState | None = None) -> None:
+    def __init__(
+        self, loader: DataLoader[Any], saved: LoaderState | None = None, observe: Observe = unobserved
+    ) -> None:
         saved = saved or fresh_state(loader, 0)
         self.position = self._start = saved["start"]
         self._latest, self._before_round = list(saved["workers"]), list(saved["workers"])
@@ -60,7 +64,7 @@ class LoaderIterator:
         )
         if not self._is_first_epoch:
             self._start_idle_workers(generator)
-        self._sampler.open(self._start, [_unpack(index) for index in saved["indices"]])
+        self._sampler.open(self._start, [_unpack(index) for index in saved["indices"]], observe)
         self._batches: Iterator[Any] = iter(self._loader)
         self._seed_source = self._seed_source or self._sampler.seed_source
 
@@ -92,12 +96,12 @@ class LoaderIterator:
         self.position += 1
         return batch
 
-    def next_epoch(self) -> None:
+    def next_epoch(self, observe: Observe = unobserved) -> None:
         """Start another epoch with the same persistent workers."""
         self.finish_epoch()
         self.position = self._start = 0
         self._before_round, self._is_first_epoch = list(self._latest), False
-        self._sampler.open(0, [])
+        self._sampler.open(0, [], observe)
         self._batches = iter(self._loader)
 
     def finish_epoch(self) -> None:
@@ -153,8 +157,10 @@ class _RecordingSampler:
         self._iterator: Iterator[Any] = iter(())
         self._skip = 0
         self._saved: collections.deque[Any] = collections.deque()
+        self._observe: Observe = unobserved
 
-    def open(self, skip: int, saved: list[Any]) -> None:
+    def open(self, skip: int, saved: list[Any], observe: Observe) -> None:
+        self._observe = observe
         self._is_open, self._skip, self._saved, self.recent = True, skip, collections.deque(saved), []
 
     def close(self) -> None:
@@ -162,7 +168,7 @@ class _RecordingSampler:
 
     def __iter__(self) -> Self:
         if self._is_open:
-            self._iterator = iter(self.inner)
+            self._iterator = self._observe(iter(self.inner))
             # The loader draws the seed of its workers after the first call.
             self.seed_source = self.seed_source or random_state.to_bytes(self._generator.get_state())
         return self

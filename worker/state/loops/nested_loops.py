@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 import msgspec
@@ -30,7 +30,9 @@ from reknit.worker.state.verification.restore_check import check_restored
 
 from . import accelerate_loaders, skipping
 from .accelerate_loaders import AccelerateIterator, PrefetchState
+from .data_order import DRAWS_GLOBALLY, DataOrder, OrderContext
 from .loader_iterator import LoaderIterator, LoaderState, fresh_state
+from .pipeline_state import Histories
 from .worker_loaders import WorkerLoaders
 
 END = object()
@@ -62,7 +64,6 @@ class Frame(msgspec.Struct, kw_only=True):
 
     ordinal: int  # The number of loops that started before this one in the same iteration of the enclosing loop.
     at_start: RandomState  # Before the iterator was created. A shuffling loader draws its seed from it.
-    generators: list[bytes]  # The loader's own generators at that time.
     fingerprint: int  # A digest of the iterable.
     started: int = 0  # The number of iterations that have started.
     samples_per_step: int = 0  # The global batch size, if the loader can be redistributed.
@@ -86,6 +87,7 @@ class Loop:
 
     iterable: Any
     frame: Frame
+    order: DataOrder
     replay: bool  # Whether a resume must load the consumed batches again.
     iterator: Iterator[Any] = dataclasses.field(default_factory=lambda: iter(()))
     total: int | None = None
@@ -121,7 +123,7 @@ class Loops:
         self._options = Options()
         self._saved: SavedState | None = None  # `None` once the saved position is reached.
         self._open: list[Loop] = []
-        self._has_undeclared_generator = False
+        self._histories = Histories()
         self._warnings: set[str] = set()
         self._loaders = WorkerLoaders({}, self._warn)
         self.report = coordinator.group.report
@@ -205,14 +207,16 @@ class Loops:
         """Start a loop inside the open ones. If the saved state was taken in this loop, restore it."""
         depth = len(self._open)
         siblings = self._siblings(depth)
-        loop = Loop(iterable, self._begin_frame(iterable, depth, len(siblings)), replay)
+        context = OrderContext(self._items, self._coordinator, self._warn, self._histories)
+        order = DataOrder(context, iterable, self._open[-1].order if depth else None, len(siblings))
+        loop = Loop(iterable, self._begin_frame(iterable, order, depth, len(siblings)), order, replay)
         siblings.append(None)
         self._open.append(loop)
         try:
             if not depth:
                 self._coordinator.set_looping(looping=True)
-            self._check_iterable(loop, depth)
-            with self._coordinator.sigterm.protecting_workers(iterable):
+            self._check_iterable(loop)
+            with self._coordinator.sigterm.protecting_workers(iterable), order.protecting_workers():
                 loop.iterator, loop.total = self._create_iterator(loop, depth)
         except BaseException:
             self.leave(loop)
@@ -222,6 +226,7 @@ class Loops:
     def advance(self, loop: Loop, *, encloses_loops: bool) -> Any:
         """Start the next iteration and return its item, or ``END``. ``encloses_loops`` is true if it may do so."""
         if (item := self._next(loop)) is END:
+            loop.order.check_exhausted(loop.frame.started, loop.total)
             return END
         loop.frame.started += 1
         if self._saved is not None:
@@ -250,7 +255,9 @@ class Loops:
         """Count a step, and save the state if that is due. See :meth:`Coordinator.step_completed`."""
         self._changes.step_completed(self._items)
         # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
-        earlier_epochs = self._open[-2].frame.started - 1 if len(self._open) > 1 else len(self._coordinator.trainings.earlier)
+        earlier_epochs = (
+            self._open[-2].frame.started - 1 if len(self._open) > 1 else len(self._coordinator.trainings.earlier)
+        )
         self._coordinator.step_completed(
             self._locate, first=first, resumable=resumable and self._can_return(), is_later_epoch=earlier_epochs > 0
         )
@@ -289,6 +296,7 @@ class Loops:
                 # If a device error is ending the loop, reading the device's generator raises that error again.
                 with suppress(torch.AcceleratorError):
                     self._siblings(depth)[loop.frame.ordinal] = self._moment()
+                    loop.order.end(loop.frame.started, loop.total)
             del self._open[depth:]
             if not depth:
                 self._coordinator.set_looping(looping=False)
@@ -342,19 +350,16 @@ class Loops:
                 "that controls a loop to reknit.State",
             )
 
-    def _begin_frame(self, iterable: Any, depth: int, ordinal: int) -> Frame:
-        generators = skipping.generators(iterable)
-        if self._saved is not None:
-            target = self._target.frames[depth]
+    def _begin_frame(self, iterable: Any, order: DataOrder, depth: int, ordinal: int) -> Frame:
+        if self._saved is None:
+            order.start()
+        else:
             self._find_shared_generators()  # The enclosing iteration may have seeded the generators again.
-            self._restore_random(target.at_start)
-            # A sampler may create its generator when it is first iterated, as Accelerate's seedable sampler does.
-            for generator, state in zip(generators, target.generators, strict=False):
-                generator.set_state(random_state.from_bytes(state))
+            order.resume(self._values["orders"][depth], rank_is_new=self._saved.rank_is_new)
+            self._restore_random(self._target.frames[depth].at_start)
         return Frame(
             ordinal=ordinal,
             at_start=random_state.capture(self._device),
-            generators=[random_state.to_bytes(generator.get_state()) for generator in generators],
             fingerprint=skipping.fingerprint(iterable),
             samples_per_step=_samples_per_step(iterable),
         )
@@ -372,6 +377,7 @@ class Loops:
         frame.started = target.started if innermost else target.started - 1
         frame.at_first_item = target.at_first_item
         frame.was_left = target.was_left
+        comparing = self._check_data(loop, target) if innermost and not target.ended else nullcontext()
         if frame.samples_per_step and target.samples_per_step:
             source = self._redistribute(loop, source, target)
         elif saved.resized and frame.started and not isinstance(source, Sequence):
@@ -379,14 +385,27 @@ class Loops:
         iterator: Iterator[Any] = iter(())
         if not target.ended or isinstance(source, Sequence):
             position = self._values["iterable"] if innermost and not saved.resized else None
-            resume = _Resume(position, self._saved_loader(loop, depth), self._saved_prefetching(depth))
-            iterator = self._start(loop, source, resume)
+            resume = _Resume(position, self._saved_loader(loop, depth), self._saved_prefetching(loop, depth))
+            with comparing:
+                iterator = self._start(loop, source, resume)
         if innermost:
             self._finish_resume(loop)
             if not saved.resized:
                 frame.fingerprint = skipping.fingerprint(loop.iterable)  # A declared list has just been restored.
                 self._check_fingerprint(loop, target)
         return iterator, skipping.length(source)
+
+    def _check_data(self, loop: Loop, target: Frame) -> AbstractContextManager[None]:
+        """Check the datasets of the innermost saved loop, and return a context that compares the skipped items."""
+        saved = self._saved
+        assert saved is not None
+        order = self._values["orders"][-1]
+        may_be_sharded = saved.resized and not loop.frame.samples_per_step
+        loop.order.check_lengths(order, saved.step, may_depend_on_world_size=may_be_sharded)
+        is_redistributed = saved.resized or loop.frame.samples_per_step != target.samples_per_step
+        if is_redistributed or loop.order.has_other_dataset:
+            return nullcontext()
+        return loop.order.comparing(order, target.started)
 
     def _redistribute(self, loop: Loop, source: Any, target: Frame) -> Any:
         """Convert the saved position to the current global batch size, and return the loader that continues there."""
@@ -404,10 +423,10 @@ class Loops:
         module = accelerate_loaders if accelerate_loaders.is_prepared(loop.iterable) else skipping
         return module.rest_of_epoch(source, frame.samples_before)
 
-    def _saved_prefetching(self, depth: int) -> PrefetchState | None:
+    def _saved_prefetching(self, loop: Loop, depth: int) -> PrefetchState | None:
         assert self._saved is not None
         state: PrefetchState | None = self._values["prefetching"][depth]
-        if state is not None and self._saved.resized:
+        if state is not None and (self._saved.resized or loop.order.has_other_dataset):
             return PrefetchState(epoch=state["epoch"], before_fetch=b"", exhausted=False)
         return state
 
@@ -424,7 +443,9 @@ class Loops:
                 len(state["workers"]) != loader.num_workers or (state["seed_source"] and not loader.persistent_workers)
             )
         )
-        return fresh_state(loader, frame.started) if self._saved.resized or is_changed else state
+        if self._saved.resized or is_changed or loop.order.has_other_dataset:
+            return fresh_state(loader, frame.started)
+        return state
 
     def _start(self, loop: Loop, source: Any, resume: _Resume) -> Iterator[Any]:
         """Return an iterator that has advanced past the iterations that have already started."""
@@ -438,7 +459,7 @@ class Loops:
         def open_source(skipped: int) -> Iterator[Any]:
             with self._coordinator.sigterm.protecting_workers(base):
                 if is_dispatched:
-                    return iter(base)
+                    return loop.order.digest.items(iter(base))
                 return self._open_source(loop, base, resume if skipped else _Resume(), skipped)
 
         loop.prefetching = AccelerateIterator(loop.iterable, open_source, resume.prefetching)
@@ -454,7 +475,8 @@ class Loops:
             iterable.load_state_dict(resume.position)
             return iter(iterable)
         saved = resume.workers
-        loop.batches = None if loop.replay else self._loaders.start_epoch(iterable, saved)
+        digest = loop.order.digest
+        loop.batches = None if loop.replay else self._loaders.start_epoch(iterable, saved, digest.indices)
         if loop.batches is not None and saved is not None:
             skipping.advance(loop.batches, count - loop.batches.position)
             if loop.batches.sampler_differs:
@@ -470,8 +492,11 @@ class Loops:
                 self._restore_random(loop.frame.at_first_item)
 
         if not loop.replay and skipping.skips_without_loading(iterable):
-            return skipping.start_at(iterable, count, before_first_item)
-        iterator = iter(iterable) if loop.batches is None else loop.batches
+            observe = digest.indices if isinstance(iterable, DataLoader) else digest.items
+            return skipping.start_at(iterable, count, before_first_item, observe)
+        if not count and skipping.saves_position(loop.iterable):
+            return iter(iterable)  # A resume skips nothing that it could compare.
+        iterator = digest.items(iter(iterable)) if loop.batches is None else loop.batches
         before_first_item()
         skipping.discard(iterator, count, self.report)
         return iterator
@@ -480,31 +505,27 @@ class Loops:
         """Return the loop's next item. For one of the first items, warn if producing it consumed the global RNG."""
         iterable, iterator = loop.iterable, loop.iterator
         loop.fetched += 1
-        # A loader of Accelerate draws the seed of its workers when the first batch is requested.
-        check = loop.fetched == (1 if loop.prefetching is None else 2)
+        # A wrapper may start its loader, which draws the seed of its workers, when the first batch is requested.
+        is_wrapped = loop.prefetching is not None or bool(loop.order.wrapped_loaders)
+        if is_wrapped and loop.fetched == 1:
+            with loop.order.protecting_workers():
+                return next(iterator, END)
+        check = loop.fetched == (2 if is_wrapped else 1)
         loads_elsewhere = isinstance(iterable, DataLoader) and iterable.num_workers
         if not check or loads_elsewhere or skipping.is_indexed(iterable) or skipping.saves_position(iterable):
             return next(iterator, END)
         before = random_state.capture(None)
         item = next(iterator, END)
         if random_state.capture(None) != before:
-            self._warn(
-                iterable,
-                "it draws from a global random generator, so replaying it may yield other items; pass a DataLoader "
-                "to state.loop() unwrapped, and give a stream its own generator or a state_dict()",
-            )
+            self._warn(iterable, DRAWS_GLOBALLY)
         return item
 
-    def _check_iterable(self, loop: Loop, depth: int) -> None:
+    def _check_iterable(self, loop: Loop) -> None:
         self._warn(loop.iterable, skipping.resume_warning(accelerate_loaders.source(loop.iterable), replay=loop.replay))
         if not loop.replay and skipping.is_replayed_stream(loop.iterable):
             self._report_once(_REPLAYED_STREAM, _REPLAYED_STREAM)
-        declared = {id(item) for item in self._items.values.values()}
-        is_covered = accelerate_loaders.is_prepared(loop.iterable) and self._items.has_accelerator()
-        undeclared = any(id(one) not in declared for one in skipping.generators(loop.iterable))
-        self._has_undeclared_generator |= undeclared and not is_covered
-        if depth and loop.frame.ordinal and self._has_undeclared_generator:
-            self._warn(loop.iterable, "a loader's own generator is saved only while its loop runs; declare it in State")
+        for loader in loop.order.wrapped_loaders.values():
+            self._warn(loop.iterable, skipping.resume_warning(loader, replay=True))
 
     def _check_fingerprint(self, loop: Loop, target: Frame) -> None:
         if loop.frame.fingerprint != target.fingerprint:
@@ -596,6 +617,7 @@ class Loops:
         values = {
             "loaders": [None if batches is None else batches.state_dict() for batches in active],
             "prefetching": [loop.prefetching and loop.prefetching.state_dict() for loop in self._open],
+            "orders": [loop.order.state_dict(loop.frame.started, ended=loop.frame.ended) for loop in self._open],
             "idle_loaders": self._loaders.idle_states(active),
             "iterations": [loop.at_iteration for loop in self._open[:-1]],
             "siblings": [self._siblings(depth) for depth in range(len(self._open))],

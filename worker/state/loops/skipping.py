@@ -19,23 +19,21 @@ from reknit.worker.state.items import has_state_dict
 
 _PROGRESS_SECONDS = 10.0
 
+Observe = Callable[[Iterator[Any]], Iterator[Any]]
+"""Wraps an iterator in one that yields the same items, and records their order."""
+
+
+def unobserved(iterator: Iterator[Any]) -> Iterator[Any]:
+    """Return an iterator unchanged. This is the default :data:`Observe`."""
+    return iterator
+
 
 def length(iterable: object) -> int | None:
     """Return ``len(iterable)``, or ``None`` if the iterable has no length."""
     try:
         return len(iterable) if isinstance(iterable, Sized) else None
-    except (TypeError, OverflowError):  # A DataLoader over a stream has a __len__ that raises.
+    except (TypeError, OverflowError, RuntimeError):  # A loader over a stream has a __len__ that raises.
         return None
-
-
-def generators(iterable: object) -> list[torch.Generator]:
-    """Return the ``torch.Generator`` objects that a ``DataLoader`` and its sampler use instead of the global RNG."""
-    if not isinstance(iterable, DataLoader):
-        return []
-    owners = iterable, iterable.sampler, getattr(iterable.batch_sampler, "sampler", None)
-    found = [getattr(owner, "generator", None) for owner in owners]
-    found.append(getattr(iterable, "synchronized_generator", None))  # Accelerate's loaders shuffle with this one.
-    return [generator for generator in found if isinstance(generator, torch.Generator)]
 
 
 def fingerprint(iterable: object) -> int:
@@ -96,22 +94,26 @@ def skips_without_loading(iterable: Any) -> bool:
     return isinstance(iterable, range | list | tuple)
 
 
-def start_at(iterable: Any, index: int, before_first_item: Callable[[], None] = lambda: None) -> Iterator[Any]:
+def start_at(
+    iterable: Any, index: int, before_first_item: Callable[[], None] = lambda: None, observe: Observe = unobserved
+) -> Iterator[Any]:
     """Return an iterator that has already advanced past the first ``index`` items.
 
-    A loader with worker processes loads these items. ``LoaderIterator`` avoids that.
+    A loader with worker processes loads these items. ``LoaderIterator`` avoids that. ``observe`` receives the indices
+    of a loader without worker processes, and otherwise the items.
     """
-    if not index:
-        return iter(iterable)
     if isinstance(iterable, range):
         return iter(iterable[index:])
     if type(iterable) is DataLoader and skips_without_loading(iterable):
-        sampler = _Advanceable(index_sampler(iterable))
-        iterator: Iterator[Any] = iter(with_sampler(iterable, sampler))
-        before_first_item()
-        advance(sampler.iterator, index)
+        sampler = _Advanceable(index_sampler(iterable), observe)
+        # A script may have set `num_workers` to 0 later, and the constructor would then reject these options.
+        copy = with_sampler(iterable, sampler, prefetch_factor=None, multiprocessing_context=None)
+        iterator: Iterator[Any] = iter(copy)
+        if index:
+            before_first_item()
+            advance(sampler.iterator, index)
         return iterator
-    iterator = iter(iterable)
+    iterator = observe(iter(iterable))
     advance(iterator, index)
     return iterator
 
@@ -159,12 +161,13 @@ def rest_of_epoch(loader: DataLoader[Any], samples_done: int) -> DataLoader[Any]
 class _Advanceable:
     """A sampler wrapper that exposes its current iterator, so that batches can be skipped without loading them."""
 
-    def __init__(self, sampler: Iterable[Any]) -> None:
+    def __init__(self, sampler: Iterable[Any], observe: Observe) -> None:
         self._sampler = sampler
+        self._observe = observe
         self.iterator: Iterator[Any] = iter(())
 
     def __iter__(self) -> Iterator[Any]:
-        self.iterator = iter(self._sampler)
+        self.iterator = self._observe(iter(self._sampler))
         return self.iterator
 
 
@@ -180,7 +183,12 @@ def index_sampler(loader: DataLoader[Any]) -> Iterable[Any]:
 
 def with_sampler(loader: DataLoader[Any], sampler: Iterable[Any], **changes: Any) -> DataLoader[Any]:
     """Return a copy of a loader with another :func:`index_sampler`. Its workers are not persistent by default."""
-    functions: dict[str, Any] = {"collate_fn": loader.collate_fn, "worker_init_fn": loader.worker_init_fn}
+    options: dict[str, Any] = {
+        "collate_fn": loader.collate_fn,
+        "worker_init_fn": loader.worker_init_fn,
+        "multiprocessing_context": loader.multiprocessing_context,
+        "prefetch_factor": loader.prefetch_factor,
+    }
     batching: dict[str, Any] = (
         {"sampler": sampler, "batch_size": None} if loader.batch_sampler is None else {"batch_sampler": sampler}
     )
@@ -189,9 +197,7 @@ def with_sampler(loader: DataLoader[Any], sampler: Iterable[Any], **changes: Any
         num_workers=loader.num_workers,
         pin_memory=loader.pin_memory,
         timeout=loader.timeout,
-        multiprocessing_context=loader.multiprocessing_context,
         generator=loader.generator,
-        prefetch_factor=loader.prefetch_factor,
         in_order=loader.in_order,
-        **(batching | functions | changes),
+        **(batching | options | changes),
     )

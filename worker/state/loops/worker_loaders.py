@@ -14,6 +14,7 @@ from reknit.runtime.torch_features import LOADER_ITERATOR
 
 from . import skipping
 from .loader_iterator import LoaderIterator, LoaderState
+from .skipping import Observe, unobserved
 
 _AMBIGUOUS = (
     "two loaders with persistent workers have the same dataset type, length, batch size and number of workers, so a "
@@ -48,25 +49,27 @@ class WorkerLoaders:
         self._latest: dict[str, _Persistent] = {}
         self._ambiguous: set[str] = set()
 
-    def start_epoch(self, loader: Any, saved: LoaderState | None = None) -> LoaderIterator | None:
+    def start_epoch(
+        self, loader: Any, saved: LoaderState | None = None, observe: Observe = unobserved
+    ) -> LoaderIterator | None:
         """Return an iterator over ``loader``, or ``None`` if its workers' generators cannot be saved."""
         if type(loader) is not DataLoader or not loader.num_workers or not skipping.is_indexed(loader):
             return None
         if not loader.persistent_workers:
-            return LoaderIterator(loader, saved)
+            return LoaderIterator(loader, saved, observe)
         if LOADER_ITERATOR.problem():
             self._warn(loader, f"{LOADER_ITERATOR.name} failed, so {LOADER_ITERATOR.without_it}")
             return None
         running = _torch_compat.persistent_iterator(loader)
         if running is None or saved is not None:
-            return self._start_workers(loader, saved)
+            return self._start_workers(loader, saved, observe)
         if not isinstance(running, LoaderIterator) or running not in self._persistent:
             self._warn(loader, _UNTRACKED)
             return None
         record = self._persistent[running]
         self._warn(loader, record.problem)
         record.is_used_outside = False
-        running.next_epoch()
+        running.next_epoch(observe)
         return running
 
     def idle_states(self, active: Collection[object]) -> dict[str, LoaderState]:
@@ -85,14 +88,14 @@ class WorkerLoaders:
             states[record.key], record.was_saved = iterator.next_epoch_state(), True
         return states
 
-    def _start_workers(self, loader: DataLoader[Any], saved: LoaderState | None) -> LoaderIterator:
+    def _start_workers(self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe) -> LoaderIterator:
         dataset = loader.dataset
         key = f"{type(dataset).__qualname__} {skipping.length(dataset)} {loader.batch_size} {loader.num_workers}"
         if key in self._latest:
             self._ambiguous.add(key)
             self._warn(loader, _AMBIGUOUS if self._latest[key].was_saved else "")
         idle = self._unclaimed.pop(key, None)
-        iterator = LoaderIterator(loader, saved or idle)
+        iterator = LoaderIterator(loader, saved or idle, observe)
         record = self._latest[key] = self._persistent[iterator] = _Persistent(key, was_saved=idle is not None)
 
         def next_epoch_outside() -> None:

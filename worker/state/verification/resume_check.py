@@ -72,6 +72,8 @@ class ResumeCheck:
         self._restarted_for: agent_channel.ResumeTest | None = None  # The test that has caused this attempt.
         self.is_data_order_checked = False
         """Whether the samples that this rank has skipped are known to be those that it had consumed."""
+        self.accepted_changes: set[verification.Condition] = set()
+        """Further conditions that have changed since the state was saved, with the consent of the user."""
         self.digest_seconds = 0.0
         """The time that the latest recorded step spent on its digests."""
         self.last_step: int | None = None
@@ -236,7 +238,7 @@ class ResumeCheck:
             comparison,
             reported_difference=self._reported_difference,
             is_data_order_checked=self.is_data_order_checked,
-            changed=verification.changed_conditions(self._saved_conditions, self.conditions()),
+            changed=verification.changed_conditions(self._saved_conditions, self.conditions()) | self.accepted_changes,
         )
 
     def _end_comparison(self) -> None:

@@ -51,6 +51,7 @@ class Condition(enum.Enum):
 
     SCRIPT = "script"
     ARGUMENTS = "command line"
+    DATASET = "dataset"
     HARDWARE = "hardware"
     TORCH = "torch version"
     THREADS = "thread count"
@@ -130,7 +131,7 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, r
 
 def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
     """Return the fields of `StepDigests` that can differ after a correct resume under changed conditions."""
-    if Condition.SCRIPT in changed or Condition.ARGUMENTS in changed:
+    if not {Condition.SCRIPT, Condition.ARGUMENTS, Condition.DATASET}.isdisjoint(changed):
         return frozenset(_DESCRIPTIONS)
     return _PLATFORM_DEPENDENT if changed else frozenset()
 

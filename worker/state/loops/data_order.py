@@ -1,0 +1,332 @@
+"""Restores the order of a loop's data after a restart, and reports a resume whose order differs."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
+
+from reknit.runtime import _torch_compat
+from reknit.runtime.errors import StateError
+from reknit.runtime.torch_features import LOADER_ITERATOR
+from reknit.worker.state import random_state
+from reknit.worker.state.verification.step_digests import of_value
+
+from . import accelerate_loaders, pipeline_state, skipping
+from .order_digest import OrderDigest, Outcome, SavedOrder
+from .pipeline import Kind, Pipeline
+from .pipeline_state import Histories, History, Reading, SavedVariable
+
+if TYPE_CHECKING:
+    from reknit.worker.state.coordinator import Coordinator
+    from reknit.worker.state.items import Items
+
+_MAX_SITES = 16
+_EPOCH_INCREMENTS = (1, 2)  # A loader that starts worker processes calls `iter()` on its sampler twice.
+
+DRAWS_GLOBALLY = (
+    "it draws from a global random generator, so replaying it may yield other items; pass a DataLoader "
+    "to state.loop() unwrapped, and give a stream its own generator or a state_dict()"
+)
+_PARTLY_EQUAL = (
+    "some fields of its batches had other values when they were loaded again; if the dataset has its own random "
+    "generator, declare it in State"
+)
+_USED_EARLIER = (
+    "if an earlier training has used the same object, its generators and counters have returned to their initial "
+    "values; create a loader for each training"
+)
+_ONLY_WHILE_IN_USE = (
+    "it takes turns with other loaders or is also iterated elsewhere, so its generators and counters are saved only "
+    "while its loop runs; declare the generators in State, or derive the order from the epoch"
+)
+
+
+class SiteState(TypedDict):
+    """What the earlier loops at a :class:`_Site` have left behind."""
+
+    at_end: list[SavedVariable]  # The variables that the latest loop has changed, unless a loop is running.
+    between_loops: dict[str, Literal["kept", "reset", "changed"]]  # What happens to each of them, by its first path.
+    lengths: dict[str, int | None]
+    is_length_exact: bool | None  # Whether each complete loop has yielded as many items as `len()` announced.
+
+
+class SavedLoop(TypedDict):
+    """The saved state of a :class:`DataOrder`."""
+
+    variables: list[SavedVariable]
+    order: SavedOrder
+    lengths: list[dict[str, int | None]]  # At the start of the loop and at the snapshot, since a dataset may grow.
+    running_loaders: list[str]  # The paths of wrapped loaders whose persistent workers an earlier loop had started.
+    sites: dict[int, SiteState]
+
+
+@dataclasses.dataclass(slots=True)
+class _Site:
+    """The first, second or a later inner loop in each iteration of an enclosing loop."""
+
+    state: SiteState = dataclasses.field(
+        default_factory=lambda: SiteState(at_end=[], between_loops={}, lengths={}, is_length_exact=None)
+    )
+    follows_restart: bool = False  # No loop has started from its beginning here since the restart.
+    histories: set[History] | None = None  # Those of the latest loop in this process.
+    restored_paths: set[str] = dataclasses.field(default_factory=set)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class OrderContext:
+    """What all loops of a ``State`` share."""
+
+    items: Items
+    coordinator: Coordinator
+    warn: Callable[[object, str], None]  # Called with an iterable and the reason why it may not resume exactly.
+    histories: Histories
+
+    def generator_states(self) -> object:
+        """Return a value that changes with each draw from a global or a declared generator."""
+        return random_state.capture(self.items.accelerator()), of_value(self.items.generator_states())
+
+    def is_declared(self, value: object) -> bool:
+        """Return whether an object is an item of the ``State``."""
+        return any(value is item for item in self.items.values.values())
+
+
+class DataOrder:
+    """The data order of one loop. Either :meth:`start` or :meth:`resume` must precede the creation of its iterator.
+
+    Args:
+        context: What all loops share.
+        iterable: The argument of ``state.loop()``.
+        enclosing: The data order of the enclosing loop, which keeps the state of this pipeline between epochs.
+        ordinal: The number of loops that have started in the current iteration of the enclosing loop.
+    """
+
+    def __init__(self, context: OrderContext, iterable: Any, enclosing: DataOrder | None, ordinal: int) -> None:
+        self._context = context
+        self._iterable = iterable
+        self._pipeline = Pipeline(iterable)
+        self._lengths = self._pipeline.dataset_lengths()
+        self._sites: dict[int, _Site] = {}
+        self._site = _Site()
+        if enclosing is not None and ordinal < _MAX_SITES:
+            self._site = enclosing._sites.setdefault(ordinal, self._site)  # noqa: SLF001
+        self._at_start: list[Reading] = []
+        self._running_loaders: list[str] = []
+        self._must_be_complete = False
+        source = accelerate_loaders.source(iterable)
+        is_prepared = accelerate_loaders.is_prepared(iterable)
+        self.wrapped_loaders = {
+            path: loader for path, loader in self._pipeline.loaders.items() if loader is not source and not is_prepared
+        }
+        """The loaders whose iterators a wrapper creates, by path."""
+        self.digest = OrderDigest(context.generator_states, only_first_item=not self._pipeline.has_dataset)
+        self.has_other_dataset = False
+        """Whether the loop resumes although the length of a dataset has changed."""
+
+    def start(self) -> None:
+        """Start from the first item. After a restart, restore what the previous epoch had left in the pipeline."""
+        site = self._site
+        self._must_be_complete = site.follows_restart and bool(site.state["is_length_exact"])
+        site.follows_restart = False
+        previous = self._context.histories.match(self._pipeline, site.state["at_end"])
+        if site.histories is not None:
+            self._observe_changes(previous)
+        elif previous and site.state["lengths"] == self._lengths:
+            self._restore_kept(previous)
+        elif self._pipeline.has_dataset:
+            self._warn_if_unclaimed()
+        if self._pipeline.has_dataset:
+            self._context.histories.unclaimed = []
+        self._record_start()
+
+    def resume(self, saved: SavedLoop, *, rank_is_new: bool) -> None:
+        """Return the pipeline to the start of the saved epoch. This may draw from the global generators."""
+        self._sites = {ordinal: _Site(state, follows_restart=True) for ordinal, state in saved["sites"].items()}
+        self._context.histories.unclaimed = [
+            variable
+            for state in saved["sites"].values()
+            for variable in state["at_end"]
+            if state["between_loops"][variable["paths"][0]] == "kept"
+        ]
+        pairs = self._context.histories.match(self._pipeline, saved["variables"])
+        restorable = [pair for pair in pairs if pipeline_state.may_restore(*pair, rank_is_new=rank_is_new)]
+        with self.protecting_workers():
+            for path in saved["running_loaders"]:
+                loader = self.wrapped_loaders.get(path)
+                if loader is not None and loader.persistent_workers and not _has_running_workers(loader):
+                    iter(loader)  # Only the first iterator of such a loader draws a seed before its sampler does.
+        for pair in restorable:
+            pipeline_state.restore(*pair)
+        self._record_start()
+
+    def check_lengths(self, saved: SavedLoop, step: int, *, may_depend_on_world_size: bool) -> None:
+        """Compare the lengths of the datasets with the saved ones. This is collective.
+
+        Raises:
+            StateError: If a length has changed on any rank, unless the job has ``--allow-dataset-change``.
+        """
+        coordinator = self._context.coordinator
+        group = coordinator.group
+        change = None if may_depend_on_world_size else _changed_length(saved["lengths"], self._lengths)
+        first_rank = -group.maximum([-group.size if change is None else -group.rank])[0]
+        if first_rank == group.size:
+            return
+        before, now = group.maximum(change if change is not None and group.rank == first_rank else (0, 0))
+        problem = f"the dataset has {now:.0f} samples, but it had {before:.0f} when step {step} was saved"
+        consequence = "the rest of this epoch may repeat some samples and omit others"
+        if not coordinator.allows_dataset_change:
+            raise StateError(
+                f"{problem}, so {consequence}; no state was lost",
+                hint="to accept that and continue from this step, add --allow-dataset-change to `reknit run` (with "
+                "--resume latest if the job has no --job); to keep the order, restore the previous length, for "
+                "example by replacing a damaged sample instead of deleting it",
+            )
+        group.report(f"warning: {problem}, so {consequence}")
+        coordinator.accept_dataset_change()
+        self.has_other_dataset = True
+
+    @contextmanager
+    def comparing(self, saved: SavedLoop, consumed: int) -> Iterator[None]:
+        """Compare the items that are skipped in this context with the ``consumed`` ones."""
+        context = self._context
+        # A declared list gets its contents only after the loop has skipped ahead.
+        if self._pipeline.has_dataset or not context.is_declared(self._iterable):
+            self.digest.expect(saved["order"])
+        yield
+        outcome = self.digest.conclude(consumed)
+        if outcome is Outcome.DIFFERENT:
+            context.coordinator.report_difference(
+                f"the data order of the {self._name} is not the one that was consumed before the restart, so this "
+                "epoch may repeat some samples and omit others. Likely cause: the data or the batch size has changed, "
+                "or the order depends on a value that State cannot find; derive the order from the epoch"
+            )
+        elif outcome is Outcome.PARTLY_EQUAL:
+            context.warn(self._iterable, _PARTLY_EQUAL)
+        elif self.wrapped_loaders and self.digest.has_drawn_since_first_item():
+            context.warn(self._iterable, DRAWS_GLOBALLY)
+        elif outcome is Outcome.EQUAL and self._pipeline.has_dataset:
+            context.coordinator.note_data_order_checked()
+        is_exact = self._site.state["is_length_exact"]
+        # A length may be an estimate. Until an epoch has confirmed it, it counts only if no digest could be compared.
+        self._must_be_complete = skipping.saves_position(self._iterable) if is_exact is None else is_exact
+
+    @contextmanager
+    def protecting_workers(self) -> Iterator[None]:
+        """Make the worker processes that wrapped loaders start in this context ignore a deferred SIGTERM."""
+        with ExitStack() as stack:
+            for loader in {id(loader): loader for loader in self.wrapped_loaders.values()}.values():
+                stack.enter_context(self._context.coordinator.sigterm.protecting_workers(loader))
+            yield
+
+    def check_exhausted(self, count: int, total: int | None) -> None:
+        """Record that the iterator has ended after ``count`` items, and report an epoch that a resume has shortened."""
+        if total is None or count == total or self.has_other_dataset:
+            return
+        self._site.state["is_length_exact"] = False
+        if self._must_be_complete and count < total:
+            self._must_be_complete = False
+            self._context.coordinator.report_difference(
+                f"the {self._name} yielded only {count} of its {total} batches in an epoch after the restart. Likely "
+                "cause: its saved position is ahead of training, or omits buffered samples"
+            )
+
+    def end(self, count: int, total: int | None) -> None:
+        """Record what the loop has left in the pipeline after ``count`` items."""
+        state = self._site.state
+        if count == total and state["is_length_exact"] is None:
+            state["is_length_exact"] = True
+        at_start = {reading.variable: reading.digest for reading in self._at_start}
+        for reading in self._context.histories.read(at_start):
+            if increment := reading.digest - at_start[reading.variable]:
+                state["at_end"].append(reading.save())
+                # Until the next epoch shows otherwise, only a position within the epoch is assumed to start again.
+                counts_epochs = increment in _EPOCH_INCREMENTS and increment < count
+                is_kept = reading.variable.kind is not Kind.INTEGER or counts_epochs
+                state["between_loops"].setdefault(reading.variable.paths[0], "kept" if is_kept else "reset")
+                reading.history.changes_in_loop |= is_kept and count > 0
+
+    def state_dict(self, consumed: int, *, ended: bool) -> SavedLoop:
+        """Return the state after ``consumed`` items. A loop that has ``ended`` is not iterated again by a resume."""
+        readings = self._context.histories.read(self._pipeline.variables) if ended else self._at_start
+        return SavedLoop(
+            variables=pipeline_state.save(readings),
+            order=self.digest.state_dict(consumed),
+            lengths=[self._lengths, self._pipeline.dataset_lengths()],
+            running_loaders=self._find_running_loaders() if ended else self._running_loaders,
+            sites={ordinal: site.state for ordinal, site in self._sites.items()},
+        )
+
+    @property
+    def _name(self) -> str:
+        return type(self._iterable).__name__
+
+    def _restore_kept(self, previous: list[tuple[Reading, SavedVariable]]) -> None:
+        """Restore the values with which the last loop before the restart ended, unless the script has set others."""
+        for current, saved in previous:
+            if current.digest != saved["initial"]:
+                continue
+            path = saved["paths"][0]
+            between_loops = self._site.state["between_loops"][path]
+            if between_loops == "kept":
+                pipeline_state.restore(current, saved)
+                self._site.restored_paths.add(path)
+            elif between_loops == "changed":
+                self._context.warn(self._iterable, _ONLY_WHILE_IN_USE)
+
+    def _warn_if_unclaimed(self) -> None:
+        """Warn if this pipeline may be that of a finished loop, which a restart cannot distinguish from a new one."""
+        histories = self._context.histories
+        pairs = histories.match(self._pipeline, histories.unclaimed)
+        is_initial = any(current.digest == saved["initial"] for current, saved in pairs)
+        # Each call of a Trainer prepares a new loader, and a declared Accelerator restores the loaders of a script.
+        if is_initial and not accelerate_loaders.is_prepared(self._iterable):
+            self._context.warn(self._iterable, _USED_EARLIER)
+
+    def _observe_changes(self, previous: list[tuple[Reading, SavedVariable]]) -> None:
+        """Record what has happened to the values with which the previous loop ended."""
+        site = self._site
+        for current, saved in previous:
+            path = saved["paths"][0]
+            if current.digest == pipeline_state.digest(saved["value"]):
+                site.state["between_loops"][path] = "kept"
+                continue
+            site.state["between_loops"][path] = "reset" if current.is_initial else "changed"
+            if path in site.restored_paths:
+                self._context.coordinator.report_difference(
+                    f"State restored {self._name}{path.rpartition(':')[0]} as the previous epoch had left it, but the "
+                    "script changes that value between epochs, so one epoch may have had another data order"
+                )
+        site.restored_paths.clear()
+
+    def _record_start(self) -> None:
+        context = self._context
+        site = self._site
+        self._at_start = context.histories.read(self._pipeline.variables)
+        self._running_loaders = self._find_running_loaders()
+        is_covered = accelerate_loaders.is_prepared(self._iterable) and context.items.has_accelerator()
+        if site.histories is not None and not is_covered:
+            returning = [one for one in self._at_start if one.history not in site.histories]
+            if any(one.history.changes_in_loop and not context.is_declared(one.variable.owner) for one in returning):
+                context.warn(self._iterable, _ONLY_WHILE_IN_USE)
+        site.histories = {reading.history for reading in self._at_start}
+        site.state["at_end"] = []
+        site.state["lengths"] = self._lengths
+
+    def _find_running_loaders(self) -> list[str]:
+        return [path for path, loader in self.wrapped_loaders.items() if _has_running_workers(loader)]
+
+
+def _has_running_workers(loader: Any) -> bool:
+    if not loader.persistent_workers or LOADER_ITERATOR.problem():
+        return False
+    return _torch_compat.persistent_iterator(loader) is not None
+
+
+def _changed_length(saved: list[dict[str, int | None]], current: dict[str, int | None]) -> tuple[int, int] | None:
+    """Return the saved and the current length of the first dataset that has none of its saved lengths."""
+    for path, now in current.items():
+        known = [length for lengths in saved if (length := lengths.get(path)) is not None]
+        if now is not None and known and now not in known:
+            return known[0], now
+    return None

@@ -1,0 +1,222 @@
+"""Finds the loaders inside the iterable of a ``state.loop()`` call, and the values that can determine their order.
+
+The *pipeline* of an iterable consists of the iterables that it holds, such as wrappers, loaders, samplers and streams.
+The search reads instance attributes without calling properties, and attaches no meaning to their names.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import enum
+import inspect
+import random
+import types
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, Sampler
+
+from reknit.worker.state.items import accessors, is_generator
+
+from . import skipping
+
+_MAX_DEPTH = 12
+_MAX_OBJECTS = 2000
+_MAX_CONTAINER_LENGTH = 64  # A longer list or dict holds data, and not loaders.
+_MAX_INDICES = 2_000_000  # Index lists are copied twice per epoch.
+_CONTAINERS = (list, tuple, dict)
+_DATA = (str, bytes, range, np.ndarray, torch.Tensor, nn.Module)
+
+
+class Kind(enum.Enum):
+    """The kinds of values that a pipeline can carry from one epoch to the next."""
+
+    GENERATOR = enum.auto()
+    INTEGER = enum.auto()
+    INDICES = enum.auto()  # A list or an array of a sampler, which may shuffle it in place.
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class Variable:
+    """A value in a pipeline. Its paths from the iterable identify it after a restart."""
+
+    kind: Kind
+    owner: Any  # A generator is its own owner, because it may outlive its loader.
+    name: str
+    indices: Any = None
+    paths: list[str] = dataclasses.field(default_factory=list)
+
+    def read(self) -> Any:
+        """Return a copy of the value that ``State`` can serialize, or ``None`` if it is no longer of this kind."""
+        if self.kind is Kind.GENERATOR:
+            return accessors(self.owner).read()
+        if self.kind is Kind.INTEGER:
+            value = getattr(self.owner, self.name, None)
+            return value if type(value) is int else None
+        if not _is_index_list(self.indices):
+            return None
+        # A snapshot stores an array only once for all ranks, and does not visit its elements.
+        return np.frombuffer(bytearray(msgspec.json.encode(self._index_list())), np.uint8)
+
+    def write(self, value: Any) -> None:
+        """Restore a result of :meth:`read`."""
+        if self.kind is Kind.GENERATOR:
+            accessors(self.owner).load(value)
+        elif self.kind is Kind.INTEGER:
+            setattr(self.owner, self.name, value)
+        else:
+            indices = msgspec.json.decode(value.data)
+            self.indices[:] = self.indices.new_tensor(indices) if torch.is_tensor(self.indices) else indices
+
+    def is_permutation_of(self, value: Any) -> bool:
+        """Return whether an index list has the same elements as a result of :meth:`read`."""
+        return bool(_sorted(self._index_list()) == _sorted(msgspec.json.decode(value.data)))
+
+    def _index_list(self) -> Any:
+        return self.indices if isinstance(self.indices, list) else self.indices.tolist()
+
+
+class _Node(NamedTuple):
+    value: Any
+    path: str
+    ancestors: tuple[int, ...]
+    owner: Any  # The nearest ancestor that is not a container.
+    name: str  # The path from the owner.
+
+
+class Pipeline:
+    """The result of a bounded search of an iterable, which never enters a module or the samples of a dataset."""
+
+    def __init__(self, iterable: object) -> None:
+        self.loaders: dict[str, DataLoader[Any]] = {}
+        """The loaders by path. A loader may have several paths."""
+        self.has_dataset = False
+        self._variables: dict[tuple[int, str], Variable] = {}
+        self._datasets: set[int] = set()
+        self._samplers: set[int] = set()
+        queue: collections.deque[_Node] = collections.deque()
+        if not isinstance(iterable, (Sequence, *_CONTAINERS, *_DATA)):
+            queue.append(_Node(iterable, "", (), None, ""))
+        for _ in range(_MAX_OBJECTS):
+            if not queue:
+                break
+            queue.extend(self._visit(queue.popleft()))
+        self.variables = list(self._variables.values())
+
+    def dataset_lengths(self) -> dict[str, int | None]:
+        """Return the length of each map-style dataset, by the path of its loader."""
+        return {path: skipping.length(one.dataset) for path, one in self.loaders.items() if skipping.is_indexed(one)}
+
+    def find(self, paths: Iterable[str]) -> Variable | None:
+        """Return the variable that has the most of these paths. Some paths exist only after the first epoch."""
+        wanted = set(paths)
+        candidates = [variable for variable in self.variables if not wanted.isdisjoint(variable.paths)]
+        return max(candidates, key=lambda variable: len(wanted.intersection(variable.paths)), default=None)
+
+    def _visit(self, node: _Node) -> Iterator[_Node]:
+        """Record the variables that an object holds directly, and yield the members that must be searched too."""
+        members = _members(node.value)
+        if _is_loader(node.value):
+            self.loaders[node.path] = node.value
+        self.has_dataset |= _is(node.value, DataLoader, IterableDataset)
+        for one in (node.value, *members.values()):  # A wrapper may have copied the attributes of its loader.
+            self._note_roles(one)
+        is_container = _is(node.value, *_CONTAINERS, types.GeneratorType)
+        if node.ancestors and not is_container and _is_indexable(node.value):
+            # This may be a dataset, but Lightning also presents a sampler as one.
+            members = {key: one for key, one in members.items() if _is_searched(one) and not _is_indexable(one)}
+        owner = node.owner if is_container else node.value
+        ancestors = (*node.ancestors, id(node.value))
+        for key, value in members.items():
+            if id(value) in self._datasets or id(value) in ancestors:
+                continue
+            path = f"{node.path}.{key}"
+            name = f"{node.name}.{key}" if is_container else key
+            if (variable := self._variable(owner, name, value, is_attribute=not is_container)) is not None:
+                variable = self._variables.setdefault((id(variable.owner), variable.name), variable)
+                variable.paths.append(f"{path}:{type(value).__module__}.{type(value).__name__}")
+            elif len(ancestors) < _MAX_DEPTH and _is_searched(value):
+                yield _Node(value, path, ancestors, owner, name)
+
+    def _note_roles(self, value: Any) -> None:
+        if _is(value, Sampler):
+            self._samplers.add(id(value))
+        elif _is_loader(value):
+            self._samplers.update(id(one) for one in (value.sampler, value.batch_sampler) if one is not None)
+            if skipping.is_indexed(value):
+                self._datasets.add(id(value.dataset))
+
+    def _variable(self, owner: Any, name: str, value: Any, *, is_attribute: bool) -> Variable | None:
+        if is_generator(value) and not isinstance(value, random.SystemRandom):
+            return Variable(Kind.GENERATOR, value, "")
+        if type(value) is int and is_attribute:
+            return Variable(Kind.INTEGER, owner, name)
+        # Outside a sampler, the integers may be labels, which must stay in the order of their inputs.
+        if id(owner) in self._samplers and ((id(owner), name) in self._variables or _is_index_list(value)):
+            return Variable(Kind.INDICES, owner, name, value)
+        return None
+
+
+def _members(value: Any) -> dict[str, Any]:
+    """Return the elements of a container, the arguments of a generator function, or the attributes of an object."""
+    if _is(value, dict):
+        return {str(key): one for key, one in list(value.items()) if isinstance(key, str | int | np.integer | tuple)}
+    if _is(value, list, tuple):
+        return {str(index): one for index, one in enumerate(value)}
+    if _is(value, types.GeneratorType):
+        is_unstarted = inspect.getgeneratorstate(value) == inspect.GEN_CREATED
+        return dict(inspect.getgeneratorlocals(value)) if is_unstarted else {}
+    members: dict[str, Any] = {}
+    for base in reversed(type(value).__mro__):  # A counter may have its initial value in the class.
+        members |= {name: one for name, one in vars(base).items() if type(one) is int and not name.startswith("__")}
+    state: Any = object.__getstate__(value)  # With `__slots__`, this is a pair of dicts.
+    for attributes in state if isinstance(state, tuple) else (state,):
+        members |= attributes or {}
+    return members
+
+
+def _is_searched(value: Any) -> bool:
+    if _is(value, *_CONTAINERS):
+        return len(value) <= _MAX_CONTAINER_LENGTH
+    if _is(value, *_DATA) or type(value).__module__.startswith("reknit."):
+        return False
+    if _is(value, Iterator) and not _is(value, DataLoader):
+        # The counters of a loader's iterator describe worker processes, which a restart does not preserve.
+        return all(base.__module__ != DataLoader.__module__ for base in type(value).__mro__)
+    return _is(value, Iterable) or _is_indexable(value)
+
+
+def _is_loader(value: object) -> bool:
+    # Some wrappers inherit from DataLoader without calling its constructor.
+    return _is(value, DataLoader) and "persistent_workers" in vars(value)
+
+
+def _is_indexable(value: object) -> bool:
+    return hasattr(type(value), "__getitem__") and not _is(value, IterableDataset, Sampler, DataLoader)
+
+
+def _is_index_list(value: Any) -> bool:
+    """Return whether a value is a vector of integers or a list of lists of integers, and small enough to copy."""
+    if type(value) is np.ndarray:
+        return value.ndim == 1 and value.dtype.kind in "iu" and value.size <= _MAX_INDICES
+    if type(value) is torch.Tensor:
+        return value.ndim == 1 and value.dtype == torch.int64 and value.is_cpu and len(value) <= _MAX_INDICES
+    if type(value) is not list or len(value) > _MAX_INDICES:
+        return False
+    kinds = set(map(type, value))
+    if kinds == {list} and sum(map(len, value)) <= _MAX_INDICES:
+        kinds = {type(index) for batch in value for index in batch}
+    return kinds == {int}
+
+
+def _sorted(indices: list[Any]) -> list[Any]:
+    return sorted(sorted(one) if isinstance(one, list) else one for one in indices)
+
+
+def _is(value: object, *kinds: type) -> bool:
+    return issubclass(type(value), kinds)  # Proxies, such as the loaders of Accelerate, deceive `isinstance`.

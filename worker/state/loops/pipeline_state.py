@@ -1,0 +1,134 @@
+"""Distinguishes the state of a pipeline from its configuration, and restores that state.
+
+An integer is state if it has changed since a loop first saw its owner. It is restored only if the restarted script
+presents that first value again, so a value that the script has chosen, such as a new batch size, is never overwritten.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import weakref
+from collections.abc import Iterable
+from typing import Any, TypedDict
+
+from reknit.worker.state.items import has_state_dict
+from reknit.worker.state.verification.step_digests import of_value
+
+from .pipeline import Kind, Pipeline, Variable
+
+_MAX_PINNED_GENERATORS = 256
+
+
+class SavedVariable(TypedDict):
+    """The saved value of a :class:`Variable`."""
+
+    paths: list[str]
+    value: Any
+    initial: int  # The digest of the first value that a loop saw.
+    loaded: int | None  # The integer that the owner's own `load_state_dict()` may have set before the loop resumes.
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class History:
+    """What the loops of this process have observed about a variable."""
+
+    initial: int  # The digest of its first value.
+    indices: Any  # The first index list. A sampler that replaces the list does not shuffle it in place.
+    changes_in_loop: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Reading:
+    """The value of a variable at one moment."""
+
+    variable: Variable
+    history: History
+    value: Any
+    digest: int
+
+    @property
+    def is_initial(self) -> bool:
+        """Whether this is the first value that a loop saw."""
+        return self.digest == self.history.initial
+
+    def save(self, loaded: int | None = None) -> SavedVariable:
+        """Return the reading in a form that ``State`` can serialize."""
+        return SavedVariable(paths=self.variable.paths, value=self.value, initial=self.history.initial, loaded=loaded)
+
+
+class Histories:
+    """Keeps the history of each variable for as long as its owner exists, even if its wrappers are replaced."""
+
+    def __init__(self) -> None:
+        self._by_owner: dict[int, dict[str, History]] = {}
+        self._pinned: collections.deque[object] = collections.deque()
+        self.unclaimed: list[SavedVariable] = []
+        """What the idle pipelines of the latest resumed loop had kept, until another loop over a dataset starts."""
+
+    def read(self, variables: Iterable[Variable]) -> list[Reading]:
+        """Return the current values of the variables that can be state."""
+        readings = []
+        for variable in variables:
+            histories = self._of_owner(variable)
+            known = histories.get(variable.name)
+            is_replaced = known is not None and known.indices is not variable.indices
+            if is_replaced or (value := variable.read()) is None:
+                continue
+            current = digest(value)
+            history = histories.setdefault(variable.name, History(current, variable.indices))
+            readings.append(Reading(variable, history, value, current))
+        return readings
+
+    def match(self, pipeline: Pipeline, saved: Iterable[SavedVariable]) -> list[tuple[Reading, SavedVariable]]:
+        """Pair each saved value with the current value of its variable, if the pipeline still has that variable."""
+        found = [(variable, one) for one in saved if (variable := pipeline.find(one["paths"])) is not None]
+        return [(reading, one) for variable, one in found for reading in self.read([variable])]
+
+    def _of_owner(self, variable: Variable) -> dict[str, History]:
+        key = id(variable.owner)  # An owner may be unhashable.
+        if key not in self._by_owner:
+            try:
+                weakref.finalize(variable.owner, self._by_owner.pop, key, None)
+            except TypeError:
+                if variable.kind is not Kind.GENERATOR:
+                    return {}  # A strong reference could keep the worker processes of a deleted loader alive.
+                self._pinned.append(variable.owner)
+                if len(self._pinned) > _MAX_PINNED_GENERATORS:
+                    del self._by_owner[id(self._pinned.popleft())]
+        return self._by_owner.setdefault(key, {})
+
+
+def digest(value: Any) -> int:
+    """Return a digest of the value of a variable. An integer is its own digest."""
+    return value if type(value) is int else of_value(value)
+
+
+def save(readings: Iterable[Reading]) -> list[SavedVariable]:
+    """Return the readings that a resume of their loop needs."""
+    saved = []
+    for reading in readings:
+        variable = reading.variable
+        loads_itself = variable.kind is Kind.INTEGER and has_state_dict(variable.owner)
+        loaded = variable.read() if loads_itself else None
+        has_changed = not reading.is_initial or loaded not in (None, reading.digest)
+        if has_changed or variable.kind is Kind.GENERATOR:  # A generator may have been seeded from the clock.
+            saved.append(reading.save(loaded))
+    return saved
+
+
+def may_restore(current: Reading, saved: SavedVariable, *, rank_is_new: bool) -> bool:
+    """Return whether a resumed loop replaces the current value of a variable with the saved one."""
+    if current.digest in (saved["initial"], saved["loaded"]):
+        return True
+    if rank_is_new:  # The value belongs to another rank, and the script may have seeded each rank differently.
+        return False
+    if current.variable.kind is Kind.INDICES:
+        return current.variable.is_permutation_of(saved["value"])
+    return current.variable.kind is Kind.GENERATOR
+
+
+def restore(current: Reading, saved: SavedVariable) -> None:
+    """Restore a variable together with its history, which the next restart needs."""
+    current.variable.write(saved["value"])
+    current.history.initial = saved["initial"]
