@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from torch import nn
@@ -298,6 +298,15 @@ class TrainerHandle:
             raise UsageError(f"{caller} is not available in ring mode", hint="remove --ring")
         self.saves = self._runner.saves
         """Whether the ``State`` is saved. If not, the integration must leave the framework's objects unchanged."""
+
+    @property
+    def declared_items(self) -> Mapping[str, Any]:
+        """A live view of the items that the script and the framework have declared."""
+        return self._runner.items.values
+
+    def has_saved_state(self) -> bool:
+        """Return whether :meth:`start` will find a state, unless that state is damaged. This is collective."""
+        return _process_loops().has_saved_state()
 
     def start(self, **items: Any) -> TrainerLoops:
         """Add the framework's objects to the ``State``, and look for a saved state. This is collective.

@@ -47,6 +47,7 @@ from .snapshots.contents import PartContents
 from .snapshots.parts import Copy, Part, StepDigests, choose, complete_snapshots
 from .snapshots.replicated import ReplicatedSnapshots
 from .trainings import RankState, Trainings, copy_to_host, fits_in_memory
+from .unsaved_parameters import describe_unsaved
 from .verification.checkpoint_record import CheckpointRecord, read_trace
 from .verification.resume_check import ResumeCheck
 from .verification.verdict import Condition
@@ -121,7 +122,9 @@ class Coordinator:
         self._stopped = False
         self._saver: agent_channel.SaverStatus | None = None
         self.bucket_orders = BucketOrders(items, self.group.report)
-        self._servers = self._connect_servers(hooks, attached)
+        self._hooks = hooks
+        self._attached = attached
+        self._servers: RankServers | None = None
 
     def _connect_servers(self, hooks: OrderedHooks, attached: agent_channel.Attached) -> RankServers | None:
         """Let the communication hooks use the run's reduction servers, and return None if none of them can."""
@@ -152,6 +155,8 @@ class Coordinator:
             self.group.renew()
             self._save_previous_training()
             self.trainings.start_next(options.max_trainings)
+        else:  # A Trainer creates the coordinator before it has wrapped its model.
+            self._servers = self._connect_servers(self._hooks, self._attached)
         self._has_started = True
         self._intervals = dataclasses.replace(self._intervals, snapshot_steps=options.snapshot_every or 0)
         # The costs of another state do not apply, and an unknown cost causes a snapshot after the first step.
@@ -228,6 +233,14 @@ class Coordinator:
         self._check.start(saved, read_trace(self._context, manifest.directory, self.group.rank))
         self.group.report(f"resuming after step {saved.step} from checkpoint {manifest.directory}")
         return saved
+
+    def has_saved_state(self) -> bool:
+        """Return whether the next training has a snapshot or a checkpoint, without reading or verifying it."""
+        if self._has_started:
+            return self.trainings.is_skipped
+        if complete_snapshots(self._memory.copies) or self._context.resume_run:
+            return True
+        return self._checkpoints.latest_position() is not None or self._is_saved(1)
 
     def restored(self) -> None:
         """Record that the loops have returned to their saved position. Only the first call has an effect."""
@@ -658,6 +671,9 @@ class Coordinator:
             evaluation=evaluation.get(self.keep_best.metric),
             final_checkpoints=self.trainings.earlier if self.group.rank == 0 else (),
         )
+        is_first_of_training = not self._snapshot_durations and not is_result
+        if is_first_of_training and self.group.rank == 0 and (warning := describe_unsaved(self._items, captured)):
+            self.group.report(warning)
         description = msgspec.structs.replace(captured.description, conditions=self._check.conditions())
         contents = PartContents(dataclasses.replace(captured, description=description), position, header, self.group)
         # All ranks have now read their tensors, and `state_dict()` may have run further collectives.

@@ -21,6 +21,7 @@ from reknit.runtime.errors import StateError, UsageError
 from . import accelerate_items, deepspeed_items, hyperparameters, optimizers
 from .dtensors import is_dtensor
 from .group import report
+from .held_modules import HeldModules
 
 _GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _MAX_NESTING = 8
@@ -247,6 +248,9 @@ class Items:
         """Yield the path and the value of each DTensor of the modules."""
         for name, module in sorted(self.modules().items()):
             yield from ((f"{name}.{key}", value) for key, value in module.state_dict().items() if is_dtensor(value))
+        for item in self.values.values():
+            if isinstance(item, HeldModules):
+                yield from item.sharded_tensors()
 
 
 def needs_object(item: object) -> bool:

@@ -11,6 +11,8 @@ from torch import nn
 
 from reknit.checkpoint.formats.skeleton import SavedOptimizer
 
+from . import deepspeed_items
+
 
 def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
     """Return the class and the parameter names of each optimizer among the items of a ``State``."""
@@ -24,6 +26,28 @@ def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
         )
         for name, item in values.items()
         if isinstance(item, torch.optim.Optimizer)
+    }
+
+
+def saved_parameters(values: Mapping[str, Any]) -> set[int]:
+    """Return the IDs of the parameters that are items of a ``State``, or belong to its modules."""
+    found = {id(item) for item in values.values() if isinstance(item, torch.Tensor)}
+    for item in values.values():
+        if isinstance(item, nn.Module):
+            found.update(map(id, item.parameters()))
+    return found
+
+
+def undeclared_parameters(values: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    """Return the parameters of the optimizers in a ``State`` that are not among :func:`saved_parameters`, by path."""
+    saved = saved_parameters(values)
+    return {
+        f"{name}.param_groups[{number}]['params'][{index}]": parameter
+        for name, item in values.items()
+        if isinstance(deepspeed_items.stand_in(item, values.values()), torch.optim.Optimizer)
+        for number, group in enumerate(getattr(item, "param_groups", ()))
+        for index, parameter in enumerate(group["params"])
+        if id(parameter) not in saved
     }
 
 

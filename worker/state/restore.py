@@ -42,6 +42,7 @@ from . import (
 from .capture import identity
 from .description import Description, StoredTensor
 from .group import report
+from .held_modules import HeldModules
 from .items import Items, accessors
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError, AssertionError)
@@ -246,6 +247,8 @@ class Restorer:
         """
         if isinstance(item, deepspeed_items.EngineState):
             return self._decode_weights(coded)
+        if isinstance(item, HeldModules):
+            return self.decode(coded, on_device=False)
         indices = self._on_accelerator(coded)
         parameters = set(self._saved.description.parameters)
         prefixes = optimizers.state_prefixes(path for path, _ in leaves(coded, ""))

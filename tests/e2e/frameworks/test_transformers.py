@@ -32,6 +32,8 @@ KILLED = [
     # The kills hit a save, the step after an epoch, and the time after an early stop has loaded the best model.
     ("eval mlm grouped", "save:6 step:7 end:15", [3, 6, 12]),
     ("mlm workers persistent unseedable", "step:7 step:11", [6, 9]),
+    # The Trainer's latest checkpoint is incomplete, and then newer than the snapshot.
+    ("save latest held", "save:8 step:11", [6, 9]),
     ("fsdp lora", "step:4 epoch:12 end:18", [3, 9, 18]),
     ("stream mlm", "step:10 step:13", [9, 12]),
     ("stream mlm stateful", "step:10 step:13", [9, 12]),
@@ -154,3 +156,19 @@ def test_run_that_began_at_the_trainers_own_checkpoint_resumes(sandbox: Sandbox,
     job = attached(sandbox, "", CHECKPOINT=checkpoint, KILLS="step:12 step:16")
     assert result(sandbox.directory / "actual") == expected, job.shown
     assert first_steps(sandbox) == [8, 11, 14]
+
+
+def test_finished_run_is_extended_but_not_rolled_back(sandbox: Sandbox, references: Path) -> None:
+    """The run first ends with an epoch, and then in the middle of one."""
+
+    def train(steps: int, *flags: str, code: int = 0, **variables: str) -> str:
+        variables |= {"FEATURES": "save constant", "ATTACH": "3", "STEPS": str(steps), **PRELOADED}
+        return run(sandbox, reknit_run(3, "--job=trainer", *flags), SCRIPT, "actual", code=code, **variables).shown
+
+    train(6)
+    assert "extending the finished run from 6 to 8 steps" in train(8, "--resume=latest")
+    assert "is neither" in train(18, "--resume=latest", code=1, CHECKPOINT="actual/output/checkpoint-4")
+    shown = train(18, "--resume=latest", KILLS="step:12")
+    assert "resume differs" not in shown, shown
+    actual, expected = samples_by_step(sandbox.directory / "actual"), samples_by_step(references / "save")
+    assert {step: set(one) for step, one in actual.items()} == {step: set(one) for step, one in expected.items()}

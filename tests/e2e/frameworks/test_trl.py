@@ -1,4 +1,4 @@
-"""TRL's SFTTrainer with QLoRA gives the results of the script without `attach` under torchrun."""
+"""TRL's trainers give the results of the script without `attach` under torchrun."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import json
 
 import pytest
 
-from support.launcher_comparison import reknit_run, run, torchrun
+from support.framework_jobs import preloading, require, run_source, without_reknit
+from support.launcher_comparison import SCRIPTS, reknit_run, run, torchrun
 from support.launchers import Sandbox
 
 
@@ -24,3 +25,20 @@ def test_killed_sft_trainer_has_the_same_weights_and_metrics(sandbox: Sandbox) -
     assert "num_tokens" in expected["logs"][0]
     assert actual == expected, job.shown
     assert "resuming after step 9 from memory" in job.shown
+
+
+@pytest.mark.parametrize("method", ["GRPO", "RLOO", "DPO"])
+def test_reference_model_and_buffered_generations_are_restored(sandbox: Sandbox, method: str) -> None:
+    """Completions are used for four steps. The resumes are from memory, and from a checkpoint in the second epoch."""
+    require("trl")
+    source = (SCRIPTS / "trl_trainers.py").read_text()
+    run_source(sandbox, torchrun(2), without_reknit(source), "expected", method)
+    launcher = reknit_run(2, "--job=trl", "--max-restarts=1")
+    variables = preloading(f"trl.trainer.{method.lower()}_trainer") | {"KILL_AT": "8,17"}
+    variables["JE_ARROW_MALLOC_CONF"] = "background_thread:false"  # The forkserver must not have threads.
+    for code, origin in ((1, "step 6 from memory"), (0, "step 15 from checkpoint")):
+        job = run_source(sandbox, launcher, source, "actual", method, code=code, **variables)
+        assert origin in job.shown, job.shown
+        assert "reknit: warning" not in job.shown, job.shown
+    actual, expected = ((sandbox.directory / out / "result-0").read_text() for out in ("actual", "expected"))
+    assert actual == expected

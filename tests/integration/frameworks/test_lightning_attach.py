@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import importlib
+import os
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader, RandomSampler
 import reknit.lightning
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.integrations.lightning import _compat, api, batches
+from reknit.worker.integrations.lightning.checkpoint_files import CheckpointFiles
 from reknit.worker.state.loops.pipeline import Pipeline
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
@@ -70,10 +72,16 @@ def test_unsupported_settings_are_rejected(package: Any) -> None:
         api._check_strategy(package.Trainer(accelerator="cpu", devices=2, strategy="ddp_spawn"), package)
     with pytest.raises(UsageError, match="StochasticWeightAveraging"):
         api._check_setup(package.Trainer(callbacks=[package.callbacks.StochasticWeightAveraging(0.1)]), package)
-    trainer = package.Trainer(accelerator="cpu")
-    trainer.ckpt_path = "last.ckpt"
-    with pytest.raises(UsageError, match="ckpt_path"):
-        api._check_setup(trainer, package)
+
+
+def test_only_the_last_and_the_newest_checkpoint_are_the_latest(package: Any, tmp_path: Path) -> None:
+    names = ["own/old.ckpt", "own/new.ckpt", "own/last.ckpt", "other/last.ckpt"]
+    for time, name in enumerate(names):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+        os.utime(name, (time, time))
+    files = CheckpointFiles(package.Trainer(accelerator="cpu", callbacks=[package.callbacks.ModelCheckpoint("own")]))
+    assert [name for name in (*names, "own/deleted.ckpt") if files.is_latest(name)] == ["own/new.ckpt", "own/last.ckpt"]
 
 
 def test_packed_batch_keeps_the_types_of_its_containers() -> None:

@@ -82,20 +82,16 @@ def test_collator_with_a_seed_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "finished", "message"),
+    ("change", "message"),
     [
-        ({"global_batch": 8}, False, "from 12 to 8"),
-        ({"accumulation_steps": 3, "max_steps": 150}, False, "150 steps instead of 100"),
-        ({"initial_step": 500}, False, "now selects step 500"),
-        ({"max_steps": 200}, True, "cannot be extended"),
+        ({"global_batch": 8}, "from 12 to 8"),
+        ({"accumulation_steps": 3, "max_steps": 150}, "150 steps instead of 100"),
     ],
 )
-def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(
-    change: dict[str, int], finished: bool, message: str
-) -> None:
+def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(change: dict[str, int], message: str) -> None:
     from reknit.worker.integrations.transformers.progress import check_plan
 
-    saved = {"global_batch": 12, "accumulation_steps": 2, "initial_step": 0, "max_steps": 100}
-    check_plan(saved, saved | {"max_steps": 200}, finished=False)
+    saved = {"global_batch": 12, "accumulation_steps": 2, "max_steps": 100}
+    check_plan(saved, saved | {"max_steps": 200})
     with pytest.raises(UsageError, match=message):
-        check_plan(saved, saved | change, finished=finished)
+        check_plan(saved, saved | change)

@@ -19,6 +19,16 @@ class Model(nn.Module):
     def forward(self, features, labels):
         return {"loss": F.cross_entropy(self.layers(features), labels)}
 
+class Distiller(Trainer):
+    """Holds a partitioned teacher without an optimizer, and updates it as TRL updates a reference model."""
+    def compute_loss(self, model, inputs, **kwargs):
+        with torch.no_grad():
+            with deepspeed.zero.GatheredParameters(list(self.teacher.parameters()), modifier_rank=0):
+                for parameter in self.teacher.parameters():
+                    parameter.mul_(0.9)
+            weight = self.teacher(**inputs)["loss"]
+        return weight * super().compute_loss(model, inputs, **kwargs)
+
 class Faults(TrainerCallback):
     def on_step_end(self, args, state, control, **kwargs):
         kill_once_at(2 * state.global_step)
@@ -40,7 +50,10 @@ args = TrainingArguments(
 )
 torch.manual_seed(0)
 dataset = [{"features": row, "labels": row[:4].argmax()} for row in torch.randn(8 * 2 * 4 * 3, 16)]
-trainer = Trainer(model=Model(), args=args, train_dataset=dataset, callbacks=[Faults()])
+trainer = Distiller(model=Model(), args=args, train_dataset=dataset, callbacks=[Faults()])
+teacher_config = {"train_micro_batch_size_per_gpu": 4, "zero_optimization": {"stage": 3, "stage3_param_persistence_threshold": 100}}
+trainer.teacher = deepspeed.initialize(model=Model(), config=teacher_config)[0]
+trainer.teacher.eval()
 reknit.transformers.attach(trainer, reknit.State(snapshot_every=2))  # reknit
 loss = trainer.train().training_loss
 assert isinstance(trainer.model_wrapped, deepspeed.DeepSpeedEngine) and trainer.state.global_step == 16

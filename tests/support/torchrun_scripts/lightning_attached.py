@@ -152,8 +152,16 @@ class Model(L.LightningModule):
     def on_load_checkpoint(self, checkpoint):
         self.seen = checkpoint["seen"]
 
+    def on_train_batch_start(self, batch, batch_idx):
+        if CASE == "fsdp":  # The forward pass leaves the parameters of this unregistered module gathered.
+            with torch.no_grad():
+                self.teachers[0].reshard()
+                self.teachers[0][0].weight.mul_(0.9)
+                batch.targets.add_(self.teachers[0](batch.inputs))
+
     def configure_model(self):
         if CASE == "fsdp" and not isinstance(self.net, FSDPModule):
+            self.teachers = [fully_shard(nn.Sequential(nn.Linear(16, 4)), mesh=self.device_mesh["data_parallel"])]
             for module in (self.net[0], self.net[3], self.net):
                 fully_shard(module, mesh=self.device_mesh["data_parallel"])
 

@@ -3,7 +3,7 @@
 KILLS lists `event:step` pairs, at each of which one rank is killed once. At the step STOP, the ranks wait for the file
 `signaled`. Rank 0 writes everything that the Trainer has reported or saved to `result.json`.
 """
-import hashlib, json, os, signal, time
+import copy, hashlib, json, os, signal, time
 from pathlib import Path
 import datasets, tokenizers, torch
 import torch.distributed as dist
@@ -73,6 +73,7 @@ changes = {
     "stream": dict(max_steps=18),
     "stateful": dict(accelerator_config={"dispatch_batches": False}),
     "fixed": dict(gradient_accumulation_steps=2),
+    "constant": dict(lr_scheduler_type="constant", max_steps=int(os.environ.get("STEPS", 18))),
     "save": dict(save_strategy="steps", save_steps=2),
     "eval": dict(
         eval_strategy="steps", eval_steps=3, eval_on_start=True, save_strategy="steps", save_steps=3, save_total_limit=2,
@@ -99,6 +100,26 @@ class Trainer(hf.Trainer):
         for row in inputs["input_ids"].tolist():
             log(f"trained-{RANK}", f"{self.state.global_step + 1} {rows.index(row) if row in rows else 'masked'}")
         return super().training_step(model, inputs, *args, **kwargs)
+
+class Distiller(Trainer):
+    """Holds a teacher that follows the model, an optimized parameter, and a head with its own optimizer."""
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self.teachers = [copy.deepcopy(self.model).eval()]
+        self.weight = torch.nn.Parameter(torch.ones(()))
+        self.head = torch.nn.Linear(64, 1)
+        self.head_optimizer = torch.optim.Adam(self.head.parameters())
+        self.optimizer = torch.optim.AdamW([*self.model.parameters(), self.weight], 3e-3)
+
+    def compute_loss(self, model, inputs, **kwargs):
+        self.head_optimizer.step()
+        self.head_optimizer.zero_grad()
+        with torch.no_grad():
+            for average, parameter in zip(self.teachers[0].parameters(), model.parameters()):
+                average.data.lerp_(parameter, 0.1)
+            targets = self.teachers[0](**inputs).logits
+        outputs = model(**inputs)
+        return self.weight * outputs.loss + self.head(outputs.logits - targets).square().mean()
 
 def reach(event):
     name = f"{event}:{trainer.state.global_step}"
@@ -138,12 +159,15 @@ if "sft" in FEATURES:
     texts = datasets.Dataset.from_dict({"text": [" ".join(words[index] for index in row) for row in rows[:65]]})
     trainer = trl.SFTTrainer(model, trl.SFTConfig(bf16=False, **options), train_dataset=texts, processing_class=tokenizer, callbacks=callbacks)
 else:
-    trainer = Trainer(model, hf.TrainingArguments(**options), collator, data, evaluation, callbacks=callbacks)
+    trainer = (Distiller if "held" in FEATURES else Trainer)(model, hf.TrainingArguments(**options), collator, data, evaluation, callbacks=callbacks)
 trainer.accelerator.dataloader_config.use_stateful_dataloader = "stateful" in FEATURES
 if os.environ.get("ATTACH"):
     import reknit.transformers
     reknit.transformers.attach(trainer, reknit.State(snapshot_every=int(os.environ["ATTACH"])))
-output = trainer.train(resume_from_checkpoint=os.environ.get("CHECKPOINT"))
+checkpoint = os.environ.get("CHECKPOINT")
+if "latest" in FEATURES and any(OUT.glob("output/checkpoint-*")):
+    checkpoint = hf.trainer_utils.get_last_checkpoint(OUT / "output") if os.environ["TORCHELASTIC_RESTART_COUNT"] == "1" else True
+output = trainer.train(resume_from_checkpoint=checkpoint)
 
 def digest(data):
     return hashlib.sha256(data).hexdigest()[:16]

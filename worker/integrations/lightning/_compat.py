@@ -20,6 +20,7 @@ _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _RESULTS = "trainer.connectors.logger_connector.result"
 
 METHODS = {
+    "load_checkpoint": "_checkpoint_connector.resume_start",
     "register_signal_handlers": "_signal_connector.register_signal_handlers",
     "setup_data": "fit_loop.setup_data",
     "start_training": "fit_loop.on_run_start",
@@ -182,6 +183,11 @@ def load_counters(trainer: Any, counters: Mapping[str, Any]) -> None:
     trainer.fit_loop.load_state_dict(counters)
     for loop in _LOOPS:
         operator.attrgetter(loop)(trainer).on_iteration_done()
+
+
+def zeroed(counters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the counters of a ``Trainer`` that has not trained yet."""
+    return {name: zeroed(value) if isinstance(value, dict) else type(value)() for name, value in counters.items()}
 
 
 def before_epoch(counters: Mapping[str, Any]) -> dict[str, Any]:

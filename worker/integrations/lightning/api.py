@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -27,7 +26,7 @@ def attach(trainer: Any, state: State | None = None, *, replay: bool = False) ->
 
     Under ``reknit run``, the model, the optimizers, the callbacks, the logged metrics and the position in the loader
     are saved to memory between optimizer steps. Under ``python`` or ``torchrun``, the call changes nothing. The loss
-    and the values of ``self.log`` are passed to :func:`reknit.log`.
+    and the values of ``self.log`` are passed to :func:`reknit.log`. A saved state takes precedence over ``ckpt_path``.
 
     Args:
         trainer: A ``Trainer`` of ``lightning.pytorch`` or ``pytorch_lightning``.
@@ -56,7 +55,6 @@ def attach(trainer: Any, state: State | None = None, *, replay: bool = False) ->
         original = original.original
 
     def fit(*args: Any, **kwargs: Any) -> None:
-        _check_checkpoint_path(inspect.signature(original).bind(*args, **kwargs).arguments.get("ckpt_path"))
         with Fit(trainer, handle, functools.partial(_check_setup, trainer, package), replay=replay).installed():
             original(*args, **kwargs)
 
@@ -87,17 +85,8 @@ def _check_strategy(trainer: Any, package: Any) -> None:
         raise UsageError(f"{_CALLER} does not support a strategy that starts processes", hint='use strategy="ddp"')
 
 
-def _check_checkpoint_path(path: object) -> None:
-    if path is not None:
-        raise UsageError(
-            f"{_CALLER} resumes training itself, so fit cannot also resume from ckpt_path={path!r}",
-            hint="remove ckpt_path; to start from the weights of a checkpoint, use load_from_checkpoint",
-        )
-
-
 def _check_setup(trainer: Any, package: Any) -> None:
-    """Check what is known only inside ``fit``: the module's own callbacks, and a path that Lightning has chosen."""
+    """Check the callbacks, which include the module's own only inside ``fit``."""
     for name, hint in _REJECTED_CALLBACKS.items():
         if any(isinstance(callback, getattr(package.callbacks, name)) for callback in trainer.callbacks):
             raise UsageError(f"{_CALLER} does not support the callback {name}", hint=hint)
-    _check_checkpoint_path(trainer.ckpt_path)

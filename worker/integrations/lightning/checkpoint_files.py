@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import posixpath
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -63,6 +64,24 @@ class CheckpointFiles:
                 callback.dirpath = saved["directories"].get(key, callback.dirpath)
             for name, value in saved["attributes"].get(key, {}).items():
                 setattr(callback, name, value)
+
+    def is_latest(self, path: str) -> bool:
+        """Return whether a file is ``last.ckpt`` or the newest checkpoint in one of the Trainer's directories."""
+        filesystem, local = url_to_fs(path)
+        callbacks = self._callbacks()
+        directories = {_normalized(one.dirpath) for one in callbacks} | {posixpath.dirname(one) for one in self._paths}
+        directory = posixpath.dirname(local)
+        if os.path.realpath(directory) not in map(os.path.realpath, directories) or not filesystem.exists(local):
+            return False
+        last_names = tuple(one.CHECKPOINT_NAME_LAST for one in callbacks)
+        if Path(local).name.startswith(last_names):
+            return True
+        times = {
+            Path(other).name: filesystem.modified(other)
+            for other in filesystem.ls(directory, detail=False)
+            if Path(other).suffix == Path(local).suffix and not Path(other).name.startswith(last_names)
+        }
+        return bool(times[Path(local).name] == max(times.values()))
 
     def _callbacks(self) -> list[Any]:
         return [one for one in self._trainer.callbacks if isinstance(one, self._package.callbacks.ModelCheckpoint)]

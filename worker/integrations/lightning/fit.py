@@ -8,22 +8,27 @@ from __future__ import annotations
 
 import enum
 import itertools
+import os
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import wrapt
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 from reknit.runtime.errors import UsageError
+from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
 from reknit.worker.state import random_state
 from reknit.worker.state.api import TrainerHandle
+from reknit.worker.state.held_modules import HeldModules
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 from . import _compat, batches
 from .checkpoint_files import CheckpointFiles
+from .csv_logs import CsvLogs
 from .metrics import MetricReporter
 from .trainer_state import TrainerState
 from .wrapping import wrapped
@@ -49,7 +54,12 @@ class Fit:
     def __init__(self, trainer: Any, handle: TrainerHandle, check: Callable[[], None], *, replay: bool) -> None:
         self._trainer, self._handle, self._check, self._replay = trainer, handle, check, replay
         self._files = CheckpointFiles(trainer)
-        self._state = TrainerState(trainer, self._files, self._position, self._warn)
+        self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
+        self._has_saved_state = False
+        self._sampler_epoch: int | None = None
+        self._initial_path: str | None = None  # Lightning's own checkpoint from which the run began.
+        self._requested = RequestedCheckpoint("ckpt_path", None, is_withheld=False)
+        self._state = TrainerState(trainer, self._files, self._logs, self._position, self._warn)
         self._metrics = MetricReporter(trainer)
         self._stack = ExitStack()
         self._started: TrainerLoops | None = None
@@ -65,6 +75,7 @@ class Fit:
         """Wrap the methods in this context."""
         with self._stack as stack:
             stack.enter_context(wrapped(self._trainer.strategy, "setup", self._setup))
+            stack.enter_context(wrapped(self._trainer.strategy, "setup_environment", self._setup_environment))
             stack.enter_context(wrapped(self._trainer.strategy, "training_step", self._metrics.training_step))
             for name, path in _compat.METHODS.items():
                 stack.enter_context(wrapped(*_compat.owner_and_name(self._trainer, path), getattr(self, f"_{name}")))
@@ -82,6 +93,39 @@ class Fit:
                 self._phase = _Phase.RESUMING
         return self._started
 
+    def _setup_environment(self, original: Callable[[], None]) -> None:
+        original()
+        self._has_saved_state = self._handle.has_saved_state()
+        cli = sys.modules.get(f"{_compat.package_of(self._trainer).__name__}.cli")
+        if self._has_saved_state and cli is not None:
+            for callback in self._trainer.callbacks:
+                if isinstance(callback, cli.SaveConfigCallback):
+                    callback.overwrite = True  # It would take this run's config.yaml for that of another run.
+
+    def _load_checkpoint(self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Keep Lightning from loading its own checkpoint if reknit has a saved state."""
+        self._requested = RequestedCheckpoint("ckpt_path", os.fspath(path) if path else None, self._has_saved_state)
+        self._initial_path = self._requested.path
+        if self._has_saved_state and path:
+            # The checkpoint would replace the counters of an earlier `fit`, with which Lightning might skip its loop.
+            _compat.load_counters(self._trainer, _compat.zeroed(_compat.read_counters(self._trainer)))
+        original(None if self._has_saved_state else path, *args, **kwargs)
+
+    def _check_requested_checkpoint(self) -> None:
+        path = self._requested.path
+        if self._phase is not _Phase.RESUMING:
+            self._requested.check_new_run()
+            return
+        self._initial_path = self._state.saved["position"]["initial_path"]
+        if path is not None and self._trainer.is_global_zero:
+            is_latest = self._files.is_latest(path)
+            self._requested.check_resume(self._initial_path, is_latest=is_latest, report=self._loops().report)
+
+    def _declare_held_modules(self) -> None:
+        held = HeldModules(self._state.owners_of_modules(), self._handle.declared_items, self._warn)
+        self._handle.declare(held_modules=held)
+        self._handle.skip_restore_check("held_modules")  # It reports differences itself.
+
     def _setup(self, original: Callable[[Any], None], trainer: Any) -> None:
         self._check()
         original(trainer)
@@ -90,6 +134,7 @@ class Fit:
         self._handle.declare(model=trainer.strategy.model, **optimizers)
         resumes = self._loops().restore_counters(["trainer"])
         self._files.install(self._stack, resumes=resumes)
+        self._logs.install(self._stack, self._state.saved["csv_logs"] if resumes else ())
         if resumes:
             self._state.load_callbacks()
         if trainer.reload_dataloaders_every_n_epochs > 1:
@@ -122,12 +167,15 @@ class Fit:
             _compat.set_training_loader(self._trainer, loaders[0])
 
     def _start_training(self, original: Callable[[], None]) -> None:
+        self._check_requested_checkpoint()
         if self._phase is not _Phase.RESUMING:
             original()
+            self._declare_held_modules()
             return
         counters, has_ended = self._state.saved["counters"], self._state.saved["position"]["has_ended"]
         _compat.load_counters(self._trainer, counters if has_ended else _compat.before_epoch(counters))
         original()
+        self._declare_held_modules()
         self._loops().start(())
         if has_ended:
             self._finish_resume(counters)
@@ -153,7 +201,8 @@ class Fit:
                 "reknit.lightning.attach does not support a training_step that takes dataloader_iter",
                 hint="let training_step take a batch",
             )
-        is_first = self._fetcher is None and self._trainer.current_epoch == 0
+        is_opened_early = self._trainer.current_epoch == 0 or self._trainer.ckpt_path is not None
+        is_first = self._fetcher is None and is_opened_early
         self._fetcher = fetcher
         [loader] = _compat.training_loaders(self._trainer)
         with self._intercepting(loader, self._open):
@@ -215,12 +264,16 @@ class Fit:
 
     def _open_batches(self, loader: Any) -> Iterator[Any]:
         self._samples_per_batch = skipping.samples_per_step(loader)
+        sampler = _prefetched_sampler(loader)
+        self._sampler_epoch = None if sampler is None else sampler.epoch
         return self._loops().open_batches(loader, replay=self._replay)
 
     def _position(self) -> dict[str, Any]:
         prefetched = None if self._fetcher is None else _compat.prefetched_batches(self._fetcher)
         return {
             "has_ended": self._fetcher is None,
+            "sampler_epoch": self._sampler_epoch,
+            "initial_path": self._initial_path,
             "prefetched_batches": [batches.pack(batch) for batch in prefetched or ()],
             "samples_per_batch": self._samples_per_batch,
             "accumulation": self._trainer.accumulate_grad_batches,
@@ -230,6 +283,9 @@ class Fit:
     def _resume(self, loader: Any) -> None:
         position = self._state.saved["position"]
         counters = self._converted_counters(loader)
+        if (sampler := _prefetched_sampler(loader)) is not None and position["sampler_epoch"] is not None:
+            # After loading its own checkpoint, Lightning starts the workers before it sets the sampler's epoch.
+            sampler.set_epoch(position["sampler_epoch"])
         for one in _compat.validation_loaders(self._trainer) if position["has_validated"] else ():
             if getattr(one, "persistent_workers", False):
                 iter(one)  # Only the first iterator of such a loader draws a seed from the global generator.
@@ -265,6 +321,13 @@ class Fit:
         if reason not in self._warnings:
             self._warnings.add(reason)
             self._loops().report(f"warning: the Trainer may not resume exactly: {reason}")
+
+
+def _prefetched_sampler(loader: Any) -> DistributedSampler[Any] | None:
+    """Return the sampler of a loader with worker processes, which shuffles as soon as the iterator is created."""
+    if isinstance(loader, DataLoader) and loader.num_workers and isinstance(loader.sampler, DistributedSampler):
+        return loader.sampler
+    return None
 
 
 class _Intercepted(wrapt.ObjectProxy):  # type: ignore[type-arg]

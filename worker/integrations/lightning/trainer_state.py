@@ -7,8 +7,11 @@ import importlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from reknit.worker.state.held_modules import name_by_class
+
 from . import _compat
 from .checkpoint_files import CheckpointFiles
+from .csv_logs import CsvLogs
 
 
 class TrainerState:
@@ -19,14 +22,21 @@ class TrainerState:
     Args:
         trainer: The ``Trainer``.
         files: Its checkpoint files.
+        logs: Its CSV logs.
         position: Returns the position in the loader.
         warn: Called with the reason why the resume may not be exact.
     """
 
     def __init__(
-        self, trainer: Any, files: CheckpointFiles, position: Callable[[], dict[str, Any]], warn: Callable[[str], None]
+        self,
+        trainer: Any,
+        files: CheckpointFiles,
+        logs: CsvLogs,
+        position: Callable[[], dict[str, Any]],
+        warn: Callable[[str], None],
     ) -> None:
         self._trainer, self._files, self._position, self._warn = trainer, files, position, warn
+        self._logs = logs
         self._package = _compat.package_of(trainer)
         self.saved: dict[str, Any] = {}
 
@@ -44,6 +54,7 @@ class TrainerState:
             "results": results,
             "metrics": {name: _compat.read_metric(metric) for name, metric in metrics.items()},
             "files": self._files.read(),
+            "csv_logs": self._logs.read(),
             "callbacks": {one.state_key: state for one in trainer.callbacks if (state := one.state_dict())},
             "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
             "precision": trainer.precision_plugin.state_dict(),
@@ -87,6 +98,17 @@ class TrainerState:
                 setattr(metric, attribute, value)
         _compat.load_results(trainer, saved["results"])
         self.saved = {}
+
+    def owners_of_modules(self) -> dict[str, Any]:
+        """Return the objects that may hold modules which this item does not save, by name."""
+        trainer = self._trainer
+        with_hooks = {id(owner) for owner, _ in self._objects_with_hooks()}
+        stateless = (
+            one
+            for one in trainer.callbacks
+            if id(one) not in with_hooks and type(one).state_dict is self._package.Callback.state_dict
+        )
+        return {"trainer": trainer, "module": trainer.lightning_module, **name_by_class(stateless)}
 
     def _metrics(self) -> dict[str, Any]:
         torchmetrics = importlib.import_module("torchmetrics")  # Lightning depends on it.

@@ -26,7 +26,11 @@ _SIGNATURES = {
     "_finalize_training": {"start_time"},
 }
 _LOSS_ATTRIBUTES = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged")
+_START_ATTRIBUTES = ("_initial_global_step", "_initial_num_input_tokens_seen")  # Older versions lack these.
 _TRL_ATTRIBUTES = ("_metrics", "_total_train_tokens")
+_TRL_ENTROPY_ATTRIBUTES = ("entropy_coef", "_last_world_entropy")
+_TRL_BUFFER_PREFIX = "_buffered_"
+_TRL_BUFFER_POSITIONS = ("_step", "_buffer_step")
 
 
 class Epoch(NamedTuple):
@@ -83,8 +87,11 @@ def before_finalizing(trainer: Any, hook: Callable[[float], float]) -> None:
 def running_sums(trainer: Any) -> dict[str, Any]:
     """Return the sums from which the Trainer computes the next logged values and its final ``train_loss``."""
     sums = {name: getattr(trainer, name) for name in _LOSS_ATTRIBUTES}
+    sums |= _existing(trainer, _START_ATTRIBUTES)
     if _is_trl(trainer):
-        sums |= {name: getattr(trainer, name) for name in _TRL_ATTRIBUTES if hasattr(trainer, name)}
+        sums |= _existing(trainer, _TRL_ATTRIBUTES)
+        if getattr(trainer, "use_adaptive_entropy", False):
+            sums |= _existing(trainer, _TRL_ENTROPY_ATTRIBUTES)
         if "_metrics" in sums:
             sums["_metrics"] = {mode: dict(values) for mode, values in sums["_metrics"].items()}
     return sums
@@ -101,6 +108,16 @@ def set_running_sums(trainer: Any, sums: dict[str, Any]) -> None:
                 trainer._metrics[mode].update(values)
         else:
             setattr(trainer, name, value)
+
+
+def generation_buffers(trainer: Any) -> dict[str, Any]:
+    """Return the attributes in which a trainer of TRL keeps its completions, and its position in them."""
+    names = [name for name in vars(trainer) if name.startswith(_TRL_BUFFER_PREFIX)]
+    return _existing(trainer, (*names, *_TRL_BUFFER_POSITIONS)) if names and _is_trl(trainer) else {}
+
+
+def _existing(trainer: Any, names: tuple[str, ...]) -> dict[str, Any]:
+    return {name: getattr(trainer, name) for name in names if hasattr(trainer, name)}
 
 
 def _is_trl(trainer: Any) -> bool:

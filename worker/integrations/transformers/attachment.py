@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
+import os
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -9,19 +12,25 @@ from typing import TYPE_CHECKING, Any
 
 from accelerate import skip_first_batches
 from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import get_last_checkpoint
 
 from reknit.runtime.errors import UsageError
+from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.accelerate_items import unwrap_optimizer
 from reknit.worker.state.api import State, TrainerHandle
+from reknit.worker.state.held_modules import HeldModules, name_by_class
+from reknit.worker.state.items import has_state_dict
 from reknit.worker.state.loops.accelerate_loaders import WithIterator
 
-from . import _compat, best_checkpoint, settings
+from . import _compat, best_checkpoint, checkpoint_files, settings
 from .progress import CallbackStates, Position, TrainerProgress
+from .subclass_state import BufferedGenerations, stateful_attributes
 
 if TYPE_CHECKING:
     from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
+_RESUME_ARGUMENT = "resume_from_checkpoint"
 _NO_CHECKPOINT = "/dev/null"
 """The Trainer starts in mid-epoch only if it has the path of a checkpoint. It finds no files below this one."""
 
@@ -31,8 +40,9 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
 
     Call it before ``trainer.train()``. Under ``python`` or ``torchrun``, it changes nothing. It saves the model, the
     optimizer, the scheduler, the gradient scaler, the random generators, the position in the data, the Trainer's logs
-    and running losses, and each callback that is an ``ExportableState`` or has ``state_dict()``. The numbers
-    that the Trainer logs are passed to :func:`reknit.log`.
+    and running losses, and each callback that is an ``ExportableState`` or has ``state_dict()``. It also saves
+    the Trainer's further modules and optimizers, and TRL's buffered generations. A saved state takes precedence over
+    ``resume_from_checkpoint``. The numbers that the Trainer logs are passed to :func:`reknit.log`.
 
     Args:
         trainer: A ``transformers.Trainer``, or a subclass that keeps its training loop.
@@ -88,32 +98,53 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trainer.get_resumed_dataloader = lambda loader, _: loader
         _compat.wrap_epoch(trainer, self._run_epoch)
         _compat.before_finalizing(trainer, self._finish)
+        self._warnings: set[str] = set()
+        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
+        trainer.train = functools.wraps(trainer.train)(functools.partial(self._train, trainer.train))
+
+    def _train(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Keep the Trainer from loading its own checkpoint if reknit has a saved state."""
+        is_positional = bool(args) and _takes_checkpoint_first(original)
+        value = args[0] if is_positional else kwargs.get(_RESUME_ARGUMENT)
+        path = value
+        if value is True:
+            output_dir = self._trainer.args.output_dir
+            path = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
+        has_saved_state = self._handle.has_saved_state()
+        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, os.fspath(path) if path else None, has_saved_state)
+        if has_saved_state and is_positional:
+            args = (None, *args[1:])
+        elif has_saved_state and value:
+            kwargs[_RESUME_ARGUMENT] = None
+        return original(*args, **kwargs)
 
     def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
         trainer = self._trainer
         _compat.probe_attributes(trainer)
         self._start_time = None  # The script may call `train()` several times.
         self._epoch_offset = 0
-        self._progress = TrainerProgress(trainer)
+        self._progress = TrainerProgress(trainer, self._requested.path)
         items = {"model": trainer.model_wrapped, "scheduler": trainer.lr_scheduler, "trainer": self._progress}
         items["callbacks"] = CallbackStates(trainer)
         if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
         self._loops = self._handle.start(**items)
         for setting in settings.inexact_settings(trainer):
-            self._loops.report(f"warning: the Trainer may not resume exactly: {setting}")
+            self._warn(setting)
         best_checkpoint.claim_directory(args, self._loops.report)
         self._is_resuming = self._loops.restore_counters(["trainer"])
         self._counted_step = trainer.state.global_step
         self._eval_on_start = args.eval_on_start
+        self._check_requested_checkpoint()
         if self._is_resuming:
             args.eval_on_start = False  # That evaluation has preceded the first snapshot.
             if args.should_save:
-                _remove_temporary_files(Path(args.output_dir))
+                checkpoint_files.remove_temporary_files(Path(args.output_dir))
 
     def on_epoch_begin(self, args: Any, *_: Any, **__: Any) -> None:
         args.eval_on_start = self._eval_on_start
         if self._start_time is None:  # The other callbacks have now run their `on_train_begin`.
+            self._declare_attributes()
             self._loops.start(())
         self._loops.start_epoch()
 
@@ -123,10 +154,38 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
     def on_evaluate(self, *_: Any, **__: Any) -> None:
         self._was_irregular = True  # Unlike a save, an evaluation always involves all ranks.
 
+    def _check_requested_checkpoint(self) -> None:
+        args = self._trainer.args
+        path = self._requested.path
+        if not self._is_resuming:
+            self._requested.check_new_run()
+        elif path is not None and args.process_index == 0:
+            is_latest = checkpoint_files.is_latest(Path(path), Path(args.output_dir))
+            self._requested.check_resume(self._progress.initial_path, is_latest=is_latest, report=self._loops.report)
+
+    def _declare_attributes(self) -> None:
+        """Declare what a subclass or a callback has added to the Trainer."""
+        trainer = self._trainer
+        declared = self._handle.declared_items
+        callbacks = name_by_class(one for one in trainer.callback_handler.callbacks if not has_state_dict(one))
+        items = stateful_attributes(trainer, declared.values(), self._warn)
+        items["held_modules"] = HeldModules({"trainer": trainer, **callbacks}, declared, self._warn)
+        items["buffered_generations"] = BufferedGenerations(trainer, self._warn)
+        self._handle.declare(**items)
+        for name in items:
+            self._handle.skip_restore_check(name)  # They need not load all that they save, for example after a resize.
+
+    def _warn(self, reason: str) -> None:
+        if reason not in self._warnings:
+            self._warnings.add(reason)
+            self._loops.report(f"warning: the Trainer may not resume exactly: {reason}")
+
     def _run_epoch(self, epoch: _compat.Epoch, original: Callable[[_compat.Epoch], object]) -> None:
         trainer = self._trainer
         if self._start_time is None:
             self._start_time = epoch.start_time - self._progress.position.seconds
+        if self._progress.is_extended():
+            self._extend(epoch.num_update_steps_per_epoch)
         if self._progress.position.finished:
             trainer.control.should_training_stop = True
             return
@@ -151,6 +210,15 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._batches = self._loader = None
         if self._epoch_offset and epoch.epoch + 1 >= trainer.state.num_train_epochs:
             trainer.control.should_training_stop = True
+
+    def _extend(self, steps_per_epoch: int) -> None:
+        """Continue a finished run whose limit the script has raised."""
+        state = self._trainer.state
+        self._progress.position = self._progress.position.extended(state.global_step, steps_per_epoch)
+        self._loops.report(
+            f"extending the finished run from {state.global_step} to {state.max_steps} steps; the learning rate now "
+            "follows the schedule of the longer run"
+        )
 
     def _begin_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
         """Record the position of an epoch that no snapshot has reached."""
@@ -191,6 +259,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
     def _finish(self, start_time: float) -> float:
         if self._start_time is None:  # No epoch has run.
+            self._progress.position.finished = True
             self._loops.stop_early()
             return start_time
         self._progress.position.best_checkpoint = best_checkpoint.identify(
@@ -213,7 +282,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._progress.position.seconds = time.time() - self._start_time
 
 
-def _remove_temporary_files(output_dir: Path) -> None:
-    """Remove the files that safetensors was writing when a rank was killed, which a repeated save would leave."""
-    for path in output_dir.glob("checkpoint-*/.tmp??????"):
-        path.unlink(missing_ok=True)
+def _takes_checkpoint_first(train: Callable[..., Any]) -> bool:
+    """Return whether the first positional argument of ``train``, which a subclass may override, is the checkpoint."""
+    parameters = list(inspect.signature(train).parameters.values())
+    return any(one.name == _RESUME_ARGUMENT or one.kind is one.VAR_POSITIONAL for one in parameters[:1])

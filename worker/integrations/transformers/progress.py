@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 from typing import Any
 
@@ -11,6 +10,7 @@ import torch
 from transformers.trainer_callback import ExportableState
 
 from reknit.runtime.errors import UsageError
+from reknit.worker.state.held_modules import name_by_class
 from reknit.worker.state.items import has_state_dict
 
 from . import _compat
@@ -18,14 +18,13 @@ from . import _compat
 _FROM_ARGUMENTS = {
     "max_steps",
     "num_train_epochs",
-    "logging_steps",
-    "eval_steps",
-    "save_steps",
     "train_batch_size",
     "is_local_process_zero",
     "is_world_process_zero",
 }
 """The fields of ``TrainerState`` that describe the current process or its arguments, and are not restored."""
+_INTERVALS = {"logging_steps", "eval_steps", "save_steps"}
+"""The fields that the Trainer takes from its own checkpoint if the run begins at one, and otherwise from arguments."""
 
 
 @dataclasses.dataclass
@@ -34,22 +33,32 @@ class Position:
 
     epoch: int = 0
     first_step: int = 0  # The global step at which this epoch began.
-    skipped_steps: int = 0  # The steps of this epoch that the script's own checkpoint had already completed.
+    skipped_steps: int = 0  # The steps of this epoch that the script's checkpoint or a finished run had completed.
     seconds: float = 0.0  # The training time of all attempts, without the lost steps.
     finished: bool = False
     best_checkpoint: str | None = None  # See `best_checkpoint.identify`.
+
+    def extended(self, global_step: int, steps_per_epoch: int) -> Position:
+        """Return the position at which a run continues that has finished here, possibly in the middle of an epoch."""
+        completed = global_step - self.first_step
+        if completed >= steps_per_epoch:
+            return Position(self.epoch + 1, global_step, seconds=self.seconds)
+        return Position(self.epoch, self.first_step, completed, self.seconds)
 
 
 class TrainerProgress:
     """Everything that a ``Trainer`` changes during training, except for its model, optimizer, data and callbacks.
 
-    It must be created after the Trainer has loaded the script's own checkpoint, if there is one.
+    Args:
+        trainer: The ``Trainer``.
+        initial_path: The Trainer's own checkpoint from which the run begins. A restore replaces it.
     """
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, initial_path: str | None) -> None:
         self._trainer = trainer
-        self._initial_step: int = trainer.state.global_step
+        self.initial_path = initial_path
         self.position = Position()
+        self._saved_max_steps: int = trainer.state.max_steps
         self.has_other_batch_size = False
         """Whether the per-device batch size differs from that of the saved state."""
 
@@ -60,10 +69,12 @@ class TrainerProgress:
         # A long run logs millions of values, which would take seconds to serialize one at a time.
         history = msgspec.msgpack.encode(fields.pop("log_history"), enc_hook=_to_plain)
         scaler = trainer.accelerator.scaler
+        omitted = _FROM_ARGUMENTS | _INTERVALS if self.initial_path is None else _FROM_ARGUMENTS
         return {
+            "initial_path": self.initial_path,
             "position": dataclasses.asdict(self.position),
             "plan": self._plan(),
-            "state": {name: value for name, value in fields.items() if name not in _FROM_ARGUMENTS},
+            "state": {name: value for name, value in fields.items() if name not in omitted},
             "log_history": torch.frombuffer(bytearray(history), dtype=torch.uint8),
             "sums": _compat.running_sums(trainer),
             "flos": trainer.current_flos,
@@ -78,7 +89,9 @@ class TrainerProgress:
         """
         trainer = self._trainer
         self.position = Position(**saved["position"])
-        check_plan(saved["plan"], self._plan(), finished=self.position.finished)
+        check_plan(saved["plan"], self._plan())
+        self.initial_path = saved["initial_path"]
+        self._saved_max_steps = saved["plan"]["max_steps"]
         self.has_other_batch_size = saved["plan"]["batch_size"] != self._plan()["batch_size"]
         vars(trainer.state).update(saved["state"])
         trainer.state.log_history = msgspec.msgpack.decode(saved["log_history"].numpy().tobytes())
@@ -87,6 +100,11 @@ class TrainerProgress:
         if trainer.accelerator.scaler is not None and saved["scaler"]:
             trainer.accelerator.scaler.load_state_dict(saved["scaler"])
 
+    def is_extended(self) -> bool:
+        """Return whether the saved run has finished at its limit, and the script has raised that limit."""
+        state = self._trainer.state
+        return self.position.finished and bool(self._saved_max_steps <= state.global_step < state.max_steps)
+
     def _plan(self) -> dict[str, int]:
         trainer = self._trainer
         return {
@@ -94,7 +112,6 @@ class TrainerProgress:
             "batch_size": trainer.args.train_batch_size,
             "accumulation_steps": trainer.args.gradient_accumulation_steps,
             "max_steps": trainer.state.max_steps,
-            "initial_step": self._initial_step,
         }
 
 
@@ -122,17 +139,11 @@ class CallbackStates:
 
     def _callbacks(self) -> dict[str, Any]:
         """Return the callbacks that declare their state, by class name and number."""
-        counts: collections.Counter[str] = collections.Counter()
-        found = {}
-        for callback in self._trainer.callback_handler.callbacks:
-            if isinstance(callback, ExportableState) or has_state_dict(callback):
-                name = type(callback).__name__
-                found[f"{name}-{counts[name]}"] = callback
-                counts[name] += 1
-        return found
+        callbacks = self._trainer.callback_handler.callbacks
+        return name_by_class(one for one in callbacks if isinstance(one, ExportableState) or has_state_dict(one))
 
 
-def check_plan(saved: dict[str, int], current: dict[str, int], *, finished: bool) -> None:
+def check_plan(saved: dict[str, int], current: dict[str, int]) -> None:
     """Raise ``UsageError`` if the saved steps would mean something else under the current arguments."""
     if saved["global_batch"] != current["global_batch"]:
         raise UsageError(
@@ -146,18 +157,6 @@ def check_plan(saved: dict[str, int], current: dict[str, int], *, finished: bool
             f"with other accumulation steps, the run would have {current['max_steps']} steps instead of "
             f"{saved['max_steps']}, which would change the learning rate schedule; no state was lost",
             hint="resume with the previous world size; in a new run, remove dataloader_drop_last",
-        )
-    if saved["initial_step"] != current["initial_step"]:
-        raise UsageError(
-            f"the run began at step {saved['initial_step']}, but resume_from_checkpoint now selects step "
-            f"{current['initial_step']}",
-            hint="pass the same value at every start, not the latest checkpoint; reknit continues from its own state",
-        )
-    if finished and current["max_steps"] > saved["max_steps"]:
-        raise UsageError(
-            f"the saved run has finished, so it cannot be extended from {saved['max_steps']} to "
-            f"{current['max_steps']} steps",
-            hint="start a new run with --resume never, and pass one of the Trainer's checkpoints to train()",
         )
 
 

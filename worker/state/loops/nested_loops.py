@@ -129,6 +129,10 @@ class Loops:
         self.report = coordinator.group.report
         self._changes = ScriptChanges(coordinator.group.rank, self.report)
 
+    def has_saved_state(self) -> bool:
+        """Return whether the next training has a snapshot or a checkpoint. This is collective."""
+        return self._coordinator.has_saved_state()
+
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""
         return bool(self._open) and items is self._items

@@ -1,0 +1,72 @@
+"""The modules and parameters that a Trainer holds outside its model, and the warning for a plain loop."""
+
+from __future__ import annotations
+
+import copy
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from reknit.worker.state.capture import capture
+from reknit.worker.state.held_modules import HeldModules
+from reknit.worker.state.items import Items
+from reknit.worker.state.unsaved_parameters import describe_unsaved
+
+
+def start(seed: int = 0) -> tuple[SimpleNamespace, HeldModules, list[str]]:
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(2, 2))
+    teacher = nn.Sequential(nn.Linear(2, 2), model[0])
+    trainer = SimpleNamespace(model=model, teachers={"large": [len, teacher]}, teacher=teacher, lazy=nn.LazyLinear(1))
+    warnings: list[str] = []
+    return trainer, HeldModules({"trainer": trainer}, {"model": model}, warnings.append), warnings
+
+
+def test_only_changed_tensors_are_saved_and_survive_two_restarts() -> None:
+    trainer, held, _ = start()
+    trainer.model[0].weight.data.add_(1)
+    assert capture(Items({}), {"held": held}).tensors == []
+    trainer.teacher[0].bias.data.add_(1)
+    for _ in range(2):
+        assert len(capture(Items({}), {"held": held}).tensors) == 1
+        saved = held.state_dict()
+        restarted, held, warnings = start()
+        held.load_state_dict(saved)
+        assert torch.equal(restarted.teacher[0].bias, trainer.teacher[0].bias)
+        assert warnings == []
+
+
+def test_other_initial_weights_are_reported() -> None:
+    _, held, warnings = start(seed=1)
+    held.load_state_dict(start()[1].state_dict())
+    [warning] = warnings
+    assert warning.startswith("trainer.teachers.large.1 has other initial weights")
+
+
+def test_module_that_is_created_during_training_is_reported_once() -> None:
+    trainer, held, warnings = start()
+    trainer.average = copy.deepcopy(trainer.model)
+    held.state_dict()
+    held.state_dict()
+    [warning] = warnings
+    assert warning.startswith("trainer.average is created during training")
+
+
+@pytest.mark.parametrize("declaration", ["none", "parameter", "object", "copy"])
+def test_optimized_parameter_is_named_unless_an_item_saves_it(declaration: str) -> None:
+    model = nn.Linear(2, 2)
+    scale = nn.Parameter(torch.ones(2))
+    frozen = nn.Parameter(torch.ones(3), requires_grad=False)
+    further = {
+        "none": None,
+        "parameter": scale,
+        "object": SimpleNamespace(state_dict=scale.detach, load_state_dict=scale.data.copy_),
+        "copy": SimpleNamespace(state_dict=scale.data.clone, load_state_dict=scale.data.copy_),
+    }
+    optimizer = torch.optim.SGD([*model.parameters(), scale, frozen])
+    items = Items({"model": model, "optimizer": optimizer, "further": further[declaration]})
+    warning = describe_unsaved(items, capture(items, items.values))
+    assert (warning is not None) == (declaration == "none")
+    assert warning is None or ": optimizer.param_groups[0]['params'][2] of shape [2];" in warning

@@ -1,0 +1,47 @@
+"""Decides what happens to the checkpoint from which a script lets its Trainer resume."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Callable
+
+from reknit.runtime.errors import UsageError
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RequestedCheckpoint:
+    """The value of ``resume_from_checkpoint`` or ``ckpt_path``.
+
+    A Trainer must not load its own checkpoint if reknit has a saved state. The checkpoint may be incomplete, may have
+    been deleted, or may be ahead of that state.
+    """
+
+    argument: str  # The name of the Trainer's argument.
+    path: str | None
+    is_withheld: bool  # Whether reknit has kept the path from the Trainer.
+
+    def check_new_run(self) -> None:
+        """Raise ``UsageError`` if the checkpoint was withheld in favor of a state that has turned out to be damaged."""
+        if self.is_withheld and self.path is not None:
+            raise UsageError(
+                f"reknit's saved state cannot be read, and the Trainer has not loaded {self.path}",
+                hint="add --resume never to continue from the Trainer's checkpoint",
+            )
+
+    def check_resume(self, initial_path: str | None, *, is_latest: bool, report: Callable[[str], None]) -> None:
+        """Accept the path with which the run began, and the Trainer's latest checkpoint.
+
+        Raises:
+            UsageError: For any other path, which may be a deliberate rollback.
+        """
+        if self.path is None:
+            return
+        is_unchanged = initial_path is not None and os.path.realpath(initial_path) == os.path.realpath(self.path)
+        if not is_unchanged and not is_latest:
+            raise UsageError(
+                f"reknit has a saved state of this run, but {self.argument} selects {self.path}, which is neither the "
+                "Trainer's latest checkpoint nor the one from which the run began; no state was lost",
+                hint=f"to return to that checkpoint, add --resume never; to continue the run, remove {self.argument}",
+            )
+        report(f"the Trainer continues from reknit's state instead of {self.path}")

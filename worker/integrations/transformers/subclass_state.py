@@ -1,0 +1,77 @@
+"""The state that subclasses of the Trainer add, apart from modules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from torch import nn
+from transformers import TrainerCallback
+
+from reknit.checkpoint.formats.non_tensor_codec import Encoder
+from reknit.runtime.errors import StateError
+from reknit.worker.state.accelerate_items import unwrap_optimizer
+from reknit.worker.state.items import accessors, has_state_dict, is_data_source
+
+from . import _compat
+
+_STANDARD_ATTRIBUTES = ("optimizer", "lr_scheduler", "train_dataset", "eval_dataset", "data_collator")
+
+
+class BufferedGenerations:
+    """The completions that TRL's online trainers generate once and then use for several steps.
+
+    Args:
+        trainer: The ``Trainer``.
+        warn: Called with the reason why a resume may not be exact.
+    """
+
+    def __init__(self, trainer: Any, warn: Callable[[str], None]) -> None:
+        self._trainer = trainer
+        self._warn = warn
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's buffers, and the position in them."""
+        buffers = _compat.generation_buffers(self._trainer)
+        if problem := _serialization_problem(buffers, "trainer"):
+            self._warn(f"a resume generates the buffered completions again, because {problem}")
+            buffers = {}
+        return {"layout": self._layout(), "buffers": buffers}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        """Restore the buffers, unless the batches are now divided differently. TRL then fills them again."""
+        if saved["layout"] == self._layout():
+            vars(self._trainer).update(saved["buffers"])
+
+    def _layout(self) -> list[int | None]:
+        args = self._trainer.args
+        return [args.world_size, args.gradient_accumulation_steps, getattr(args, "steps_per_generation", None)]
+
+
+def stateful_attributes(trainer: Any, declared: Iterable[Any], warn: Callable[[str], None]) -> dict[str, Any]:
+    """Return the Trainer's further objects with ``state_dict()``, such as a second optimizer, by item name."""
+    seen = {id(unwrap_optimizer(item)) for item in (*declared, trainer.optimizer)}
+    found = {}
+    for name, value in vars(trainer).items():
+        is_handled = name in _STANDARD_ATTRIBUTES or isinstance(value, nn.Module | TrainerCallback)
+        item = unwrap_optimizer(value)
+        if is_handled or not has_state_dict(type(item)) or is_data_source(item) or id(item) in seen:
+            continue
+        seen.add(id(item))
+        try:
+            problem = _serialization_problem(accessors(item).read(), name)
+        except Exception as error:  # noqa: BLE001 - The script itself may never call this method.
+            problem = f"its state_dict() raised {error!r}"
+        if problem:
+            warn(f"trainer.{name} is not saved, because {problem}")
+        else:
+            found[f"trainer_{name}"] = item
+    return found
+
+
+def _serialization_problem(value: object, path: str) -> str | None:
+    try:
+        Encoder(lambda _tensor, _path: 0).encode(value, path)
+    except StateError as error:
+        return str(error)
+    return None
