@@ -39,6 +39,7 @@ def test_reference_model_and_buffered_generations_are_restored(sandbox: Sandbox,
     for code, origin in ((1, "step 6 from memory"), (0, "step 15 from checkpoint")):
         job = run_source(sandbox, launcher, source, "actual", method, code=code, **variables)
         assert origin in job.shown, job.shown
-        assert "reknit: warning" not in job.shown, job.shown
+        assert "may not resume exactly" not in job.shown, job.shown
+        assert "resume differs" not in job.shown, job.shown
     actual, expected = ((sandbox.directory / out / "result-0").read_text() for out in ("actual", "expected"))
     assert actual == expected
