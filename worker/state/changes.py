@@ -42,16 +42,20 @@ class ScriptChanges:
         """Return the value to save for a later comparison."""
         return msgpack_codec.encode(_Record(self._sources, items.hyperparameters)) if self._is_enabled else None
 
-    def compare_sources(self, record: bytes | None) -> None:
-        """Report the edited files. This precedes the restore, because an edit may be the reason that it fails."""
+    def compare_sources(self, record: bytes | None) -> bool:
+        """Report the edited files, and return whether there are any.
+
+        This precedes the restore, because an edit may be the reason that it fails.
+        """
         if record is None:
-            return
+            return False
         saved = _decode(record).sources
         if edited := [os.fsdecode(path) for path, digest in self._sources.items() if saved.get(path, digest) != digest]:
             self._report(
                 f"warning: the code in {format_names(edited, _LISTED_FILES)} has changed since the state was saved; "
                 "training continues with the new code"
             )
+        return bool(edited)
 
     def optimizers_restored(self, items: Items, record: bytes | None) -> None:
         """Record that the saved hyperparameters have replaced those of the script."""

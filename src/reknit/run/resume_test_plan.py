@@ -26,7 +26,11 @@ class ResumeTestPlan(msgspec.Struct, frozen=True):
 
     def in_later_epoch(self, step: int) -> ResumeTestPlan:
         """Return the plan after a step that does not belong to the first epoch."""
-        return ResumeTestPlan(self.steps | {step + _STEPS_INTO_EPOCH}) if self.awaits_later_epoch else self
+        if not self.awaits_later_epoch:
+            return self
+        # If a run starts in a later epoch, as after a requeue, its early test serves both purposes.
+        is_first_step = step - 1 + _EARLY_STEPS in self.steps
+        return ResumeTestPlan(self.steps if is_first_step else self.steps | {step + _STEPS_INTO_EPOCH})
 
     def after_test(self, restored_step: int) -> ResumeTestPlan:
         """Return the plan without the tests that a resume after `restored_step` covers."""

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from support.launcher_comparison import reknit_run, result_line, run, start
+from support.launcher_comparison import SCRIPTS, reknit_run, result_line, run, start
 from support.launchers import WITH_TORCH, Command, Sandbox, until_or_exit
 
 
@@ -60,9 +60,9 @@ def test_item_can_opt_out_of_the_restore_check(sandbox: Sandbox) -> None:
     assert "resume verified" in run_script(sandbox, MISTAKE="forgets on purpose", KILL_AT="25").shown
 
 
-def start_epochs(sandbox: Sandbox, *flags: str, ranks: int = 1, scale: str = "1", **variables: str) -> Command:
+def start_epochs(sandbox: Sandbox, *flags: str, ranks: int = 1, **variables: str) -> Command:
     launcher = reknit_run(ranks, "--job=checked", "--checkpoint-dir=checkpoints", *flags)
-    return start(sandbox, launcher, "omitted_item", "", scale, **WITH_TORCH, **variables)
+    return start(sandbox, launcher, "omitted_item", "", **WITH_TORCH, **variables)
 
 
 @pytest.mark.parametrize("omitted", ["nothing", "optimizer", "scheduler", "generator", "teacher"])
@@ -82,15 +82,19 @@ def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(sandbo
     assert "compared step" in sandbox.call("report", "--job=checked").shown
 
 
-def test_changed_argument_does_not_stop_a_resume_from_the_checkpoint_of_a_saver(sandbox: Sandbox) -> None:
-    first = start_epochs(sandbox, "--grace=12", HANG="1")
+def test_deliberate_change_does_not_stop_a_resume_from_the_checkpoint_of_a_saver(sandbox: Sandbox) -> None:
+    command = ("run", "--standalone", "--job=checked", "--grace=12", "--on-resume-mismatch=stop")
+    source = (SCRIPTS / "omitted_item.py").read_text()
+    sandbox.env |= WITH_TORCH
+    sandbox.script("train.py", source)
+    first = sandbox.start(*command, "train.py", env=sandbox.env | {"HANG": "1"})
     first.until("WAITING")
     first.signal(signal.SIGTERM)
     first.wait()
-    second = start_epochs(sandbox, "--resume=latest", "--on-resume-mismatch=stop", scale="2")
-    assert second.wait() == 0, second.shown
+    sandbox.script("train.py", source.replace(".square()", ".abs()"))
+    second = sandbox.call(*command, "--resume=latest", "train.py", "2")
     assert verdicts(sandbox) == [("inconclusive", False)], first.shown + second.shown
-    assert "the change of the command line" in second.shown
+    assert "the change of the code and the command line" in second.shown
 
 
 def test_resume_test_finds_state_that_changes_once_per_epoch(sandbox: Sandbox) -> None:

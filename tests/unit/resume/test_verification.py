@@ -65,7 +65,7 @@ def test_second_replay_separates_nondeterminism_from_lost_state(first: dict, sec
 @pytest.mark.parametrize(
     ("condition", "changes", "expected"),
     [
-        (Condition.SCRIPT, {}, "verified"),
+        (Condition.CODE, {}, "verified"),
         (Condition.ARGUMENTS, {"learning_rates": 1}, "inconclusive"),
         (Condition.HARDWARE, {"weights": 1}, "inconclusive"),
         (Condition.HARDWARE, {"weights": 1, "learning_rates": 1}, "differs"),
@@ -77,7 +77,7 @@ def test_change_on_any_rank_excuses_only_what_it_affects(condition: Condition, c
 
 
 def test_unknown_condition_is_not_a_change() -> None:
-    assert changed_conditions({"script": "a"}, {"script": "b", "hardware": "c"}) == {Condition.SCRIPT}
+    assert changed_conditions({"hardware": "a"}, {"hardware": "b", "thread count": "1"}) == {Condition.HARDWARE}
 
 
 def test_difference_that_a_loop_reports_is_never_excused() -> None:
@@ -109,3 +109,8 @@ def test_plan_runs_each_test_once_when_nodes_hold_older_plans() -> None:
 
 def test_plan_omits_a_chosen_step_that_an_earlier_run_has_passed() -> None:
     assert not ResumeTestPlan.for_run(60, has_default_tests=False, chosen_step=50).is_due(1000)
+
+
+def test_plan_has_one_test_when_the_run_starts_in_a_later_epoch() -> None:
+    plan = ResumeTestPlan.for_run(60, has_default_tests=True, chosen_step=None)
+    assert plan.in_later_epoch(61).in_later_epoch(62).steps == {73}

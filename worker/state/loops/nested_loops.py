@@ -170,8 +170,8 @@ class Loops:
             items.check_saved(description.items)
             self._target = msgpack_codec.decode(description.position, Position)
             self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
-            if not self.is_skipped:
-                self._changes.compare_sources(self._values.get("script"))
+            if not self.is_skipped and self._changes.compare_sources(self._values.get("script")):
+                self._coordinator.note_code_changed()
             self._find_shared_generators()
             self._restore_rng_tracker()
             self._loaders = WorkerLoaders({} if self._saved.resized else self._values["idle_loaders"], self._warn)

@@ -10,7 +10,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import torch
-import xxhash
 
 from reknit.run.resume import hash_command
 
@@ -18,14 +17,9 @@ from .verdict import Condition
 
 
 def of_command(job: str) -> dict[str, str]:
-    """Return digests of the script and of its arguments, which may contain secrets."""
-    arguments = sys.argv[1:]
-    digest = hash_command(json.dumps(arguments).encode(), job.encode()) if arguments else "none"
-    found = {Condition.ARGUMENTS.value: digest}
-    if (script := getattr(sys.modules["__main__"], "__file__", None)) is not None:
-        with suppress(OSError):
-            found[Condition.SCRIPT.value] = xxhash.xxh3_64_hexdigest(Path(script).read_bytes())
-    return found
+    """Return a digest of the script's name and arguments, which may contain secrets."""
+    command = [Path(script).name for script in sys.argv[:1]] + sys.argv[1:]
+    return {Condition.ARGUMENTS.value: hash_command(json.dumps(command).encode(), job.encode())}
 
 
 def of_platform(device: torch.device | None) -> dict[str, str]:

@@ -22,7 +22,7 @@ from reknit.worker.state.snapshots.parts import StepDigests
 
 from . import conditions, step_digests
 from . import verdict as verification
-from .verdict import Comparison, Trace
+from .verdict import Comparison, Condition, Trace
 
 TESTED_STEPS = 24
 """Steps that a resume test repeats, which include at least two runs of any code that runs every ten steps."""
@@ -74,6 +74,8 @@ class ResumeCheck:
         """Whether the samples that this rank has skipped are known to be those that it had consumed."""
         self.accepted_changes: set[verification.Condition] = set()
         """Further conditions that have changed since the state was saved, with the consent of the user."""
+        self.has_code_changed = False
+        """Whether the script or one of the user's modules was edited after the resumed state was saved."""
         self.digest_seconds = 0.0
         """The time that the latest recorded step spent on its digests."""
         self.last_step: int | None = None
@@ -234,11 +236,14 @@ class ResumeCheck:
             comparison = verification.compare(self._original, self._replay)
         else:
             comparison = verification.compare(self._original, self._first_replay, self._replay)
+        changed = verification.changed_conditions(self._saved_conditions, self.conditions())
+        if self.has_code_changed:
+            changed |= {Condition.CODE}
         return msgspec.structs.replace(
             comparison,
             reported_difference=self._reported_difference,
             is_data_order_checked=self.is_data_order_checked,
-            changed=verification.changed_conditions(self._saved_conditions, self.conditions()) | self.accepted_changes,
+            changed=changed | self.accepted_changes,
         )
 
     def _end_comparison(self) -> None:

@@ -41,7 +41,7 @@ _NONDETERMINISM = (
     "nondeterministic kernels (see torch.use_deterministic_algorithms), or random numbers from a source that is "
     "neither seeded nor declared"
 )
-_UNSEEN_CHANGES = "If you have changed an imported module, a configuration or the data, a difference is expected."
+_UNSEEN_CHANGES = "If you have changed a library, a configuration or the data, a difference is expected."
 # Transforms compute with floats, and a GPU's generator advances by an amount that depends on the model of the GPU.
 _PLATFORM_DEPENDENT = frozenset({"batch", "torch_generators", "weights"})
 
@@ -49,7 +49,7 @@ _PLATFORM_DEPENDENT = frozenset({"batch", "torch_generators", "weights"})
 class Condition(enum.Enum):
     """Something apart from the state that determines the results of a step. The values are stored in checkpoints."""
 
-    SCRIPT = "script"
+    CODE = "code"
     ARGUMENTS = "command line"
     DATASET = "dataset"
     HARDWARE = "hardware"
@@ -131,7 +131,7 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, r
 
 def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
     """Return the fields of `StepDigests` that can differ after a correct resume under changed conditions."""
-    if not {Condition.SCRIPT, Condition.ARGUMENTS, Condition.DATASET}.isdisjoint(changed):
+    if not {Condition.CODE, Condition.ARGUMENTS, Condition.DATASET}.isdisjoint(changed):
         return frozenset(_DESCRIPTIONS)
     return _PLATFORM_DEPENDENT if changed else frozenset()
 
